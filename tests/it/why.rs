@@ -64,7 +64,7 @@ fn why(master: &TestMaster, about: &str, what: &str) -> String {
 fn latest(master: &TestMaster) -> String {
     let answer = master.ask(&json!({"TASK": "WHY"}));
     let text = answer["DECISIONS"][0]["TEXT"].as_str().unwrap_or_else(|| panic!("no decision in {answer}"));
-    let folded = text.strip_suffix(", and this is the last").and_then(|text| text.rsplit_once("; "));
+    let folded = text.rsplit_once("; ").filter(|(_, count)| count.contains(" times within "));
     folded.map_or(text, |(text, _)| text).to_owned()
 }
 
@@ -144,7 +144,7 @@ fn a_job_waits_because_the_only_worker_is_not_alive() {
     // Wait until the master has noticed the disconnect, or it would still assign the job to the worker.
     wait_until("the worker to be away", || master.ask(&json!({"TASK": "WORKERS"}))["WORKERS"][0]["STATUS"] == "AWAY");
     let job = render(&master);
-    wait_why(&master, "JOB_ID", &job, "waits: the only worker that offers `render` is not ALIVE");
+    wait_why(&master, "JOB_ID", &job, "waits: the only worker that offers `render` is not connected");
 }
 
 #[test]
@@ -152,7 +152,9 @@ fn a_job_waits_for_its_delay() {
     let master = master(&[]);
     let job = submit(&master, &json!({"DELAY_MS": 60_000}));
     let text = why(&master, "JOB_ID", &job);
-    let rest = text.strip_prefix("not before ").and_then(|rest| rest.strip_suffix(" s from now, as its DELAY_MS says"));
+    let rest = text
+        .strip_prefix("starts in ")
+        .and_then(|rest| rest.strip_suffix(" s at the earliest, because it was submitted with a delay"));
     let rest: f64 = rest.and_then(|rest| rest.parse().ok()).unwrap_or_else(|| panic!("{text}"));
     assert!((30.0..=60.0).contains(&rest), "{text}");
 }
@@ -199,18 +201,14 @@ fn not_lent(master: &TestMaster, worker: &str) -> String {
 fn a_worker_is_kept() {
     let master = master(&["--keep", "1"]);
     let _worker = ScriptedWorker::join(&master, "w1");
-    assert_eq!(not_lent(&master, "w1"), "not lent: it is reserved for this master: keep=1, and 1 worker here");
+    assert_eq!(not_lent(&master, "w1"), "not lent: reserved for this master (keep=1, 1 worker here)");
 }
 
 #[test]
 fn the_default_of_keep_is_not_given_as_the_reason_why_slots_are_not_lent() {
     let master = master(&[]);
     let _worker = worker(&master, "wilma", &[]);
-    let whole = "not lent: it is reserved for this master: keep=1, and 1 worker here";
-    assert_eq!(
-        not_lent(&master, "wilma"),
-        format!("no master asks for its slots, and as a whole worker it is {whole}")
-    );
+    assert_eq!(not_lent(&master, "wilma"), "no other master needs its slots");
 }
 
 #[test]
@@ -225,19 +223,19 @@ fn a_worker_is_kept_or_not_as_the_group_agrees() {
         assert_eq!(answer["SETTINGS"][0]["NAME"], *name, "{answer}");
     };
     agree("keep", json!(0));
-    assert_eq!(not_lent(&master, "w1"), "not lent: nobody has asked for workers");
+    assert_eq!(not_lent(&master, "w1"), "not lent: no master has asked for workers");
     agree("lend", json!("nobody"));
     assert_eq!(not_lent(&master, "w1"), "not lent: this master lends no workers (lend=nobody)");
     agree("lend", Value::Null);
     agree("keep", Value::Null);
-    assert_eq!(not_lent(&master, "w1"), "not lent: it is reserved for this master: keep=1, and 1 worker here");
+    assert_eq!(not_lent(&master, "w1"), "not lent: reserved for this master (keep=1, 1 worker here)");
 }
 
 #[test]
 fn a_worker_is_not_lent_because_nobody_asks() {
     let master = master(&["--keep", "1"]);
     let _workers = [ScriptedWorker::join(&master, "w1"), ScriptedWorker::join(&master, "w2")];
-    assert_eq!(not_lent(&master, "w1"), "not lent: nobody has asked for workers");
+    assert_eq!(not_lent(&master, "w1"), "not lent: no master has asked for workers");
 }
 
 #[test]
@@ -293,9 +291,9 @@ fn a_worker_is_not_lent_because_its_master_is_saturated_itself() {
     // No worker offers this service, so the worker stays idle.
     (0..3).for_each(|_| drop(master.submit("paint", Value::Null)));
     wait_why(&master, "WORKER_UUID", "w1", "IDLE");
-    wait_until("the master to be saturated", || not_lent(&master, "w1") == "not lent: this master is saturated itself");
+    wait_until("the master to be saturated", || not_lent(&master, "w1") == "not lent: this master is overloaded");
     request(&master, "Master_A", 2);
-    assert_eq!(latest(&master), "Master_A asked for 2 workers: high_load, this master is saturated itself");
+    assert_eq!(latest(&master), "Master_A asked for 2 workers: high_load, this master is overloaded");
 }
 
 #[test]
@@ -353,8 +351,8 @@ fn a_worker_is_lent_and_a_second_one_not_because_of_the_cap_and_then_the_cool_do
     );
     request(&master, "Master_A", 1);
     let cooling = latest(&master);
-    let begin = "Master_A asked for 1 worker: refused, Master_A is cooling down for ";
-    assert!(cooling.starts_with(begin) && cooling.ends_with(" s more"), "{cooling}");
+    let begin = "Master_A asked for 1 worker: refused, Master_A must wait ";
+    assert!(cooling.starts_with(begin) && cooling.ends_with(" s before borrowing again"), "{cooling}");
 }
 
 #[test]
@@ -406,7 +404,7 @@ fn short_ids_names_and_leases_are_understood_as_other_commands_print_them() {
     let _worker = worker(&master, "wilma", &[]);
     let uuid = master.worker("wilma").expect("it has joined")["WORKER_UUID"].as_str().expect("an id").to_owned();
     let own = master.node.server_id();
-    for (word, begin) in [(&uuid[..8], "worker: IDLE"), (&own[..8], "peer: it is this master itself")] {
+    for (word, begin) in [(&uuid[..8], "worker: IDLE"), (&own[..8], "peer: this master is not overloaded")] {
         let text = printed(word, &master.address());
         assert!(text.starts_with(begin) && text.lines().count() == 1, "{word}: {text}");
     }
@@ -462,17 +460,16 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
     let borrower = master(&[&quick[..], &options].concat());
     borrower.node.wait_status(&lender.address(), "ALIVE");
     lender.node.wait_status(&borrower.address(), "ALIVE");
-    let not_saturated = "for workers this master asks nobody: 0 jobs waiting, saturated above capacity=2";
+    let not_saturated = "; this master is not borrowing: 0 jobs waiting, not above capacity=2";
     assert!(why(&borrower, "PEER", "lender").ends_with(not_saturated), "{}", why(&borrower, "PEER", "lender"));
-    let itself =
-        "it is this master itself, not saturated: 0 jobs waiting, capacity=2, release=1; for workers it asks nobody: ";
+    let itself = "this master is not overloaded (0 jobs waiting, capacity=2, release=1); it is not borrowing: ";
     for called in ["hungry".to_owned(), borrower.address()] {
         assert!(why(&borrower, "PEER", &called).starts_with(itself), "{}", why(&borrower, "PEER", &called));
     }
     let shown = printed("hungry", &borrower.address());
     assert!(shown.starts_with(&format!("peer: {itself}")), "{shown}");
     let jobs: Vec<String> = (0..8).map(|_| borrower.submit("sleep", json!({"ms": 500_000}))).collect();
-    wait_why(&borrower, "PEER", "hungry", "it is this master itself, saturated for ");
+    wait_why(&borrower, "PEER", "hungry", "this master is overloaded for ");
     let guest = wait_for("the worker to go over", || borrower.worker("guest"));
     let uuid = guest["WORKER_UUID"].as_str().expect("an id").to_owned();
     let text = why(&borrower, "WORKER_UUID", &uuid);
@@ -488,7 +485,7 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
     let loans = lender.ask(&json!({"TASK": "LOANS"}));
     let loan = loans["LOANS"][0]["LOAN_ID"].as_str().unwrap_or_else(|| panic!("{loans}")).to_owned();
     let over = why(&lender, "LOAN_ID", &loan);
-    assert!(over.starts_with("over for ") && over.contains(" was lent to hungry: "), "{over}");
+    assert!(over.starts_with("finished ") && over.contains(" was lent to hungry: "), "{over}");
     let gone = why(&borrower, "WORKER_UUID", &uuid);
     assert!(gone.starts_with("not here: its loan ") && gone.contains("(borrowed from lender) ended "), "{gone}");
     drop(lent);
@@ -517,7 +514,7 @@ fn a_job_that_nobody_can_run_keeps_no_guest() {
     wait_until("nobody to be borrowed any more", || borrower.ask(&json!({"TASK": "LOANS"}))["BORROWED"] == 0);
     // Many such jobs saturate the master. No peer offers their service, and WHY says so.
     (0..4).for_each(|_| drop(borrower.submit("slepp", Value::Null)));
-    let nobody = "1 master known, but none that is ALIVE, not saturated, and offers slepp";
+    let nobody = "1 master known, but none is reachable, has spare capacity and offers slepp";
     wait_until("it to say that nobody offers that", || why(&borrower, "PEER", "hungry").ends_with(nobody));
     assert_eq!(lender.worker("guest").map(|guest| guest["STATUS"].clone()), Some(json!("IDLE")));
     drop(lent);

@@ -193,7 +193,7 @@ fn a_worker_leaves_a_master_that_is_cut_off_before_its_instance_stops() {
     hosts.ask(1, "run web --detach -- sleep 600").expect("the service is stored");
     let before = hosts.settled(1, "the instance", |all| all.len() == 1);
     hosts.machines[0].add_input_rule(&format!("ip saddr != {} drop", hosts.machines[HOSTS].ip));
-    let has_left = || hosts.workers[0].stderr.text().contains("has lost the majority of its group");
+    let has_left = || hosts.workers[0].stderr.text().contains("lost contact with the majority of its group");
     wait_within(LONG_DEADLINE, "the worker to leave", || has_left().then_some(()));
     let after = hosts.settled(1, "the instance after the move", |all| all.len() == 1);
     assert_eq!(field(&after, "FENCE"), field(&before, "FENCE"));

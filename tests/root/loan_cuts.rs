@@ -73,7 +73,7 @@ fn a_cut_between_borrower_and_owner_that_is_longer_than_the_lease_ends_the_loan(
     loan.cut(&[CutDirection::BorrowerOwner, CutDirection::OwnerBorrower]);
     // The worker can reach both masters. It goes home when the lease is not renewed, and by then the borrower has
     // stopped using it.
-    loan.lab.borrower.wait_logged(1, &["LOAN_ENDED", "its lease is over"]);
+    loan.lab.borrower.wait_logged(1, &["LOAN_ENDED", "the lease expired"]);
     loan.lab.wait_home();
     loan.lab.run_lender_job();
     let used = loan.lab.runs("w").len();
@@ -109,7 +109,7 @@ fn a_lender_whose_messages_do_not_reach_the_borrower_gets_its_worker_back() {
     let mut loan = NetworkedLoan::lent(&[]);
     // Renewals reach the lender but their answers are lost, so the lease expires at the borrower first.
     loan.cut(&[CutDirection::OwnerBorrower]);
-    loan.lab.borrower.wait_logged(1, &["LOAN_ENDED", "its lease is over"]);
+    loan.lab.borrower.wait_logged(1, &["LOAN_ENDED", "the lease expired"]);
     loan.lab.wait_home();
     loan.lab.open_all();
     loan.lab.wait_borrower_done();

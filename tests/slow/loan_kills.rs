@@ -115,7 +115,7 @@ fn an_owner_that_is_suspended_beyond_the_lease_has_its_worker_back() {
     lab.reach(LoanStage::Working);
     lab.owner.suspend();
     // The lease expires without renewal. The job that was running is done by another worker, or later.
-    lab.borrower.wait_logged(1, &["LOAN_ENDED", "its lease is over"]);
+    lab.borrower.wait_logged(1, &["LOAN_ENDED", "the lease expired"]);
     lab.open_all();
     lab.wait_borrower_done();
     lab.owner.resume();

@@ -79,7 +79,7 @@ fn the_owner_stays_away_and_the_job_runs_at_home() {
 fn the_worker_dies_and_the_job_uses_its_second_attempt() {
     let (mut pair, job) = running(&QUICK, 2);
     pair.worker.kill();
-    wait_why(&pair.alpha, &job, "b1 of beta is lost");
+    wait_why(&pair.alpha, &job, "lost worker b1 of beta");
     pair.restart_worker();
     pair.wait_starts("job", 2);
     finish_and_check(&pair, &job, 2);

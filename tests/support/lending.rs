@@ -433,12 +433,12 @@ impl LoanFixture {
             LoanStage::Leaving => {
                 self.open("own");
                 self.borrower.wait_logged(1, &["loan message command_release to"]);
-                self.worker.wait_logged(1, &["once its running jobs (1) are done: it is sent home"]);
+                self.worker.wait_logged(1, &["once its running jobs (1) are done: returned to its own master"]);
             }
             LoanStage::Recalled => {
                 self.saturate_owner();
                 self.owner.wait_logged(1, &["WORKER_RECALLED"]);
-                self.worker.wait_logged(1, &["once its running jobs (1) are done: it is sent home"]);
+                self.worker.wait_logged(1, &["once its running jobs (1) are done: returned to its own master"]);
             }
             LoanStage::Home => {
                 self.open_all();

@@ -126,7 +126,7 @@ impl StateMachine for LoadMonitor {
         self.saturated = self.saturated.xor(Some(now));
         let (kind, side, threshold) = match self.saturated {
             Some(_) => (EventKind::Saturated, "above the capacity", self.config.capacity),
-            None => (EventKind::Released, "below the release", self.config.release),
+            None => (EventKind::Released, "below the release threshold", self.config.release),
         };
         let detail = format!("{} waiting, {side} of {threshold} for {} s", self.pending, Seconds(self.config.hold));
         self.out.event(kind, None, detail);

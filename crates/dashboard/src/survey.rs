@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn a_busy_lender_counts_only_for_a_service_that_somebody_offers() {
         let is_stuck_with = |cause: &str| {
-            let reason = format!("waits: {cause}; beta is asked, and has no free slot for it");
+            let reason = format!("waits: {cause}; beta was asked, but has no free slot for it");
             let job = json!({"PRIORITY": 4, "JOB_ID": "a-1-0", "STATUS": "QUEUED", "AGE_MS": 9000, "REASON": reason});
             let page = json!({"TASK": "RECORDS", "RESPONSE": "OK", "JOBS": [job]});
             let Body::RecordsAnswer(answer) = mutirao_wire::decode(page.to_string().as_bytes()).unwrap().body else {

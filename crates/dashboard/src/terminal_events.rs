@@ -149,7 +149,7 @@ mod tests {
         let asks = ("LOAN_ASKED", "b", "beta is asked for 1 worker: 8 jobs waiting, capacity=5");
         let refusal = "beta refuses: no_workers_available: no worker is idle (0 of 0 workers here idle, keep=1)";
         let refused = ("LOAN_REFUSED", "b", refusal);
-        let accepted = ("LOAN_ACCEPTED", "b", "beta has promised 1 worker, of 1 asked for");
+        let accepted = ("LOAN_ACCEPTED", "b", "beta has promised 1 worker (1 requested)");
         let joined = ("WORKER_JOINED", "w2", "w2 from 10.0.0.1: 1 slot; borrowed from b");
         let borrowed = ("WORKER_BORROWED", "w2", "w2 of beta works here on loan 1");
         let request = "alpha asks beta for 1 worker";
@@ -163,7 +163,7 @@ mod tests {
     fn a_lender_prints_only_the_departures_that_no_loan_explains() {
         let left = ("WORKER_LEFT", "w2", "w2: it left");
         let lent = ("WORKER_LENT", "w2", "w2 goes to alpha on loan 1");
-        let back = ("WORKER_RETURNED", "w2", "w2: loan 1 to alpha: it is home");
+        let back = ("WORKER_RETURNED", "w2", "w2: loan 1 to alpha: the worker returned");
         assert_eq!(
             formatted_lines("beta", &[lent, left, back, ("WORKER_JOINED", "w2", "w2 from 10.0.0.1"), left]),
             ["w2 is lent to alpha", "w2 is back from alpha", "w2 has left beta"]

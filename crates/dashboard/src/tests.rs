@@ -233,7 +233,7 @@ fn an_event_from_several_masters_is_shown_once_and_without_ids() {
     let owner = [
         (90, "LEADER", "", "a leads at term 2; 3 of 3 vote, 1 spare"),
         (80, "WORKER_LENT", "w", "ana goes to b on loan 6afa-7, epoch 0.7, lease 5.0 s, agreed"),
-        (78, "WORKER_RETURNED", "w", "ana: loan 6afa-7 to b: it is home, after 2.0 s"),
+        (78, "WORKER_RETURNED", "w", "ana: loan 6afa-7 to b: the worker returned, after 2.0 s"),
         (76, "WORKER_LENT", "w", "ana goes to b on loan 6afa-8, epoch 0.8, lease 5.0 s, agreed"),
         (40, "WORKER_LENT", "w", "free slots of ana are lent to b on loan slots-1"),
         (30, "WORKER_RETURNED", "w", "the slots of ana are back from b: loan slots-1, after 2.0 s; jobs done: 1"),
@@ -245,7 +245,12 @@ fn an_event_from_several_masters_is_shown_once_and_without_ids() {
         (91, "LEADER", "", "member 1 leads at term 2; the ledger has not arrived yet"),
         (81, "LOAN_REFUSED", "", "c refuses"),
         (79, "WORKER_BORROWED", "w", "ana of a works here on loan 6afa-7, epoch 0.7, lease 5.0 s; 1 borrowed in total"),
-        (78, "WORKER_RETURNED", "w", "ana of a, loan 6afa-7: it has gone home, after 1.0 s and 0 jobs here"),
+        (
+            78,
+            "WORKER_RETURNED",
+            "w",
+            "ana of a, loan 6afa-7: the worker returned to its own master, after 1.0 s and 0 jobs here",
+        ),
         (75, "WORKER_BORROWED", "w", "ana of a works here on loan 6afa-8, epoch 0.8, lease 5.0 s; 1 borrowed in total"),
         (40, "WORKER_BORROWED", "w", "free slots of ana are borrowed from a on loan slots-9"),
         (31, "WORKER_RETURNED", "w", "the slots of ana are given back to a: loan slots-9, after 2.0 s; jobs done: 1"),

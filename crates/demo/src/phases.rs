@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     const DONE: &str = "JOB_ENDED: job 93d0b36c-1-9 (sleep.run) is OK by worker W-4, attempt 1; W-4, borrowed from m2";
-    const RETURNED: &str = "WORKER_RETURNED (W-4): W-4: loan a-1 to m1: it is home, after 2.0 s";
+    const RETURNED: &str = "WORKER_RETURNED (W-4): W-4: loan a-1 to m1: the worker returned, after 2.0 s";
 
     #[test]
     fn each_phase_is_detected_once_from_its_log_line() {
@@ -183,7 +183,7 @@ mod tests {
             ("LOAN_ACCEPTED (93d0b36c): 2 workers lent to m1", DemoPhase::Agreed),
             ("WORKER_LENT (W-4): W-4 goes to m1", DemoPhase::Redirected),
             (DONE, DemoPhase::Working),
-            ("RELEASED: 0 waiting, below the release of 7 for 0.3 s", DemoPhase::Released),
+            ("RELEASED: 0 waiting, below the release threshold of 7 for 0.3 s", DemoPhase::Released),
         ];
         for (at, (line, phase)) in (10..).zip(lines) {
             assert_eq!(story.on_log_line(NodeIndex(0), line, at), Some(phase));
@@ -254,7 +254,7 @@ mod tests {
         let mut story = PhaseTracker::new(DemoLendingRule::Threshold);
         story.on_log_line(lender, "WORKER_LENT (W-4): W-4 goes to m1", 1);
         story.on_worker_away();
-        story.on_log_line(NodeIndex(0), "WORKER_RETURNED (W-4): it has gone home", 2);
+        story.on_log_line(NodeIndex(0), "WORKER_RETURNED (W-4): the worker returned to its own master", 2);
         assert_eq!((story.on_all_home(3), story.is_loan_in_progress()), (None, true));
 
         let mut without_lender = story.clone();

@@ -240,7 +240,7 @@ impl Scheduler {
         let error = last_error(detail, None);
         let class = job.class();
         self.record_failure(queue, class, site, (fault, &error), Duration::ZERO, now);
-        let why = format!("{} handed it back, which does not count: {error}", site.label());
+        let why = format!("{} returned the job (attempt not counted): {error}", site.label());
         queue.fail(number, attempt.attempt, AttemptFailure::Preempted, why, now);
         queue.set_scope(number, PlacementScope::AfterStartFailure);
     }

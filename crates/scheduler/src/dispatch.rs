@@ -66,7 +66,12 @@ impl Scheduler {
                 }
                 PlacementDecision::Preempt(job) => {
                     let (attempt, worker) = queue.preempt_speculative(job)?;
-                    farm.stop_guest(&worker, &attempt, "it is speculative, and another job waits".to_owned(), now);
+                    farm.stop_guest(
+                        &worker,
+                        &attempt,
+                        "this second copy of the job was stopped to free a slot for a waiting job".to_owned(),
+                        now,
+                    );
                 }
                 PlacementDecision::WaitUntil(until) => return Some(until),
                 PlacementDecision::Idle => return None,

@@ -60,8 +60,8 @@ impl Scheduler {
         let recalls = if loss == AttemptLoss::Recalled && loses_work { count(|it| &mut it.recalls) } else { 0 };
         if lost_lenders >= MAX_LOST_LENDERS && !can_run_locally {
             let why = format!(
-                "{lost_lenders} lenders have vanished while they ran it, and no worker of this master can run it; the last \
-                 time: {reason}"
+                "{lost_lenders} lenders were lost while running the job, and no worker of this master can run it; \
+                 the last time: {reason}"
             );
             return queue.bury_lost(number, attempt.attempt, why, now);
         }
@@ -69,7 +69,7 @@ impl Scheduler {
         if can_run_locally && (lost_lenders >= MAX_LOST_LENDERS || recalls >= MAX_RECALLS) {
             queue.set_scope(number, PlacementScope::LocalOnly);
         } else if let Some(earlier) = recalls.checked_sub(MAX_RECALLS) {
-            let why = format!("it was recalled {recalls} times, and has no --checkpoint: {reason}");
+            let why = format!("the job was recalled {recalls} times, and has no --checkpoint: {reason}");
             queue.back_off(number, now + RECALL_BACKOFF.delay(earlier.into()), why);
         } else if has_died && queue.job(number).is_some_and(Job::has_lost_worker) {
             self.keep_last_attempt_local(queue, number, others);
@@ -87,7 +87,7 @@ impl Scheduler {
         others: &AlternativeWorkers,
         now: Time,
     ) {
-        const REASON: &str = "it got almost no CPU, because the lender's own programs are busy";
+        const REASON: &str = "the job got almost no CPU, because the lender's own programs are busy";
         self.sync(queue);
         let Some(number) = queue.number(&attempt.job_id) else { return };
         let Some(class) = queue.job(number).map(Job::class) else { return };

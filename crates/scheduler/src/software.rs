@@ -33,7 +33,7 @@ const INSTALL_NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of Python and platform combinations listed in one message.
 const MAX_LISTED_PLATFORMS: usize = 8;
 
-const CONDA_HINT: &str = "with --conda FILE, all workers run the same one";
+const CONDA_HINT: &str = "with --conda FILE, all workers run the same version";
 
 /// The known software constraints of one workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -246,7 +246,7 @@ impl<'a> Matcher<'a> {
     /// Explains that a job is waiting because offered workers have the wrong Python version.
     pub fn why_python_mismatch(&self, slots: Option<&SlotLoans>, number: JobNumber, now: Time) -> Option<String> {
         let OfferedPython { lender, version, .. } = self.pythons(slots?).excluded(number, now).pop()?;
-        Some(format!("it does not go to the Python {version} of {lender}"))
+        Some(format!("the job cannot use the Python {version} of {lender}"))
     }
 
     fn installation_notice(&self, slots: Option<&SlotLoans>, class: JobClassId, now: Time) -> Option<String> {

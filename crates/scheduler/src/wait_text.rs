@@ -48,7 +48,7 @@ impl Matcher<'_> {
                 let name = self.queue.classes().queue(self.queue.job(job)?.class());
                 &format!("its queue `{}` is at its limit of {limit} running jobs", queue_name(name))
             }
-            Outlasted => return Some((cause, format!("waits for a worker without an end: {OUTLASTED_REASON}"))),
+            Outlasted => return Some((cause, format!("waits for a worker without a time limit: {OUTLASTED_REASON}"))),
             TooLittleTime { is_busy: true } => "the workers on which it would have enough time are busy",
             TooLittleTime { is_busy: false } => &format!("no worker has enough time left for {}", time_text(time)),
             DesktopInUse { name, why, more, is_busy } => {
@@ -57,7 +57,7 @@ impl Matcher<'_> {
                 &format!("{start} {name} takes only its owner's jobs now ({why}){others}")
             }
             AwaitsComparison(failure) => &format!("another worker is to try it, because it has failed {failure}"),
-            SlowLinks => "the workers on which it would end soonest are busy, and the others have slow links",
+            SlowLinks => "the workers on which it would finish soonest are busy, and the others have slow connections",
             FailingWorkers { is_busy: true } => "the workers on which such jobs do not fail are busy",
             FailingWorkers { is_busy: false } => "no worker of this master can run it for now",
             TooLittleMemory { estimate: 0 } => {
@@ -67,7 +67,7 @@ impl Matcher<'_> {
                 "the free slots have too little memory, because earlier runs suggest that it needs {} (--memory overrides that)",
                 bytes_text(estimate)
             ),
-            ReservedForOthers => "the free slots are kept for a larger job that has its turn first",
+            ReservedForOthers => "the free slots are reserved for a larger job that is ahead in the queue",
             TooOld { is_busy: true } => "the free workers are too old for its options, and the others are busy",
             TooOld { is_busy: false } => {
                 &format!("{no_worker} can run it, because those that offer `{service}` are too old for its options")
@@ -80,10 +80,10 @@ impl Matcher<'_> {
                 )
             }
             NeedsUnavailable => {
-                "the workers that could run it are away, draining, quarantined or promised to other masters"
+                "the workers that could run it are disconnected, draining, quarantined or promised to other masters"
             }
             NeedsInUse { reserved_on: Some(name) } => {
-                &format!("it needs {needs}, and room is kept for it on worker {name}")
+                &format!("it needs {needs}, which is being reserved on worker {name}")
             }
             NeedsInUse { reserved_on: None } => &format!("it needs {needs}, and the workers that have that are busy"),
             OnlyBorrowedFree { is_busy: true } => "the free workers are borrowed, and this master's own are busy",
@@ -124,7 +124,7 @@ fn time_text(need: TimeRequirement) -> String {
     if need.usual > need.limit.max(need.lost) {
         format!("the {} that the jobs of its batch usually take (give it a --checkpoint)", human_duration(need.usual))
     } else if need.limit.is_zero() {
-        format!("a job that the end of a worker has already stopped after {}", human_duration(need.lost))
+        format!("a job that was already interrupted by a worker's time limit after {}", human_duration(need.lost))
     } else {
         let limit = exact_duration_text(need.limit.as_secs() * 1000);
         format!("its time limit of {limit} (state a shorter one, or give it a --checkpoint)")
@@ -136,8 +136,8 @@ fn unavailable_text(service: &ServiceName, counts: ServiceWorkerCounts) -> Strin
     let only = |state| format!("the only worker that offers `{service}` is {state}");
     let all = |state| format!("all {alive} workers that offer `{service}` are {state}");
     match alive {
-        0 if offering == 1 => only("not ALIVE"),
-        0 => format!("{offering} workers offer `{service}`, none of them is ALIVE"),
+        0 if offering == 1 => only("not connected"),
+        0 => format!("{offering} workers offer `{service}`, none of them is connected"),
         1 if draining == 1 => only("draining"),
         1 if reserved == 1 => only("promised to another master"),
         _ if draining == alive => all("draining"),

@@ -225,6 +225,6 @@ mod tests {
     fn each_timeline_shows_what_its_lesson_says() {
         assert_order(&split_vote(0).unwrap(), &["FAULT", "refuses", "refuses", "gives", "is LEADER"]);
         assert_order(&partition(0).unwrap(), &["FAULT", "is LEADER", "works again", "is FOLLOWER"]);
-        assert_order(&lost_release(0).unwrap(), &["command_release", "FAULT", "is TIMEOUT", "it is home"]);
+        assert_order(&lost_release(0).unwrap(), &["command_release", "FAULT", "is TIMEOUT", "the worker returned,"]);
     }
 }

@@ -187,7 +187,8 @@ impl WorkerJobs {
         } else if let Some((_, why)) = closed {
             Some(why.to_owned())
         } else if call {
-            (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"))
+            (self.calls.len() >= MAX_CALLS)
+                .then(|| format!("this worker is already running {MAX_CALLS} calls, which is the limit"))
         } else if self.slot_holders() >= self.slots as usize {
             Some(format!("all {}{SLOTS_BUSY}", self.slots))
         } else if !self.reservations.admits(&needs, self.slots, self.slot_holders()) {

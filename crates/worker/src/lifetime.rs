@@ -152,7 +152,7 @@ impl WorkerMachine {
             return Some(WorkerExitReason::AsPlanned(why));
         }
         Some(WorkerExitReason::NeverServed(
-            state.last_failure.clone().unwrap_or_else(|| "none has answered".to_owned()),
+            state.last_failure.clone().unwrap_or_else(|| "no master answered".to_owned()),
         ))
     }
 
@@ -174,7 +174,7 @@ impl WorkerMachine {
     /// Stops accepting jobs if a new job's hand-back time has already passed.
     pub(super) fn close_if_too_late(&mut self, run: RunTiming, now: Time) {
         if self.lifetime.as_ref().is_some_and(|state| state.hands_back_at(run.stop_duration) <= now) {
-            self.stop_accepting("its time is up", now);
+            self.stop_accepting("its time limit was reached", now);
         }
     }
 
@@ -237,7 +237,7 @@ impl WorkerMachine {
         }
         state.is_stopping = true;
         self.grace = state.exit_deadline().since(now).min(MAX_UPLOAD_TIME);
-        self.stop_accepting("its time is up", now);
+        self.stop_accepting("its time limit was reached", now);
         self.out.notice(WorkerNotice::LifetimeEnded);
     }
 
@@ -261,7 +261,7 @@ impl WorkerMachine {
         due.iter().for_each(|(run, _)| _ = state.runs.remove(run));
         for (run, ran) in due {
             // The master must know that the worker is closed before the slot becomes free.
-            self.stop_accepting("its time is up", now);
+            self.stop_accepting("its time limit was reached", now);
             self.out.output(Output::StopRun { run });
             self.hand_back(run, if ran >= whole / 2 { Cause::Outlasted } else { Cause::TimeUp });
         }
@@ -278,7 +278,7 @@ impl WorkerMachine {
         let Some(state) = self.lifetime.as_mut().filter(|state| state.close_reason.is_none()) else { return };
         state.close_reason = Some(why.to_owned());
         state.idle_since = state.idle_since.and(Some(now));
-        self.out.log(LogLevel::Info, format!("this worker ends: {why}"));
+        self.out.log(LogLevel::Info, format!("this worker is exiting: {why}"));
         if let Some(session) = self.session_mut() {
             // If a welcome is still pending, the change is sent to the master after it.
             session.needs_refresh = true;

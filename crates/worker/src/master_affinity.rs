@@ -36,7 +36,7 @@ impl WorkerMachine {
         if master == self.native_owner() {
             self.begin_cycle(link, now);
         } else {
-            self.give_up("is not joined yet, because the jobs of this worker wait for their own master", now);
+            self.give_up("is skipped for now, because this worker still holds jobs of its own master", now);
         }
     }
 }

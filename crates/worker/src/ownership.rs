@@ -217,10 +217,12 @@ impl WorkerMachine {
         let home = self.ownership.home.as_ref()?;
         match &self.attachment {
             AttachState::Attached(session) if session.address == *home && session.joined => None,
-            AttachState::Attached(session) => Some(format!("it is with {}, but belongs to {home}", session.address)),
+            AttachState::Attached(session) => {
+                Some(format!("the worker is connected to {}, but belongs to {home}", session.address))
+            }
             AttachState::Gone => None,
             AttachState::Detached { .. } | AttachState::Discovering => {
-                Some(format!("it has no master, but belongs to {home}"))
+                Some(format!("the worker is not connected to its master at {home}"))
             }
         }
     }
@@ -230,13 +232,13 @@ impl WorkerMachine {
         let WorkerStateView { phase, master, running, reason } = self.state();
         let mut why = format!("{}: {reason}", phase.as_str());
         if let Some(master) = &master {
-            why.push_str(&format!("; its master is {master}, for which it runs {running}"));
+            why.push_str(&format!("; its master is {master} (running jobs: {running})"));
         }
         match (&self.ownership.owner, &self.ownership.home) {
-            (_, Some(home)) if master.as_ref() == Some(home) => why.push_str("; it is at home there"),
-            (Some(owner), Some(home)) => why.push_str(&format!("; it belongs to {owner}, at home at {home}")),
+            (_, Some(home)) if master.as_ref() == Some(home) => why.push_str("; that is its own master"),
+            (Some(owner), Some(home)) => why.push_str(&format!("; it belongs to {owner} at {home}")),
             (Some(owner), None) => why.push_str(&format!("; it belongs to {owner}")),
-            (None, Some(home)) => why.push_str(&format!("; it is at home at {home}")),
+            (None, Some(home)) => why.push_str(&format!("; its own master is at {home}")),
             (None, None) => {}
         }
         if let Some(loan) = &self.ownership.loan {
@@ -249,7 +251,7 @@ impl WorkerMachine {
             why.push_str(&format!("; lent to {} on loan{id}, {rest}", loan.borrower));
         }
         if let Some(moving) = &self.ownership.moving {
-            why.push_str(&format!("; about to go to {}", moving.target));
+            why.push_str(&format!("; about to move to {}", moving.target));
         }
         why.extend(self.lending_block.as_ref().map(|it| format!("; not lent: {}", it.reason)));
         why
@@ -302,10 +304,8 @@ impl WorkerMachine {
         if master_is_owner {
             // A newer epoch from the owner cancels its earlier command to leave.
             if is_home && terms.epoch > seen && self.ownership.moving.take().is_some() {
-                let text = format!(
-                    "it stays with this master: a newer order, epoch {}, replaces the order to leave",
-                    terms.epoch
-                );
+                let text =
+                    format!("staying with this master: a newer request (epoch {}) cancelled the move", terms.epoch);
                 self.out.log(LogLevel::Info, text.clone());
                 self.out.decision(&self.server_id, text);
             }
@@ -346,7 +346,7 @@ impl WorkerMachine {
         let seen = self.ownership.epoch.unwrap_or_default();
         let lease_end = native.grace.map_or(Time::FAR, |grace| now + grace);
         if native.epoch < seen {
-            let text = format!("an order with epoch {} is ignored: epoch {seen} was seen", native.epoch);
+            let text = format!("ignored an outdated request to move (epoch {}, latest {seen})", native.epoch);
             return self.log_ignored_command(text);
         }
         if order.kind == MoveKind::Return && !is_home {
@@ -376,7 +376,7 @@ impl WorkerMachine {
             self.ownership.home = Some(here);
             self.ownership.loan = None;
             self.ownership.moving = None;
-            let text = format!("it belongs to the master here now, epoch {}", native.epoch);
+            let text = format!("this worker now belongs to its current master (epoch {})", native.epoch);
             self.out.log(LogLevel::Info, text.clone());
             self.out.decision(&self.server_id, text);
             return self.refresh(now);
@@ -384,7 +384,7 @@ impl WorkerMachine {
         let Some(target) = order.target else { return };
         if order.kind == MoveKind::Return {
             self.ownership.home = Some(target.clone());
-            return self.begin_move(target, None, lease_end, "it is sent home", now);
+            return self.begin_move(target, None, lease_end, "returned to its own master", now);
         }
         let loan = native.loan_id.map(|id| {
             let lease = native.lease.unwrap_or_default();
@@ -408,9 +408,9 @@ impl WorkerMachine {
         });
         let is_hosted = is_home && order.target_id.is_some_and(|host| host != native.owner);
         let (home, why) = match &loan {
-            Some(_) => (here, "it is lent"),
-            None if is_hosted => (here, "its master hands it over"),
-            None => (target.clone(), "it has another owner"),
+            Some(_) => (here, "lent by its master"),
+            None if is_hosted => (here, "handed over by its master"),
+            None => (target.clone(), "assigned to another master"),
         };
         self.ownership.home = Some(home);
         self.begin_move(target, loan, lease_end, why, now);
@@ -448,10 +448,12 @@ impl WorkerMachine {
             false => target.or(self.ownership.home.clone()),
         };
         let Some(home) = home else {
-            return self.log_ignored_command("it is sent home, but the order does not say where that is".to_owned());
+            return self.log_ignored_command(
+                "ignored a request to return: the address of this worker's own master is unknown".to_owned(),
+            );
         };
         self.ownership.home = Some(home.clone());
-        self.begin_move(home, None, until, "it is sent home", now);
+        self.begin_move(home, None, until, "returned to its own master", now);
     }
 
     /// Handles a move command from a third-party master that connected to this worker to send it. Returns false if that
@@ -518,13 +520,13 @@ impl WorkerMachine {
                     usage,
                     needs_notice,
                 };
-                self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
+                self.begin_move(target, Some(loan), Time::FAR, "lent by its master", now);
             }
             // Some borrowers return a worker with REDIRECT. Whatever its target, they have stopped using the worker.
             (MoveKind::Redirect, _) if self.ownership.is_lent_to(here) => self.go_home(now),
             (MoveKind::Return, target) if !is_home => {
                 if let Some(home) = self.ownership.home.clone().or(target) {
-                    self.begin_move(home, None, Time::FAR, "it is sent home", now);
+                    self.begin_move(home, None, Time::FAR, "returned to its own master", now);
                 }
             }
             (MoveKind::Redirect, _) => {
@@ -535,7 +537,7 @@ impl WorkerMachine {
             }
             (MoveKind::Return, _) => {
                 self.log_ignored_command(format!(
-                    "RETURN from the master at {here} is ignored: this worker is at home there"
+                    "RETURN from the master at {here} is ignored: that is this worker's own master"
                 ));
             }
         }
@@ -561,13 +563,13 @@ impl WorkerMachine {
             usage,
             needs_notice,
         };
-        self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
+        self.begin_move(target, Some(loan), Time::FAR, "lent by its master", now);
     }
 
     /// Starts moving home, as directed by a third-party borrower.
     pub(super) fn go_home(&mut self, now: Time) {
         if let Some(home) = self.ownership.home.clone().filter(|_| self.ownership.moving.is_none()) {
-            self.begin_move(home, None, Time::FAR, "it is sent home", now);
+            self.begin_move(home, None, Time::FAR, "returned to its own master", now);
         }
     }
 
@@ -581,8 +583,8 @@ impl WorkerMachine {
     pub(super) fn begin_move(&mut self, target: Address, loan: Option<CurrentLoan>, until: Time, why: &str, now: Time) {
         let running = self.jobs.running();
         let rest = if running > 0 { format!(", once its running jobs ({running}) are done") } else { String::new() };
-        self.out.log(LogLevel::Info, format!("goes to {target}{rest}: {why}"));
-        let text = format!("it goes to {target}{rest}: {why}");
+        self.out.log(LogLevel::Info, format!("moving to {target}{rest}: {why}"));
+        let text = format!("moving to {target}{rest}: {why}");
         self.reason = text.clone();
         self.out.decision(&self.server_id, text);
         self.ownership.moving = Some(DeferredMove { target, loan, until });
@@ -615,14 +617,16 @@ impl WorkerMachine {
             return true;
         };
         if at_borrower {
-            let why = format!("its lease of {lease} s is over and was not renewed");
+            let why = format!("its lease of {lease} s expired and was not renewed");
             if let Some(loan) = &mut self.ownership.loan {
                 loan.lease_end = Time::FAR;
             }
             self.begin_move(home, None, now + LEASE_GRACE, &why, now);
         } else {
-            let text =
-                format!("it goes home to {home}: its lease of {lease} s ended before {} accepted it", loan.borrower);
+            let text = format!(
+                "returning to {home}: the lease of {lease} s expired before {} accepted this worker",
+                loan.borrower
+            );
             self.ownership.loan = None;
             self.ownership.next = Some(home);
             self.out.decision(&self.server_id, text);
@@ -653,7 +657,7 @@ impl WorkerMachine {
             && !usage.is_between_tasks(now)
             && let Some(home) = self.ownership.home.clone()
         {
-            let why = format!("{borrower} has had no steady work for it for {} s", Seconds(usage.idle_timeout));
+            let why = format!("{borrower} had no steady work for this worker for {} s", Seconds(usage.idle_timeout));
             self.ownership.reports_return = *needs_notice;
             self.begin_move(home, None, now, &why, now);
         } else if let Some(usage) = self.ownership.usage() {
@@ -674,7 +678,7 @@ impl WorkerMachine {
     fn complete_move(&mut self, now: Time) {
         let Some(DeferredMove { target, loan, .. }) = self.ownership.moving.take() else { return };
         self.set_loan(loan, now);
-        self.leave_master(AttachState::Detached { due: now }, format!("goes to {target}"));
+        self.leave_master(AttachState::Detached { due: now }, format!("moving to {target}"));
         if self.ownership.is_lent_by_third_party(&target) {
             // Back off, because the owner may redirect the worker again each time it returns from a borrower that
             // rejects it.
@@ -704,7 +708,10 @@ impl WorkerMachine {
         let away = self.ownership.home.as_ref().is_some_and(|home| home != address);
         if away && self.ownership.loan.take().is_some() {
             self.ownership.next = self.ownership.home.clone();
-            self.out.decision(&self.server_id, format!("it goes home: its borrower at {address} is lost"));
+            self.out.decision(
+                &self.server_id,
+                format!("lost contact with the borrower at {address}; returning to this worker's own master"),
+            );
         }
     }
 }

@@ -163,7 +163,7 @@ impl WorkerMachine {
             lost_at: Time::ZERO,
             minority_failover: MinorityFailover::default(),
             last_connect_time: Duration::ZERO,
-            reason: "it has just started".to_owned(),
+            reason: "the worker has just started".to_owned(),
             rng: Rng::new(seed),
             next_link: 0,
             out: Outbox::default(),
@@ -266,7 +266,7 @@ impl WorkerMachine {
                 {
                     probes.on_disconnect(&address);
                 }
-                self.on_alive_rejected(&format!("closed the link before it answered: {reason}"), now);
+                self.on_alive_rejected(&format!("closed the connection before it answered: {reason}"), now);
             }
         }
         self.tick(now);
@@ -509,7 +509,7 @@ impl WorkerMachine {
     pub(super) fn attach(&mut self, address: Address, elected: Option<String>, now: Time) {
         let shown = elected.as_ref().map(|name| format!("{} at ", quote(name, MAX_NAME_BYTES))).unwrap_or_default();
         self.log_search(LogLevel::Info, format!("CONNECTING to {shown}{address}"));
-        self.reason = format!("it is connecting to {address}");
+        self.reason = format!("connecting to {address}");
         self.attachment = AttachState::Attached(Box::new(MasterSession::new(address, elected, now)));
         self.connect(now);
     }
@@ -570,8 +570,11 @@ impl WorkerMachine {
             // Count the master's absence from its last message.
             session.disconnected_since = Some(session.last_received);
         }
-        self.out.log(LogLevel::Info, format!("its master has not answered ALIVE for {waited} s: reconnecting"));
-        self.reason = format!("its master has not answered ALIVE for {waited} s");
+        self.out.log(
+            LogLevel::Info,
+            format!("the master has not answered this worker's registration for {waited} s; reconnecting"),
+        );
+        self.reason = format!("the master has not answered this worker's registration for {waited} s");
     }
 
     /// Schedules the next connection after a link was closed on purpose.
@@ -649,11 +652,11 @@ impl WorkerMachine {
         if let (Some((link, SessionStage::Working)), Some(HeldAttempt::Running(_))) =
             (self.session_link(), self.jobs.task())
         {
-            self.send(link, self.jobs.refusal(None, Cause::HandedBack, "the worker stops").body());
+            self.send(link, self.jobs.refusal(None, Cause::HandedBack, "the worker is shutting down").body());
         }
-        self.leave_master(AttachState::Gone, "this worker stops".to_owned());
+        self.leave_master(AttachState::Gone, "this worker is shutting down".to_owned());
         self.out.log(LogLevel::Info, format!("drained: {why}"));
-        self.reason = format!("it has drained: {why}");
+        self.reason = format!("drained: {why}");
         self.out.notice(WorkerNotice::Drained);
     }
 
@@ -717,10 +720,10 @@ impl StateMachine for WorkerMachine {
             self.tick_lifetime(now);
             if let Some(until) = self.drain_deadline().filter(|_| self.attachment != AttachState::Gone) {
                 if self.jobs.is_idle() && !self.waits_for_apps {
-                    return self.finish_drain("nothing runs, and every result is acknowledged");
+                    return self.finish_drain("no jobs are running, and all results were delivered");
                 }
                 if until <= now {
-                    return self.finish_drain("the time to finish is over");
+                    return self.finish_drain("timed out waiting for jobs to finish");
                 }
                 if self.jobs.running() == 0 && !self.waits_for_apps {
                     self.draining = Some(until.min(now + DELIVERY_TIMEOUT));

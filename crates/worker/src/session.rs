@@ -332,7 +332,7 @@ impl WorkerMachine {
                 resources.owner_slots = Some(std::mem::take(&mut slots));
             }
             if resources.lend_slots.is_some() && resources.not_lent.is_none() {
-                resources.not_lent = Some("it has --lend-slots, which its master is too old to count".to_owned());
+                resources.not_lent = Some("its master is too old to support --lend-slots".to_owned());
                 resources.is_only_limited = true;
             }
             resources.time = self.time_left(now);
@@ -410,7 +410,7 @@ impl WorkerMachine {
             | SessionStage::Version1(_)
             | SessionStage::Listening { .. } => {
                 self.schedule_reconnect(now, now);
-                self.reason = format!("the link to its master dropped: {reason}");
+                self.reason = format!("lost the connection to the master: {reason}");
             }
         }
     }
@@ -482,7 +482,7 @@ impl WorkerMachine {
     fn on_job(&mut self, link: LinkId, mut order: JobOrder, now: Time) {
         let Attempt { job_id, attempt } = order.attempt.clone();
         if self.native_link().is_none() {
-            let text = format!("{job_id}, attempt {attempt}, came before the welcome and is ignored");
+            let text = format!("{job_id}, attempt {attempt}, arrived before this worker was registered and is ignored");
             return self.out.log(LogLevel::Warn, text);
         }
         let is_admitted = self.admit_circle(&mut order);
@@ -620,11 +620,11 @@ impl WorkerMachine {
                 if joined && error.retry {
                     self.close(link);
                     self.schedule_reconnect(now, now);
-                    self.reason = format!("its master answered ALIVE with {code}: {detail}");
+                    self.reason = format!("the master refused this worker with {code}: {detail}");
                 } else if !joined && matches!(error.code, ErrorCode::Other(_) | ErrorCode::UnknownTask) {
-                    self.on_alive_rejected(&format!("answered ALIVE with {code}: {detail}"), now);
+                    self.on_alive_rejected(&format!("refused this worker with {code}: {detail}"), now);
                 } else {
-                    self.give_up(&format!("answered ALIVE with {code}: {detail}"), now);
+                    self.give_up(&format!("refused this worker with {code}: {detail}"), now);
                 }
             }
             Some((_, SessionStage::Native { .. })) if error.code == ErrorCode::NotAMaster => {
@@ -690,7 +690,8 @@ impl WorkerMachine {
         if self.job_owner.as_ref() != Some(&owner) {
             let running = self.jobs.running();
             if running > 0 {
-                let text = format!("stops {}, which its former master will run again", counted(running as u64, "job"));
+                let text =
+                    format!("stopping {}, which the previous master will run again", counted(running as u64, "job"));
                 self.out.log(LogLevel::Warn, text);
             }
             if let Some(AssigningMaster::Native(former)) = &self.job_owner {

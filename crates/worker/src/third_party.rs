@@ -131,7 +131,8 @@ impl WorkerMachine {
             session.disconnected_since = None;
             self.reason = format!("master {address} did not answer ALIVE within 5 s");
             if is_new {
-                let text = format!("{}; this worker stays connected, in case that it only pushes tasks", self.reason);
+                let text =
+                    format!("{}; this worker stays connected in case the master sends tasks unasked", self.reason);
                 self.out.log(LogLevel::Warn, text);
             }
             self.poll_with_alive(link, now);
@@ -161,7 +162,7 @@ impl WorkerMachine {
         };
         self.reason = format!("master {} {prefix}{why}", session.address);
         if session.refusals < LOGGED_ROUNDS || session.refusals.is_multiple_of(LOG_EVERY_ROUNDS) {
-            self.out.log(LogLevel::Warn, format!("{}; this worker goes on asking it for work", self.reason));
+            self.out.log(LogLevel::Warn, format!("{}; this worker continues to ask it for work", self.reason));
         }
         session.refusals = session.refusals.wrapping_add(1);
         if let Some(link) = session.link() {

@@ -179,7 +179,8 @@ fn colour(status: &str) -> Color {
 /// Formats the worker counts, the reason why the master is or is not requesting workers, and the loan table.
 fn listing(answer: &LoansAnswer, style: OutputStyle) -> String {
     let LoansAnswer { local, lent, borrowed, asks, .. } = answer;
-    let mut lines = vec![format!("local {local}, lent {lent}, borrowed {borrowed}"), one_line(asks)];
+    let borrowing = format!("this master {}", one_line(asks));
+    let mut lines = vec![format!("local {local}, lent {lent}, borrowed {borrowed}"), borrowing];
     if answer.loans.is_empty() {
         lines.push("no loans now; --totals shows what was lent and borrowed so far".to_owned());
         return lines.join("\n");
@@ -338,7 +339,7 @@ mod tests {
 
     fn answer(loans: Vec<LoanView>, more: bool) -> LoansAnswer {
         let server_id = ServerId::new("m").unwrap();
-        LoansAnswer { server_id, local: 3, lent: 0, borrowed: 2, asks: "asks nobody".to_owned(), loans, more }
+        LoansAnswer { server_id, local: 3, lent: 0, borrowed: 2, asks: "is not borrowing".to_owned(), loans, more }
     }
 
     fn page(ids: &[&str], more: bool) -> ScriptStep {
@@ -378,7 +379,7 @@ mod tests {
         let text = listing(&answer(loans, false), PLAIN);
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        assert_eq!(lines[..3], ["local 3, lent 0, borrowed 2", "asks nobody", ""]);
+        assert_eq!(lines[..3], ["local 3, lent 0, borrowed 2", "this master is not borrowing", ""]);
         assert_eq!(lines[3], "LOAN WAY WORKER PEER STATUS EPOCH LEASE AGE DONE REASON");
         assert_eq!(lines[4], "a-1 IN 22033f58 790ef0b8 ACTIVE 0.1.1 3.8 s 1.2 s 11 it works here");
         assert_eq!(lines[5], "a-2 OUT 22033f58 790ef0b8 ENDED 0.1.1 1.2 s it works here");

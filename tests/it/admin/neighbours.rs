@@ -159,9 +159,10 @@ fn a_limit_to_methods_holds_for_the_jobs_of_both_clusters() {
         let alpha = NeighbourCluster::alpha(SECRET);
         let beta = alpha.invite(token, SECRET, parts);
         let (strict, other) = if parts.is_empty() { (&alpha, &beta) } else { (&beta, &alpha) };
-        for (lender, borrower, words) in
-            [(strict, other, "does not allow `sleep.run`"), (other, strict, "may not get jobs of `sleep.run`")]
-        {
+        for (lender, borrower, words) in [
+            (strict, other, "does not allow `sleep.run`"),
+            (other, strict, "is not allowed to run jobs of `sleep.run`"),
+        ] {
             let _worker = lender.worker();
             let job = borrower.submit(LONG_JOB);
             borrower.assert_runs_job();
@@ -377,9 +378,9 @@ fn the_owner_sees_who_runs_what_and_remembers_it_and_a_user_sees_none_of_it() {
     wait_until("beta to miss alpha", || beta.ok("status", "").contains("is not connected"));
     beta.master.process.kill();
     alpha.restart();
-    assert!(alpha.ok("member ls", "").contains("beta: it has not called for"));
+    assert!(alpha.ok("member ls", "").contains("beta: last connected"));
     let why = alpha.ok("why", "beta");
-    assert!(why.starts_with("neighbour: beta is not connected: it has not called for"), "{why}");
+    assert!(why.starts_with("neighbour: beta is not connected: last connected"), "{why}");
     alpha.site.token("bo", "--role user --subject bo");
     for command in ["job ls", "history"] {
         assert!(alpha.ok(command, "").contains("sleep 4321"), "{command}");

@@ -195,7 +195,7 @@ fn a_master_without_a_disk_stores_no_copies() {
         let mut client = crate::support::client::LineClient::connect(first.node.port).unwrap();
         client.send(format!("{request}\n").as_bytes()).unwrap();
         waiting.push(client);
-        first.node.process.stderr.text().contains("stores no copies: it keeps its jobs in memory only")
+        first.node.process.stderr.text().contains("cannot store job copies: it keeps its jobs in memory only")
     });
     assert_eq!(first.count("QUEUED"), 0, "nothing was accepted");
 }

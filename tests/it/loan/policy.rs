@@ -127,7 +127,7 @@ fn after_loan_end_a_worker_is_not_lent_until_it_is_resumed() {
     wait_until("the guest to begin", || desk.site.path("began").exists());
     desk.beta.node.ok("loan end desk");
     wait_until("the job to be back", || desk.alpha.count("QUEUED") == 1);
-    desk.wait_explained("an operator has ended its loans");
+    desk.wait_explained("an administrator paused lending");
     desk.beta.node.ok("member resume desk");
     assert_eq!(desk.alpha.result(&job)["STATUS"], "OK");
 }

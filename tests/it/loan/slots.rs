@@ -24,7 +24,7 @@ fn a_single_job_runs_on_the_free_slot_of_a_peers_busy_worker() {
     let first = pair.gated(&pair.alpha, "first");
     let second = pair.gated(&pair.alpha, "second");
     pair.wait_starts("first", 1);
-    wait_why(&pair.alpha, &second, "beta is asked, and has no free slot for it");
+    wait_why(&pair.alpha, &second, "beta was asked, but has no free slot for it");
     assert!(why(&pair.alpha, &second).starts_with("waits: no worker"), "{}", why(&pair.alpha, &second));
     let borrowed = pair.alpha.ask(&json!({"TASK": "LOANS"}));
     let lent = pair.beta.ask(&json!({"TASK": "LOANS"}));
@@ -46,7 +46,7 @@ fn a_guest_job_is_stopped_for_the_owner_and_keeps_its_attempt() {
     pair.wait_starts("guest", 1);
     pair.gated(&pair.beta, "own");
     pair.wait_starts("own", 1);
-    wait_why(&pair.alpha, &guest, "which does not count: it was stopped for a job of the owner");
+    wait_why(&pair.alpha, &guest, "(attempt not counted): it was stopped for a job of the owner");
     pair.open("guest");
     pair.open("own");
     assert_eq!(pair.alpha.result(&guest)["STATUS"], "OK");
@@ -208,7 +208,7 @@ fn guest_jobs_continue_through_an_orderly_restart_of_either_master() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_job_that_was_recalled_twice_waits_for_its_own_farm_or_else_pauses() {
-    for (has_home, reason) in [(true, "it stays on workers of this master"), (false, "it was recalled 2 times")] {
+    for (has_home, reason) in [(true, "it stays on workers of this master"), (false, "the job was recalled 2 times")] {
         let pair = MasterPair::start(1, &["--grace", "0.1"]);
         let _own = has_home.then(|| {
             let own = worker_in(&pair.dir, &pair.alpha, "a1", "1");
@@ -234,6 +234,6 @@ fn a_job_with_which_three_lenders_have_vanished_is_buried_if_it_cannot_run_at_ho
         pair.wait_starts("guest", nth);
         pair.beta.crash();
     }
-    wait_why(&pair.alpha, &guest, "3 lenders have vanished while they ran it");
+    wait_why(&pair.alpha, &guest, "3 lenders were lost while running the job");
     assert_eq!(pair.alpha.result(&guest)["STATUS"], "BURIED");
 }

@@ -30,7 +30,7 @@ fn a_drained_worker_finishes_its_job_and_gets_nothing_until_it_is_resumed() {
     let waiting = master.submit("sleep", json!({"ms": 1}));
     assert_eq!(master.result(&running)["STATUS"], "OK");
     assert!(master.node.ok(&format!("why {waiting}")).contains("is draining"));
-    assert!(master.node.ok("why w").contains("DRAINING: an operator has drained it"));
+    assert!(master.node.ok("why w").contains("DRAINING: an administrator drained the worker"));
     assert_eq!(master.ask(&json!({"TASK": "CALL", "SERVICE": "sleep", "PARAMS": {"ms": 1}}))["RESPONSE"], "ERROR");
     master.node.ok("resume w");
     assert_eq!(master.result(&waiting)["STATUS"], "OK");

@@ -194,7 +194,7 @@ fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
         let jobs = [(); 3].map(|()| gate.submit(borrower));
         wait_job(borrower, &jobs[0], "RUNNING");
         let drain = start(owner, &format!("drain {drained} --wait"));
-        wait_for_stderr(&drain, if drained == "m1" { "1 borrowed worker to go home" } else { "lent" });
+        wait_for_stderr(&drain, if drained == "m1" { "1 borrowed worker to be returned" } else { "lent" });
         gate.open();
         finished(drain);
         assert_eq!(job(borrower, &jobs[0]), ("OK".to_owned(), 1), "{drained}");

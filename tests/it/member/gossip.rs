@@ -96,9 +96,9 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
 
     let why = || ask(&near, json!({"TASK": "WHY", "PEER": "far"})).to_string();
     far.process.signal(Signal::STOP);
-    wait_until("a suspicion", || why().contains("far is suspected by "));
+    wait_until("a suspicion", || why().contains(" suspects that far is down"));
     far.process.signal(Signal::CONT);
-    wait_until("its refutation", || why().contains("far has refuted the suspicion of "));
+    wait_until("its refutation", || why().contains("far responded after "));
     far.process.kill();
     // Otherwise the worker would eventually move to another master, and offer its service there.
     worker.kill();

@@ -72,7 +72,7 @@ fn a_pipeline_runs_on_lent_slots_after_a_restart_and_without_its_client() {
     fixture.node("each --batch process --after split --detach 'bin/turn < {} > out; rm part-*; echo {}' ::: part-aa part-ab part-ac");
     let merge = fixture.submit("--after process shell.run -- sh -c 'cat after/process/*/out after/process.stdout; ls'");
     pair.alpha.crash();
-    wait_why(&pair.alpha, &merge, "0 of the 3 jobs of batch `process` are OK");
+    wait_why(&pair.alpha, &merge, "0 of the 3 jobs of batch `process` have succeeded");
     pair.restart_worker();
     assert_eq!(printed(&pair.alpha, &merge), "2\n1\n4\n3\n6\n5\npart-aa\npart-ab\npart-ac\nafter\n");
 }
@@ -111,7 +111,7 @@ fn waiting_clients_name_a_failed_dependency_and_end_after_its_retry() {
         let log = fixture.path(&format!("log{nth}"));
         (fixture.command(lines[nth]).stderr(File::create(&log).unwrap()).spawn().unwrap(), log)
     });
-    let advice = format!("job {failing} of batch `first` has failed; to go on: node batch retry first --failed");
+    let advice = format!("job {failing} of batch `first` has failed; to continue: mutirao batch retry first --failed");
     for (_, log) in &clients {
         wait_until("the advice", || fs::read_to_string(log).unwrap().contains(&advice));
     }
@@ -174,7 +174,7 @@ fn a_replicated_pipeline_continues_with_its_files_after_the_loss_of_its_master()
     let last =
         fixture.submit(&format!("--copies 2 --after {writer} --after late shell.run -- cat file after/late.stdout"));
     first.node.process.kill();
-    wait_why(&second, &last, "0 of the 1 jobs of batch `late` are OK");
+    wait_why(&second, &last, "0 of the 1 jobs of batch `late` have succeeded");
     let _worker = worker_in(&fixture.directory, &second, "w2", "1");
     assert_eq!(printed(&second, &last), "kept\nlate\n");
 }
@@ -197,7 +197,10 @@ fn nobody_gets_outputs_that_its_token_does_not_let_it_read() {
     for name in ["b", "ana__b", &of_ana] {
         bob.fails(&format!("submit --after {name} shell.run -- true"), "there is no such job or batch");
         fs::write(bob.path("jobs"), json!({"SERVICE": "shell", "AFTER": name}).to_string()).unwrap();
-        bob.fails("submit --file jobs", &format!("`AFTER` names `{name}`, which is no job or batch here"));
+        bob.fails(
+            "submit --file jobs",
+            &format!("the job depends on `{name}`, which is not a job or batch on this master"),
+        );
     }
     bob.node("each --batch b --detach echo ::: bob");
     assert_eq!(bob.node("submit --after b --wait shell.run -- cat after/b.stdout"), "bob\n");

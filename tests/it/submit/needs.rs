@@ -37,7 +37,7 @@ fn each_gpu_has_one_job_also_across_a_restart_of_the_master() {
     pair.wait_starts("one", 1);
     pair.wait_starts("two", 1);
     pair.beta.crash();
-    wait_why(&pair.beta, &jobs[2], "it needs gpu, and room is kept for it on worker g");
+    wait_why(&pair.beta, &jobs[2], "it needs gpu, which is being reserved on worker g");
     for (name, job, printed) in [("two", 1, "7 1\n"), ("three", 2, "7 1\n"), ("one", 0, "5 1\n")] {
         pair.open(name);
         assert_eq!(pair.beta.result(&jobs[job])["RESULT"]["STDOUT"], printed, "job {name}");
@@ -72,9 +72,9 @@ fn a_large_guest_is_not_overtaken_by_small_ones_and_yields_to_the_owner() {
     pair.gated(&pair.alpha, "first");
     pair.wait_starts("first", 1);
     let large = gated(&pair, &pair.alpha, "large", json!({"SLOTS": 2}));
-    wait_why(&pair.alpha, &large, "beta is asked");
+    wait_why(&pair.alpha, &large, "beta was asked");
     let small = pair.gated(&pair.alpha, "small");
-    wait_why(&pair.alpha, &small, "beta is asked");
+    wait_why(&pair.alpha, &small, "beta was asked");
     pair.open("first");
     pair.wait_starts("large", 1);
     assert_eq!(pair.starts("small"), 0);

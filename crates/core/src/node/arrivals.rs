@@ -686,8 +686,8 @@ mod tests {
         let mut fixture = ArrivalsFixture::new();
         assert!(!borrowing_status_with(&mut fixture, 0).contains("--capacity"));
         let asks = borrowing_status_with(&mut fixture, 10);
-        let reason = "SERVER_2, a program of the classroom, is asked for workers only above the capacity of 100 waiting \
-                      jobs; --capacity N lowers it";
+        let reason = "SERVER_2, a third-party master, is asked for workers only above the capacity of 100 waiting \
+            jobs; --capacity N lowers it";
         assert!(asks.ends_with(reason), "{asks}");
     }
 
@@ -744,7 +744,7 @@ mod tests {
         fixture.link(6, "10.0.0.9:40000");
         fixture.alive(6, "W", Some("STRANGER"));
         fixture.advance(11_000);
-        assert!(fixture.logged.iter().any(|text| text.starts_with("STRANGER is not told")), "{:?}", fixture.logged);
+        assert!(fixture.logged.iter().any(|text| text.starts_with("could not tell STRANGER")), "{:?}", fixture.logged);
         assert!(!fixture.logged.iter().any(|text| text.contains("notify_worker_returned to")));
     }
 

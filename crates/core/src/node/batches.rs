@@ -45,7 +45,7 @@ impl BatchHandler<'_> {
             return Err(ErrorAnswer::new(
                 "BATCH",
                 ErrorCode::Busy,
-                "too many changes wait for the disk; nothing was changed",
+                "too many changes are waiting to be written to the disk; nothing was changed",
             ));
         }
         let mut answer = self.queue.change_batch(change, now)?;
@@ -80,7 +80,7 @@ impl BatchHandler<'_> {
             std::mem::take(&mut self.value_clients.has_internal_write_failed) || self.queue.disk().is_failing();
         while let Some((ticket, reply, answer)) = self.batch_sync.waiting.front_mut() {
             if has_failed {
-                let detail = "the disk refuses to write, so a crash would undo the change; send it again later";
+                let detail = "cannot write to the disk, so a crash would undo the change; send it again later";
                 self.outbox.reply_error(reply, ErrorAnswer::new("BATCH", ErrorCode::StoreFailed, detail));
             } else if self.queue.disk().has_written(*ticket) && self.value_clients.internal_writes.is_empty() {
                 self.outbox.reply(reply, Body::BatchAnswer(Box::new(std::mem::take(answer))));

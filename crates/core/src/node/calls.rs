@@ -35,7 +35,7 @@ impl CallHandler<'_> {
                 true => format!("the method `{method}` of `{service}`"),
                 false => format!("the service `{service}`"),
             };
-            missing = format!("no node or worker that is ALIVE offers {what}; CALL without fields lists what there is");
+            missing = format!("no connected node or worker offers {what}; `mutirao call` lists the available services");
         }
         self.calls.begin(reply, call, candidates, missing, now);
     }
@@ -195,7 +195,7 @@ impl CallHandler<'_> {
             }
             Body::BroadcastAnswer(answer) => self.calls.on_peer_results(call, *answer),
             Body::Redirect(redirect) => {
-                let detail = format!("it is busy and sends calls on to {}", redirect.target);
+                let detail = format!("the node is busy and redirects calls to {}", redirect.target);
                 self.calls.on_refusal(call, ErrorAnswer::new("CALL", ErrorCode::Busy, detail), now);
             }
             Body::Error(error) => match error.code {
@@ -243,8 +243,11 @@ impl CallHandler<'_> {
                 let attempt = Attempt { job_id: call.job_id(), attempt: 1 };
                 let order = JobOrder { attempt, call: true, service, method, params, timeout, output: Watch::No };
                 if !self.farm.call(worker, order, now) {
-                    let error =
-                        ErrorAnswer::new("CALL", ErrorCode::NoService, "that worker is gone or has too many calls");
+                    let error = ErrorAnswer::new(
+                        "CALL",
+                        ErrorCode::NoService,
+                        "that worker is disconnected or has too many calls",
+                    );
                     self.calls.on_refusal(call, error, now);
                 }
             }

@@ -19,7 +19,7 @@ use super::subjects::{MasterDirectory, WorkerSide};
 const SHELL: &str = "shell";
 
 /// The hint that tells the operator how to allow commands anyway.
-const ALLOW_EXEC_HINT: &str = "start the worker with --allow-exec-from-anybody to run them all the same";
+const ALLOW_EXEC_HINT: &str = "start the worker with --allow-exec-from-anybody to run them anyway";
 
 /// The state that determines whether a worker runs commands and app instances.
 #[derive(Debug, Default)]

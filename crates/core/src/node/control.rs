@@ -76,7 +76,7 @@ impl ControlHandler<'_> {
             }
             ControlAction::Drain if !is_stored => {
                 self.farm.set_drained(&id, true);
-                Ok("is drained until it is sent home: it finishes its jobs, and gets no new ones here")
+                Ok("is drained until it is returned: it finishes its jobs, and gets no new ones here")
             }
             ControlAction::Drain => Ok(self.drain(&id, &mark, now)),
             ControlAction::Resume => {
@@ -117,7 +117,7 @@ impl ControlHandler<'_> {
             self.farm.end_quarantine(&it.worker);
         }
         let resumed = named.pop()?;
-        let detail = format!("{} is resumed: it gets the jobs again that have failed there", resumed.name);
+        let detail = format!("{} is resumed: it may again get the kinds of jobs that failed there", resumed.name);
         Some(ControlAnswer { worker: resumed.worker, detail, safe: false, address: None })
     }
 
@@ -153,7 +153,7 @@ impl ControlHandler<'_> {
         if mark.master {
             return "is drained: it accepts no jobs, finishes those that it has, and hands over its workers and its leadership";
         }
-        let why = "an operator has drained it";
+        let why = "an administrator drained the worker";
         let is_returning = match mark.at {
             // The worker's borrower does not honour this drain mark, so recall the worker.
             Some(_) => {
@@ -162,14 +162,14 @@ impl ControlHandler<'_> {
             None => self.recall_worker(id, why, now),
         };
         match is_returning {
-            Some(true) => "is drained: it is called home, and gets no jobs there",
-            Some(false) => "is drained once it is home: its borrower does not understand recalls",
+            Some(true) => "is drained: it is being recalled, and gets no new jobs",
+            Some(false) => "is drained once it returns: its borrower does not support recalls",
             None => "is drained: it finishes its jobs, and gets no new ones",
         }
     }
 
     fn release(&mut self, worker: &ServerId, now: Time) -> ControlOutcome {
-        let why = "an operator has released it";
+        let why = "an administrator released the worker";
         let loans = self.loans.as_mut();
         let ended = loans.and_then(|it| {
             it.recall_for_operator(worker, why, now).or_else(|| it.return_worker(worker, why, now).map(Ok))
@@ -252,7 +252,7 @@ impl ControlHandler<'_> {
         let (code, detail) = match found.len() {
             0 => (
                 ErrorCode::NotFound,
-                format!("no worker or master `{query}` is known here; WORKERS and NODES list them"),
+                format!("no worker or master `{query}` is known here; `mutirao member ls` lists them"),
             ),
             1 => return Ok(found.pop_first().expect("there is one")),
             count => {

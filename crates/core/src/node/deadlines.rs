@@ -85,8 +85,8 @@ impl TickMonitor {
             if stuck.ticks >= LOG_AFTER_TICKS && !stuck.logged {
                 stuck.logged = true;
                 warning = Some(format!(
-                    "bug: {what}. It is run once a second at most from here on and may not work; everything else goes on. \
-                     Please report this line. A restart of this node may help"
+                    "bug: {what}. That component now runs at most once a second and may not work; the others are \
+                     unaffected. Please report this line. A restart of this node may help"
                 ));
             }
             self.stall = Some(what);
@@ -112,7 +112,9 @@ impl Node {
             self.progress.compensated_until = now;
             self.compensate_for_suspend(lost, now);
             let lost = Seconds(lost);
-            let text = format!("this process was suspended for {lost} s; this time does not count as silence of peers");
+            let text = format!(
+                "this process was suspended for {lost} s; this time does not count towards the timeouts of peers"
+            );
             self.outbox.log(LogLevel::Info, text);
         }
         self.own.now = now;

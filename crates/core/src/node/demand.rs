@@ -270,8 +270,8 @@ mod tests {
         let answers = exchange(&mut node, 4, Body::Why(Box::new(WhyQuery::Peer("A".to_owned()))), at(1_010));
         let [Body::WhyAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
         let why = answer.why.as_deref().unwrap();
-        let expected = "not saturated: 5 jobs waiting, capacity=2, release=1; for workers it asks nobody yet: 5 jobs waiting are above \
-                        capacity=2, but not yet for 2.0 s";
+        let expected = "not overloaded (5 jobs waiting, capacity=2, release=1); it is not borrowing yet: \
+            5 jobs waiting, above capacity=2 for less than 2.0 s";
         assert!(why.ends_with(expected), "{why}");
         submit(&mut node, "query", at(1_011));
         let answers = exchange(&mut node, 4, Body::Loans { after: None }, at(1_012));

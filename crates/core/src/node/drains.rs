@@ -68,7 +68,8 @@ impl ControlHandler<'_> {
             (false, false) => self.farm.set_drained(id, false),
         }
         if was_drained != self.drains.has_master(own_id) {
-            let text = if drained { "is drained: it accepts no jobs until `node member resume`" } else { "is resumed" };
+            let text =
+                if drained { "is drained: it accepts no jobs until `mutirao member resume`" } else { "is resumed" };
             self.outbox.log(LogLevel::Info, format!("this master {text}"));
             self.handover.due = Some(now);
         }
@@ -98,7 +99,8 @@ impl NodeOutbox {
     /// Answers `CONTROL`. If the change could not be persisted, `unstored` gives the reason.
     pub(super) fn answer_control(&mut self, reply: &Reply, mut answer: Box<ControlAnswer>, unstored: Option<&String>) {
         if let Some(why) = unstored {
-            answer.detail += &format!("; but only this master knows that, and only until it restarts: {why}");
+            answer.detail +=
+                &format!("; the change was not stored, so it applies only to this master until it restarts: {why}");
         }
         self.reply(reply, Body::ControlAnswer(answer));
     }

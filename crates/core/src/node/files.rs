@@ -61,7 +61,11 @@ pub(super) fn supports_files(service: &ServiceName) -> bool {
 /// Refuses files for the services of third-party workers, which would run the job without them.
 pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnswer> {
     options.files.as_ref().filter(|set| !is_optional(set.as_str()) && !supports_files(&submit.service))?;
-    Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, format!("the service `{}` takes no FILES", submit.service)))
+    Some(ErrorAnswer::new(
+        "SUBMIT",
+        ErrorCode::BadField,
+        format!("the service `{}` does not accept files", submit.service),
+    ))
 }
 
 impl JobHandler<'_> {

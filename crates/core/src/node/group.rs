@@ -104,8 +104,8 @@ impl GroupHandler<'_> {
         let task = body.task();
         let error =
             if self.own.stopped { Some(stopping_error(task)) } else { not_a_master(self.worker.as_deref(), task) };
-        let error =
-            error.unwrap_or_else(|| ErrorAnswer::new(task, ErrorCode::NoGroup, "this node takes no part in agreement"));
+        let error = error
+            .unwrap_or_else(|| ErrorAnswer::new(task, ErrorCode::NoGroup, "this node is not in a consensus group"));
         self.outbox.answer(link, id, Body::Error(Box::new(error)));
     }
 

@@ -143,6 +143,6 @@ pub(super) fn auth_answer_without_secret(request: &Body) -> Body {
     if let Body::AuthQuestion = request {
         return Body::AuthAnswer(Box::new(AuthAnswer { permissions: Permission::ALL.to_vec(), subject: None }));
     }
-    let detail = "this node has no secret, so it knows no tokens; start it with --secret-file";
+    let detail = "this node has no secret, so it cannot check tokens; start it with --secret-file";
     Body::Error(Box::new(ErrorAnswer::new("AUTH", ErrorCode::WrongState, detail)))
 }

@@ -64,7 +64,7 @@ impl HistoryHandler<'_> {
                 (Status::Unknown, _) => "it has never answered",
                 (Status::Timeout, _) => "it does not answer heartbeats",
                 (Status::Left, _) => "it has left",
-                (Status::Alive, None) => "it is another program, which keeps no history",
+                (Status::Alive, None) => "it is a third-party program, which keeps no history",
                 (Status::Alive, Some(_)) => "there is no connection to it",
             };
             let name = peer.name.unwrap_or(peer.key);

@@ -68,7 +68,7 @@ impl JobIntake<'_> {
         }
         let better = self.availability().redirect_target(self.load, |at| self.outbox.can_reach(link, at))?;
         let target = better.address.clone();
-        let reason = format!("saturated and without borrowed workers for more than {} s", REDIRECT_AFTER.as_secs());
+        let reason = format!("overloaded and without borrowed workers for more than {} s", REDIRECT_AFTER.as_secs());
         Some(Body::Redirect(Box::new(Redirect { task: "SUBMIT".to_owned(), target, hops: submit.hops + 1, reason })))
     }
 

@@ -91,7 +91,7 @@ impl JobHandler<'_> {
                 "master {master} has a copy of the job, but is too old to change it; upgrade it, or submit a new job"
             )
         } else if let Some(service) = service.filter(|it| retry.files.is_some() && !super::files::supports_files(it)) {
-            format!("the service `{service}` takes no FILES")
+            format!("the service `{service}` does not accept files")
         } else {
             return Ok(());
         };
@@ -103,7 +103,7 @@ impl JobHandler<'_> {
         let found = self.queue.find(job);
         if found.is_none() {
             let detail = match job {
-                JobRef::Id(id) => format!("there is no job `{id}` here; it may be another master's, or forgotten"),
+                JobRef::Id(id) => format!("there is no job `{id}` here; it may be on another master, or have expired"),
                 JobRef::Key(key) => format!("there is no job with the key `{}` here", mutirao_wire::quote(key, 80)),
             };
             let mut error = ErrorAnswer::new(task, ErrorCode::NotFound, detail);
@@ -137,8 +137,7 @@ impl JobHandler<'_> {
     /// last indefinitely.
     fn store_failed_error(&self, number: JobNumber, task: JobTask) -> Option<ErrorAnswer> {
         let reason = mutirao_wire::quote(self.queue.report().why_unstored(number)?, mutirao_wire::MAX_QUOTE);
-        let detail =
-            format!("the disk refuses to write the result of the job: {reason}; ask again when the disk works");
+        let detail = format!("cannot write the job's result to the disk: {reason}; ask again when the disk works");
         Some(ErrorAnswer::new(task.as_str(), ErrorCode::StoreFailed, detail))
     }
 
@@ -155,13 +154,14 @@ impl JobHandler<'_> {
                 format!("the result of job {id} is not on the disk yet; ask again")
             }
             JobTask::Submit if !self.queue.jobs().has_key(number) => format!(
-                "the job may still be accepted, as {id}: ask for its RESULT; without a KEY, the same line would make another"
+                "the job may still be accepted, as {id}; check its status first, because resubmitting without a key \
+                 could run it twice"
             ),
             JobTask::Submit | JobTask::Result => {
                 format!("the job may still be accepted, as {id}; ask again with its KEY or JOB_ID")
             }
             JobTask::Cancel | JobTask::Bury | JobTask::Kick => {
-                format!("what was done to job {id} is not written yet, and a crash would undo it; ask for its RESULT")
+                format!("the change to job {id} is not written yet, and a crash would undo it; check the job's status")
             }
         };
         let mut error = ErrorAnswer::new(task.as_str(), ErrorCode::StoreSlow, format!("{problem}; {state}"));
@@ -202,7 +202,7 @@ impl JobHandler<'_> {
         }
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
         let Some(mut answer) = self.queue.report().shown_view(number, now, false).map(answer) else {
-            let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
+            let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job is no longer stored");
             error.retry = false;
             return self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
         };
@@ -306,7 +306,12 @@ impl JobHandler<'_> {
                 self.assignments.may_assign = true;
             }
             QueueNotice::SpeculationLost { attempt, worker } => {
-                self.farm.stop_guest(&worker, &attempt, "it is speculative, and not needed any more".to_owned(), now);
+                self.farm.stop_guest(
+                    &worker,
+                    &attempt,
+                    "this second copy of the job is no longer needed".to_owned(),
+                    now,
+                );
                 self.assignments.may_assign = true;
             }
             QueueNotice::Ended { job, kind, mut detail, worker } => {
@@ -339,7 +344,7 @@ impl JobHandler<'_> {
         let open = counts.queued + counts.delayed;
         let kept = counts.ok + counts.nok + counts.cancelled + counts.buried;
         if open + kept > 0 {
-            let text = format!("restored {open} waiting jobs and {kept} ended ones");
+            let text = format!("restored {open} waiting jobs and {kept} finished ones");
             self.outbox.log(LogLevel::Info, text);
         }
         self.assignments.may_assign = true;

@@ -32,7 +32,7 @@ pub(super) const LEDGER_CHECK_DELAY: Duration = Duration::from_secs(1);
 pub(super) fn explain_borrowing(loans: &WorkerLoans, slots: Option<&SlotLoans>, now: Time) -> String {
     match slots.filter(|slots| slots.policy().rule == LendingRule::Slots) {
         Some(slots) if loans.is_asking() => {
-            format!("{}; for whole workers it {}", slots.describe_borrowing(), loans.describe_borrowing(now))
+            format!("{}; as for whole workers, it {}", slots.describe_borrowing(), loans.describe_borrowing(now))
         }
         Some(slots) => slots.describe_borrowing(),
         None => loans.describe_borrowing(now),
@@ -52,10 +52,7 @@ pub(super) fn why_no_third_party(registry: &Registry, load: &LoadMonitor) -> Opt
         true => format!("when more than {capacity} jobs have waited for {} s (--hold)", Seconds(load.config().hold)),
         false => format!("only above the capacity of {capacity} waiting jobs; --capacity N lowers it"),
     };
-    Some(format!(
-        "{}, a program of the classroom, is asked for workers {rule}",
-        quote(&third_party.name, MAX_NAME_BYTES)
-    ))
+    Some(format!("{}, a third-party master, is asked for workers {rule}", quote(&third_party.name, MAX_NAME_BYTES)))
 }
 
 impl Lending<'_> {
@@ -266,7 +263,7 @@ impl Lending<'_> {
                     _ => ProposalFailure::Unknown(why),
                 })
             }
-            _ => Err(ProposalFailure::Unknown("the group gave another answer".to_owned())),
+            _ => Err(ProposalFailure::Unknown("unexpected answer from the consensus group".to_owned())),
         };
         loans.on_proposal_result(ProposalId(mark - ADOPTION_REQUEST), outcome, now);
     }

@@ -112,7 +112,8 @@ impl ControlHandler<'_> {
     /// Recalls this master's lent workers, because their leases could not be renewed once it is off.
     fn recall_lent(&mut self, now: Time) {
         let lent: Vec<ServerId> = self.loans.iter().flat_map(|loans| loans.lent()).map(|(id, _)| id.clone()).collect();
-        let is_returning = |worker: &&ServerId| self.recall_worker(worker, "its owner is drained", now) == Some(true);
+        let is_returning =
+            |worker: &&ServerId| self.recall_worker(worker, "the worker's own master is drained", now) == Some(true);
         self.maintenance.recalled = lent.iter().filter(is_returning).count();
     }
 
@@ -225,8 +226,8 @@ impl RemainingDuties<'_> {
             (running, "running job", ""),
             (runnable, "queued job", ""),
             (lost, "job", " that cannot run now and would be lost, because this master keeps jobs in memory"),
-            (self.maintenance.recalled as u64, "lent worker", " to come home"),
-            (borrowed as u64, "borrowed worker", " to go home"),
+            (self.maintenance.recalled as u64, "lent worker", " to return"),
+            (borrowed as u64, "borrowed worker", " to be returned"),
             (moving as u64, "worker", " to move to another master"),
         ];
         let present = all.into_iter().filter(|(count, ..)| *count > 0);
@@ -236,14 +237,14 @@ impl RemainingDuties<'_> {
             duties.push("its workers to reconnect after its restart".to_owned());
         }
         if self.queue.disk().is_writing() {
-            duties.push("its disk".to_owned());
+            duties.push("its disk writes to finish".to_owned());
         }
         let is_copying = self.replicator.as_ref().is_some_and(|replicator| replicator.is_sending());
         if is_copying {
             duties.push("another master to store the copies of its jobs".to_owned());
         }
         if self.can_transfer_leadership() {
-            duties.push("another master to take the lead".to_owned());
+            duties.push("another master to become the leader".to_owned());
         }
         if let Some(absent) = self.absent_voters().filter(|absent| !absent.is_empty()) {
             duties.push(format!("{} to come back, or the group would lose its majority", absent.join(" or ")));

@@ -101,7 +101,7 @@ impl<'a> ClusterMembers<'a> {
         let mut nodes: Vec<NodeEntry> = all.into_iter().filter(|entry| asked(entry) && after(entry)).collect();
         let one = query.server_id.is_some() || query.address.is_some() || query.name.is_some();
         if one && nodes.is_empty() && query.after.is_none() {
-            let detail = "no such node in the registry; NODES without fields lists all";
+            let detail = "no such node is known; `mutirao member ls` lists them";
             return Body::Error(Box::new(ErrorAnswer::new("NODES", ErrorCode::NotFound, detail)));
         }
         let more = nodes.len() > NODES_PAGE;
@@ -173,8 +173,8 @@ impl<'a> ClusterMembers<'a> {
         let rest = match member.state {
             State::Alive => return "alive according to gossip".to_owned(),
             State::Left => return format!("said goodbye {} s ago", Seconds(now.since(member.since))),
-            State::Suspect | State::Refused => "it may still refute that",
-            State::Timeout => "it did not refute that in time",
+            State::Suspect | State::Refused => "may be down, waiting for a response",
+            State::Timeout => "it did not respond in time",
         };
         let when = member.suspicion.as_ref().map_or(member.since, |(_, when)| *when);
         format!("suspected by {} {} s ago; {rest}", self.accuser_of(member), Seconds(now.since(when)))
@@ -292,11 +292,11 @@ impl Peers<'_> {
         let name = &member.profile.name;
         let by = self.members().accuser_of(member);
         let text = match (member.state, before) {
-            (State::Suspect, _) => format!("{name} is suspected by {by}: it did not answer a probe"),
-            (State::Refused, _) => format!("{name} is suspected by {by}: it no longer listens at its address"),
-            (State::Timeout, _) => format!("{name} did not refute the suspicion of {by} in time"),
+            (State::Suspect, _) => format!("{by} suspects that {name} is down: it did not answer a probe"),
+            (State::Refused, _) => format!("{by} suspects that {name} is down: it no longer listens at its address"),
+            (State::Timeout, _) => format!("{name} did not respond in time after {by} suspected it was down"),
             (State::Alive, Some(before)) if before.state != State::Left => {
-                format!("{name} has refuted the suspicion of {}", self.members().accuser_of(before))
+                format!("{name} responded after {} suspected it was down", self.members().accuser_of(before))
             }
             _ => return,
         };

@@ -537,12 +537,12 @@ impl Node {
         if self.own.stopped {
             return;
         }
-        self.outbox.event(EventKind::Stopping, None, None, "this node stops".to_owned());
+        self.outbox.event(EventKind::Stopping, None, None, "this node is shutting down".to_owned());
         // Guests are not kept if the master is drained, because it will be off for longer than their borrowers would
         // wait.
         let keeps_guests = self.credit_storage.keeps_guests && !self.drains.has_master(&self.own.identity.server_id);
         if let Some(slots) = self.slots.as_mut().filter(|_| !keeps_guests) {
-            slots.evict_guests(None, "the owner of the worker stops", self.own.now);
+            slots.evict_guests(None, "the worker's own master is shutting down", self.own.now);
         }
         let links: Vec<LinkId> = self.registry.native_links().chain(self.outbox.links.native()).collect();
         for link in links {
@@ -604,14 +604,14 @@ impl Node {
 
     /// Closes a link once its queued messages have been written.
     fn close(&mut self, link: LinkId, now: Time) {
-        self.on_link_closed(link, "closed here", now);
+        self.on_link_closed(link, "closed by this node", now);
         self.outbox.outputs.push_back(Output::Close { link });
     }
 
     fn on_link_closed(&mut self, link: LinkId, reason: &str, now: Time) {
         self.outbox.on_link_closed(link);
-        self.dialects().end_session(link, "its connection has ended", now);
-        self.dialects().unregister(link, "its connection has ended", now);
+        self.dialects().end_session(link, "the connection was closed", now);
+        self.dialects().unregister(link, "the connection was closed", now);
         self.lending().on_outgoing_closed(link, reason, now);
         if let Some(worker) = self.farm.native_on(link).cloned()
             && self.farm.is_borrowed(&worker) == Some(false)

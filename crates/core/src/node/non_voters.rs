@@ -32,7 +32,7 @@ pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> B
     // Set no `REASON` for workers, other groups or masters without a group, since those cases are intentional or
     // temporary.
     if *cause <= NonVoterCause::ThirdParty {
-        let more = if count > 1 { format!("; {count} ALIVE peers do not vote") } else { String::new() };
+        let more = if count > 1 { format!("; {count} reachable peers do not vote") } else { String::new() };
         answer.reason.get_or_insert(format!("{name} at {address} takes no part in this election: {reason}{more}"));
     }
     Body::ElectAnswer(Box::new(answer)).with(ExtraKeys::NonVoters(NonVoters { peers }))

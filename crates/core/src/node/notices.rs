@@ -241,7 +241,7 @@ impl Node {
                 let worker = returned.worker.clone();
                 let message = Message { id: request_id, body: Body::Returned(Box::new(returned)) };
                 if let Err(why) = self.lending().send_to_master(None, &to, None, message, now) {
-                    let text = format!("{} is not told that its worker {worker} returns: {why}", to.peer);
+                    let text = format!("could not tell {} that its worker {worker} is returning: {why}", to.peer);
                     self.outbox.log(LogLevel::Warn, text);
                 }
             }

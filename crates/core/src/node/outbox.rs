@@ -218,5 +218,5 @@ impl StateMachine for NodeOutbox {
 
 /// The error for requests to a node that is stopping.
 pub(super) fn stopping_error(task: &str) -> ErrorAnswer {
-    ErrorAnswer::new(task, ErrorCode::Stopping, "this node stops; ask another")
+    ErrorAnswer::new(task, ErrorCode::Stopping, "this node is shutting down; use another node")
 }

@@ -119,7 +119,7 @@ impl Lending<'_> {
         let peer = self.registry.peer_of(link).map_or_else(|| "somebody".to_owned(), ToString::to_string);
         self.outbox.log_loan_message(false, kind, id, &peer, now);
         let text = format!("{kind} of {peer} is ignored: it came too late, or was not requested");
-        self.outbox.log_limited(LogLevel::Info, &format!("{kind} of {peer} that nobody waits for"), text, now);
+        self.outbox.log_limited(LogLevel::Info, &format!("late or unrequested {kind} of {peer}"), text, now);
     }
 
     /// Sends a pending request once its dedicated connection has opened.

@@ -50,8 +50,8 @@ impl Ownership<'_> {
         let span = Seconds(self.own.config.forget_owner);
         let Orphan { worker, owner, .. } = &orphans[0];
         let text = format!(
-            "{count} workers here have had no owner for {span} s, the first is {worker} of {owner}: asking the group \
-             for new owners"
+            "{count} workers here have been without their own master for {span} s (first: {worker} of {owner}); \
+             asking the group to reassign them"
         );
         self.outbox.log(LogLevel::Info, text);
         let master = self.own.identity.server_id.clone();
@@ -104,8 +104,10 @@ impl Ownership<'_> {
     fn return_drained(&mut self, now: Time) {
         let Some(loans) = &mut self.loans else { return };
         let leaving = loans.borrowed_workers().filter_map(|(worker, owner)| match self.drains.has_master(owner) {
-            true => Some((worker.clone(), "its owner is drained")),
-            false => self.farm.is_drained_everywhere(worker).then(|| (worker.clone(), "an operator has drained it")),
+            true => Some((worker.clone(), "the worker's own master is drained")),
+            false => {
+                self.farm.is_drained_everywhere(worker).then(|| (worker.clone(), "an administrator drained the worker"))
+            }
         });
         for (worker, why) in leaving.collect::<Vec<_>>() {
             loans.return_worker(&worker, why, now);

@@ -237,7 +237,8 @@ impl WaitExplainer<'_> {
             None => (
                 cause,
                 format!(
-                    "{reason}; Slurm is not asked, because its allocations lack what the job needs, or are too short"
+                    "{reason}; no Slurm allocation is requested, because it would be too short or not have what the \
+                     job needs"
                 ),
             ),
         }

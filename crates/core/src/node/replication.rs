@@ -35,7 +35,7 @@ impl ReplicationHandler<'_> {
         now: Time,
     ) -> Option<ErrorAnswer> {
         if !self.queue.is_durable() {
-            let detail = "`COPIES` is 2, but this master keeps its jobs in memory only; nothing was accepted";
+            let detail = "the job needs 2 copies, but this master keeps its jobs in memory only; nothing was accepted";
             return Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, detail));
         }
         if *self.backups_listed_at != Some(now) {

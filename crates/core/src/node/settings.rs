@@ -117,7 +117,7 @@ impl GroupHandler<'_> {
         // The agreed capacity may be below this node's own release threshold.
         options.load.release = options.load.release.min(options.load.capacity);
         if let Err(error) = options.load.check().and_then(|()| options.loans.check()) {
-            let what = format!("the group's setting {name} does not fit this master and is ignored: {error}");
+            let what = format!("the group's setting {name} is invalid for this master and is ignored: {error}");
             return self.outbox.log(LogLevel::Warn, what);
         }
         self.load.configure(options.load);

@@ -117,7 +117,8 @@ impl DialectHandler<'_> {
         now: Time,
     ) -> Result<(), (&'static str, &'static str)> {
         let open = self.outbox.links.get(link).filter(|_| self.worker.is_none() && !self.own.stopped);
-        let host = open.ok_or(("unavailable", "this node is a worker, or it stops; ask another"))?.remote.ip();
+        let host =
+            open.ok_or(("unavailable", "this node is a worker or is shutting down; use another node"))?.remote.ip();
         if self.farm.worker_on(link).is_some() {
             return Err(("connection_already_bound", "this connection belongs to another worker; open a new one"));
         }
@@ -125,7 +126,7 @@ impl DialectHandler<'_> {
             return Err(("duplicate_identity", "a worker with this id is here; try again when it is offline"));
         }
         if !self.farm.enrol(link, host, (id.clone(), label.to_owned()), None, None, now) {
-            return Err(("unavailable", "the farm is full; try again later"));
+            return Err(("unavailable", "this master has too many workers; try again later"));
         }
         self.farm.mark_poll_only(id);
         Ok(())

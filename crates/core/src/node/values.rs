@@ -186,7 +186,7 @@ impl ValueClients {
         if let Some((_, held)) = self.writing.get_mut(&reply.link)
             && !(held.is_empty() && matches!(request, Body::Publish(_)))
         {
-            check_limit(self.held, MAX_HELD, "requests wait for the disk")?;
+            check_limit(self.held, MAX_HELD, "requests are waiting for the disk")?;
             self.held += 1;
             held.push((reply.clone(), request));
             return Ok(None);
@@ -214,9 +214,12 @@ impl ValueClients {
             Body::Keys(query) => Body::KeysAnswer(Box::new(page(values.table(), &query, &|_| true, now))),
             Body::Watch { prefix } => {
                 if self.watchers.contains_key(&reply.link) {
-                    return Err((ErrorCode::WrongState, "this connection watches already; open another".to_owned()));
+                    return Err((
+                        ErrorCode::WrongState,
+                        "this connection is already watching values; open another".to_owned(),
+                    ));
                 }
-                check_limit(self.watchers.len(), MAX_WATCHERS, "clients watch already")?;
+                check_limit(self.watchers.len(), MAX_WATCHERS, "clients are already watching values")?;
                 self.watchers.insert(
                     reply.link,
                     ValueWatcher { prefix, start_sequence: values.table().latest, sent: 0, is_current: false },

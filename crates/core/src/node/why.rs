@@ -41,7 +41,7 @@ impl DecisionEntry {
         match self.repeats {
             Some((times, since)) if times > 1 => {
                 let span = Seconds(self.at.since(since));
-                format!("{}; {times} times within {span} s, and this is the last", self.text)
+                format!("{}; {times} times within {span} s", self.text)
             }
             _ => self.text.clone(),
         }
@@ -224,9 +224,10 @@ impl Explainer<'_> {
         match (here, lent) {
             (Some(here), Some(lent)) => Ok(format!("{here}; {lent}")),
             (Some(why), None) | (None, Some(why)) => Ok(why),
-            (None, None) => {
-                Err(format!("no worker `{}` is known here; WORKERS lists them", quote(worker.as_str(), MAX_QUOTE)))
-            }
+            (None, None) => Err(format!(
+                "no worker `{}` is known here; `mutirao member ls` lists them",
+                quote(worker.as_str(), MAX_QUOTE)
+            )),
         }
     }
 
@@ -256,8 +257,10 @@ impl Explainer<'_> {
         }
         // Third-party masters borrow whole workers. The limits for that, such as the default of `keep`, do not apply to
         // slots.
+        let has_third_party = self.registry.loan_peers().into_iter().any(|peer| !peer.native);
         let whole = self.why_whole_loan(worker, now)?;
-        Some(format!("no master asks for its slots, and as a whole worker it is {whole}"))
+        let whole = if has_third_party { format!("; the whole worker is {whole}") } else { String::new() };
+        Some(format!("no other master needs its slots{whole}"))
     }
 
     /// Explains why a worker is or is not lent as a whole.
@@ -274,10 +277,9 @@ impl Explainer<'_> {
             return Ok((self.own.identity.server_id.as_str().to_owned(), self.why_self(now)));
         }
         let Some(entry) = entry else {
-            return Err(format!("no peer `{}` is known here; NODES lists them", quote(peer, MAX_QUOTE)));
+            return Err(format!("no peer `{}` is known here; `mutirao member ls` lists them", quote(peer, MAX_QUOTE)));
         };
-        let asks =
-            self.describe_borrowing(now).map(|asks| format!("; for workers this master {asks}")).unwrap_or_default();
+        let asks = self.describe_borrowing(now).map(|asks| format!("; this master {asks}")).unwrap_or_default();
         Ok((entry.key.clone(), format!("{}: {}{asks}", entry.status.as_str(), entry.reason)))
     }
 
@@ -302,8 +304,8 @@ impl Explainer<'_> {
         let report = self.load.report();
         let config = self.load.config();
         let saturated = match self.load.saturated_since() {
-            Some(since) => format!("saturated for {} s", Seconds(now.since(since))),
-            None => "not saturated".to_owned(),
+            Some(since) => format!("overloaded for {} s", Seconds(now.since(since))),
+            None => "not overloaded".to_owned(),
         };
         let pending = report.pending;
         let capacity = config.capacity;
@@ -311,15 +313,15 @@ impl Explainer<'_> {
         let asks = self.describe_borrowing(now).unwrap_or_else(|| "neither lends nor borrows".to_owned());
         let drained = self.duties().why_retiring().map(|why| format!("{why}; ")).unwrap_or_default();
         format!(
-            "{drained}it is this master itself, {saturated}: {pending} jobs waiting, capacity={capacity}, release={release}; \
-             for workers it {asks}"
+            "{drained}this master is {saturated} ({pending} jobs waiting, capacity={capacity}, release={release}); \
+             it {asks}"
         )
     }
 
     fn why_loan(&self, loan: &LoanId, now: Time) -> Result<String, String> {
         let why = self.loans.as_ref().and_then(|loans| loans.explain_loan(loan, now));
         let of_slots = || self.slots.as_ref()?.views(now).find(|view| view.loan_id == *loan).map(|view| view.reason);
-        why.or_else(of_slots).ok_or_else(|| format!("no loan `{loan}` is known here; LOANS lists them"))
+        why.or_else(of_slots).ok_or_else(|| format!("no loan `{loan}` is known here; `mutirao loan ls` lists them"))
     }
 }
 
@@ -361,7 +363,7 @@ mod tests {
             decisions.record_coalesced("y".into(), "refused".into(), at(nth));
         }
         assert_eq!(decisions.entries.len(), 3);
-        assert_eq!(decisions.about("x"), ["refused for 2 workers; 5000 times within 4.9 s, and this is the last"]);
+        assert_eq!(decisions.about("x"), ["refused for 2 workers; 5000 times within 4.9 s"]);
         assert_eq!(decisions.about("w"), ["it goes"]);
         // A different decision in between prevents merging, and so does a long pause.
         decisions.record("x".into(), "it gets one".into(), at(5001));

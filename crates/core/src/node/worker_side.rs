@@ -72,17 +72,17 @@ impl WorkerSide<'_> {
         }
         self.outbox.log(
             LogLevel::Debug,
-            "ignored an order to move that does not come from the foreign master of this worker".to_owned(),
+            "ignored a request to move that did not come from this worker's third-party master".to_owned(),
         );
         if is_native {
             return self.outbox.skip_answer(reply);
         }
         let (task, detail) = match kind {
-            MoveKind::Return => ("RETURN", "only a worker takes the order to return, and only from its master"),
+            MoveKind::Return => ("RETURN", "only a worker can be told to return, and only by its master"),
             MoveKind::Redirect => (
                 "REDIRECT",
-                "nothing was moved: a worker takes this order only from its own master, which lends it when a peer is \
-                 saturated. To move a worker yourself, restart it with another --master",
+                "nothing was moved: a worker accepts this request only from its own master, which lends it when a \
+                 peer is overloaded. To move a worker yourself, restart it with another --master",
             ),
         };
         self.outbox.refuse_once(reply, ErrorAnswer::new(task, ErrorCode::NotNative, detail));

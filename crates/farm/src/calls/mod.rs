@@ -204,7 +204,7 @@ impl CallRouter {
         });
         if let Some((call, reply)) = found {
             self.abandon(call);
-            let error = ErrorAnswer::new("CALL", ErrorCode::Failed, "stopped, because nobody waits for its result");
+            let error = ErrorAnswer::new("CALL", ErrorCode::Failed, "stopped, because the result is no longer needed");
             self.out.error(reply, ErrorAnswer { retry: true, ..error });
         }
     }
@@ -294,7 +294,9 @@ impl CallRouter {
     pub fn on_refusal(&mut self, call: CallKey, error: ErrorAnswer, now: Time) {
         let Some(pending) = self.pending.get(&call) else {
             return match error.code {
-                ErrorCode::UnknownTask => self.on_part_ended(call, Err("not called: it is too old to know BROADCAST")),
+                ErrorCode::UnknownTask => {
+                    self.on_part_ended(call, Err("not called: the node is too old to support broadcasts"))
+                }
                 _ => self.on_part_ended(call, Err(&format!("not called: {}", error.detail))),
             };
         };

@@ -77,7 +77,7 @@ impl Farm {
             if let Some(native) = worker.native_mut() {
                 _ = native.exclusive.take_if(|alone| alone == attempt);
             }
-            let reason = format!("worker {} takes no new jobs any more", worker.id);
+            let reason = format!("worker {} no longer accepts jobs", worker.id);
             let worker = worker.id.clone();
             return self.out.notice(FarmNotice::Lost {
                 attempt: attempt.clone(),

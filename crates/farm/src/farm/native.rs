@@ -63,7 +63,7 @@ impl Farm {
         if let Some(key) =
             known.filter(|key| self.workers.get(key).is_some_and(|worker| worker.third_party().is_some()))
         {
-            self.remove(key, None, "it came back as a native worker");
+            self.remove(key, None, "the worker reconnected using mutirão's own protocol");
             known = None;
         }
         let current = known.and_then(|key| self.workers.get(&key)?.link);
@@ -77,7 +77,7 @@ impl Farm {
         let joined = known.is_none();
         let kind = WorkerKind::Native(NativeState { slots, ..NativeState::default() });
         let Some(key) = known.or_else(|| self.join(id.clone(), name.clone(), owner.clone(), host, kind)) else {
-            let detail = format!("this master has {MAX_WORKERS} workers, and takes no more");
+            let detail = format!("this master has reached its limit of {MAX_WORKERS} workers");
             let error = ErrorAnswer::new("WORKER", ErrorCode::Busy, detail);
             return self.out.error(reply, error);
         };
@@ -164,7 +164,7 @@ impl Farm {
             let detail = format!("{} from {host}: {slots} for {names}; brings {job_count}{borrowed}", worker.name);
             self.out.event(EventKind::WorkerJoined, Some(id), detail);
         } else if resumed.is_some() {
-            let text = format!("worker {} resumes; it has {job_count}", worker.display_name());
+            let text = format!("worker {} reconnected with {job_count}", worker.display_name());
             self.out.log(if is_repeated { LogLevel::Debug } else { LogLevel::Info }, text);
         }
         if let Some(before) = before {
@@ -225,9 +225,11 @@ impl Farm {
                 _ if running.gate.is_some() => waiting.push(attempt.clone()),
                 (_, None) if !lists_always => {}
                 (_, Some(WorkerProcessHistory::New)) => lost.push((attempt.clone(), down, "was restarted")),
-                (_, Some(WorkerProcessHistory::Moved)) => lost.push((attempt.clone(), down, "is back without it")),
+                (_, Some(WorkerProcessHistory::Moved)) => {
+                    lost.push((attempt.clone(), down, "reconnected without the job"))
+                }
                 // The worker claimed this attempt when it connected, and has since dropped it.
-                (None, _) => lost.push((attempt.clone(), AttemptLoss::HandedBack, "does not have it any more")),
+                (None, _) => lost.push((attempt.clone(), AttemptLoss::HandedBack, "no longer has the job")),
                 (Some(order), Some(WorkerProcessHistory::Same)) => {
                     running.started = self.now;
                     to_resend.push(order.clone());
@@ -347,7 +349,7 @@ impl Farm {
         }
         for call in calls {
             self.calls.remove(&call);
-            let reason = format!("the link to worker {id} is gone");
+            let reason = format!("lost the connection to worker {id}");
             self.out.notice(FarmNotice::CallLost { call, reason });
         }
     }

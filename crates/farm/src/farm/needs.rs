@@ -115,7 +115,7 @@ impl Farm {
         let unsent = worker.running.iter().filter(|(_, running)| running.gate.is_some());
         for attempt in unsent.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
             worker.running.remove(&attempt);
-            let reason = format!("worker {} has changed before it got the job", worker.id);
+            let reason = format!("the resources or version of worker {} changed before it received the job", worker.id);
             self.out.notice(FarmNotice::Lost {
                 attempt,
                 worker: worker.id.clone(),

@@ -60,7 +60,7 @@ impl Farm {
         // A return takes the worker to the owner that it already knows. After an adoption, it needs a redirect with the
         // new epoch instead.
         let kind = if self.epoch_of(worker) < Some(epoch) { MoveKind::Redirect } else { MoveKind::Return };
-        self.out.log(LogLevel::Info, format!("{} is sent to its owner at {address}", self.name_of(worker)));
+        self.out.log(LogLevel::Info, format!("{} is sent to its own master at {address}", self.name_of(worker)));
         self.move_worker(worker, owner_move_command(kind, Some(address), owner, epoch), now);
     }
 
@@ -135,12 +135,11 @@ impl Farm {
             return;
         }
         match answer {
-            Ok(()) => self.remove(key, Some(EventKind::WorkerLeft), "it was sent to another master"),
+            Ok(()) => self.remove(key, Some(EventKind::WorkerLeft), "moved to another master"),
             Err(why) => {
                 third_party.move_connection = MoveConnection::Failed;
-                let text = format!(
-                    "worker {worker} could not be reached with its order to go, and gets it at its next ALIVE: {why}"
-                );
+                let text =
+                    format!("could not tell worker {worker} to move; retrying when it next asks for work: {why}");
                 self.out.log(LogLevel::Info, text);
                 self.reindex(key);
             }
@@ -159,7 +158,7 @@ impl Farm {
                 self.on_connect_result(&id, Err("it did not answer"), now);
             }
             Some(MoveConnection::Unanswered { until }) if until <= now => {
-                self.remove(key, Some(EventKind::WorkerLeft), "it was sent to another master");
+                self.remove(key, Some(EventKind::WorkerLeft), "moved to another master");
             }
             _ => {}
         }
@@ -292,7 +291,7 @@ impl Farm {
             self.pushed_moves.insert(link, (worker.id.clone(), worker.host));
         }
         self.send_move(link, pending.command);
-        self.remove(key, Some(EventKind::WorkerLeft), "it was sent to another master");
+        self.remove(key, Some(EventKind::WorkerLeft), "moved to another master");
         true
     }
 

@@ -411,7 +411,7 @@ impl Farm {
             native.calls.remove(call);
         }
         let attempt = Attempt { job_id: call.clone(), attempt: 1 };
-        self.send_stop(key, attempt, "nobody waits for this call any more".to_owned());
+        self.send_stop(key, attempt, "the caller is no longer waiting".to_owned());
         self.reindex(key);
     }
 
@@ -509,7 +509,7 @@ pub(super) fn outcome(status: WorkerStatus, default_result: &str, retry: bool) -
     if status.ok {
         return Outcome::Ok(status.result.unwrap_or_else(|| Json::trusted(default_result)));
     }
-    let detail = status.detail.unwrap_or_else(|| "the worker answered NOK".to_owned());
+    let detail = status.detail.unwrap_or_else(|| "the worker reported a failure".to_owned());
     Outcome::Failed { detail, result: status.result, retry }
 }
 

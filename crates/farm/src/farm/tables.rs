@@ -50,7 +50,7 @@ impl Farm {
             // The farm is full, so evict a dormant worker to make space.
             let same_host = self.dormant.values().max_by_key(|same_host| same_host.len());
             let longest_silent = same_host.and_then(|same_host| same_host.first()).map(|(_, key)| *key);
-            self.remove(longest_silent?, None, "the farm is full");
+            self.remove(longest_silent?, None, "this master has too many workers");
         }
         // A worker that sends a message has not left, or has returned.
         self.pushed_moves.retain(|_, (pushed, _)| *pushed != id);
@@ -215,7 +215,7 @@ impl Farm {
         let Some((host, _)) = indexed.dormant else { return };
         let same_host = self.dormant.get(&host).filter(|same_host| same_host.len() > MAX_DORMANT_PER_HOST);
         if let Some((_, longest_silent)) = same_host.and_then(SortedSet::first).copied() {
-            self.remove(longest_silent, None, "too many names from its host");
+            self.remove(longest_silent, None, "too many worker ids from the same host");
         }
     }
 

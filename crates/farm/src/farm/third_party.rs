@@ -131,7 +131,7 @@ impl Farm {
             }
             Some(_) => {
                 let text = format!("a program at {host} uses the id {id}, which belongs to a native worker: NO_TASK");
-                self.out.log_limited(LogLevel::Warn, "foreign programs that use the id of a native worker", text);
+                self.out.log_limited(LogLevel::Warn, "third-party programs that use the id of a native worker", text);
                 return None;
             }
             None => {
@@ -139,8 +139,8 @@ impl Farm {
                 let kind = WorkerKind::ThirdParty(ThirdPartyState::new(self.now));
                 let borrowed = owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
                 let Some(key) = self.join(id.clone(), name, owner, host, kind) else {
-                    let text = format!("the farm is full: NO_TASK to {id} at {host}");
-                    self.out.log_limited(LogLevel::Debug, "workers refused because the farm is full", text);
+                    let text = format!("this master has too many workers: NO_TASK to {id} at {host}");
+                    self.out.log_limited(LogLevel::Debug, "workers refused because this master has too many", text);
                     return None;
                 };
                 let query = ServiceName::new(QUERY).expect("a valid name");
@@ -168,7 +168,7 @@ impl Farm {
             .and_then(FarmWorker::third_party)
             .is_some_and(|it| it.resends >= MAX_RESENDS && !it.is_enrolled)
         {
-            self.mark_job_lost(key, "asks for work again and again, and does not report");
+            self.mark_job_lost(key, "keeps asking for work without reporting a result");
         }
         let now = self.now;
         let Some(worker) = self.workers.get_mut(&key) else { return };
@@ -249,7 +249,7 @@ impl Farm {
         third_party.rejects_acks |= begins;
         let text = match begins {
             true => format!("worker {called} answers NO_TASK or ACK with NOK: from now on it is only sent tasks"),
-            false => format!("worker {called} has reported, but it has no job here: ignored"),
+            false => format!("ignored a result from worker {called}, which has no job here"),
         };
         self.out.log_limited(LogLevel::Info, "STATUS of workers that have no job here", text);
         self.reindex(key);
@@ -353,7 +353,7 @@ impl Farm {
         if !called && let Some(ordered) = worker.pending_move.take() {
             let body = Body::Move(Box::new(ordered.command));
             self.out.answer(reply, body);
-            return self.remove(key, Some(EventKind::WorkerLeft), "it was sent to another master");
+            return self.remove(key, Some(EventKind::WorkerLeft), "moved to another master");
         }
         if worker.third_party().is_some_and(|third_party| third_party.rejects_acks) {
             return self.out.push(FarmEffect::Unanswered { reply });

@@ -425,32 +425,32 @@ impl FarmWorker {
         let silent = Seconds(now.since(self.last_seen));
         if let (None, Some(_)) = (self.link, self.native()) {
             let remaining = Seconds((self.last_seen + lost_after(timeout)).since(now));
-            return (WorkerState::Away, format!("its link is gone; it may resume within {remaining} s"));
+            return (WorkerState::Away, format!("disconnected; may reconnect within {remaining} s"));
         }
         if self.link.is_none() && self.running.is_empty() && now.since(self.last_seen) >= timeout {
             return (WorkerState::Away, format!("it has not asked for work for {silent} s"));
         }
         if self.drained {
-            let reason = "an operator has drained it, so it gets no new jobs until it is resumed".to_owned();
+            let reason = "an administrator drained the worker, so it gets no new jobs until it is resumed".to_owned();
             return (WorkerState::Draining, reason);
         }
         if let Some(quarantine) = self.failure_stats.quarantine() {
             let remaining = Seconds(quarantine.until.since(now));
-            return (WorkerState::Quarantined, format!("{}; {remaining} s to go", quarantine.reason));
+            return (WorkerState::Quarantined, format!("{}; {remaining} s left", quarantine.reason));
         }
         if self.is_leaving() {
-            let reason = "it was ordered to go to another master, and finishes its jobs first".to_owned();
+            let reason = "the worker was told to move to another master, and finishes its jobs first".to_owned();
             return (WorkerState::Draining, reason);
         }
         if self.reserved {
-            return (WorkerState::Draining, "it is promised to another master, and gets no new jobs".to_owned());
+            return (WorkerState::Draining, "promised to another master, and gets no new jobs".to_owned());
         }
         match &self.kind {
             WorkerKind::Native(native) if native.slots == 0 => {
-                (WorkerState::Draining, "it takes no new jobs, and finishes the running ones".to_owned())
+                (WorkerState::Draining, "finishing its running jobs, and takes no new ones".to_owned())
             }
             WorkerKind::Native(NativeState { exclusive: Some(attempt), .. }) => {
-                (WorkerState::Busy, format!("it is kept for job {}, which must run alone", attempt.job_id))
+                (WorkerState::Busy, format!("reserved for job {}, which must run alone", attempt.job_id))
             }
             WorkerKind::Native(native) if self.running.is_empty() => {
                 (WorkerState::Idle, format!("{} of {} slots are free", native.slots, native.slots))
@@ -460,20 +460,22 @@ impl FarmWorker {
             }
             WorkerKind::ThirdParty(third_party) => match third_party.stage {
                 ThirdPartyStage::Working { .. } if self.has_wanted_attempt() => {
-                    (WorkerState::Busy, format!("it has one job; its last message was {silent} s ago"))
+                    (WorkerState::Busy, format!("running one job; its last message was {silent} s ago"))
                 }
                 ThirdPartyStage::Working { .. } => {
-                    (WorkerState::Busy, "it runs a job that nobody waits for any more, but cannot be told".to_owned())
+                    (WorkerState::Busy, "running a job that is no longer needed but cannot be stopped".to_owned())
                 }
                 ThirdPartyStage::Reported => (WorkerState::Busy, "its result is being recorded".to_owned()),
-                ThirdPartyStage::Requesting { .. } => (WorkerState::Idle, "it asks for work".to_owned()),
+                ThirdPartyStage::Requesting { .. } => (WorkerState::Idle, "asking for work".to_owned()),
                 ThirdPartyStage::Idle { .. } if self.link.is_none() => {
-                    (WorkerState::Idle, "it asks again on a new connection".to_owned())
+                    (WorkerState::Idle, "idle until it reconnects to ask for work".to_owned())
                 }
                 ThirdPartyStage::Idle { .. } if third_party.pushable_from().is_none() => {
-                    (WorkerState::Idle, "it gets work when it asks".to_owned())
+                    (WorkerState::Idle, "idle until it asks for work".to_owned())
                 }
-                ThirdPartyStage::Idle { .. } => (WorkerState::Idle, "it asks again, or waits to be pushed".to_owned()),
+                ThirdPartyStage::Idle { .. } => {
+                    (WorkerState::Idle, "idle until it asks for work or is sent a job".to_owned())
+                }
             },
         }
     }

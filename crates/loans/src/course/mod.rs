@@ -255,9 +255,9 @@ impl CourseProtocol {
         if let Err(why) = result {
             let outcome = if self.sends_if_store_fails {
                 self.held.drain(..).for_each(|(_, effect)| self.out.push(effect));
-                "this worker goes on without that"
+                "this worker continues without storing them"
             } else {
-                "its messages wait until they can"
+                "loan messages are delayed until storing succeeds"
             };
             let text = format!("the loans of 2026/2 cannot be stored: {why}; {outcome}");
             self.out.log_limited(LogLevel::Warn, "failures to store the loans of 2026/2", text);

@@ -281,7 +281,7 @@ impl SlotLinks {
         let side = hello.side.opposite();
         if !self.table.contains_key(&link) {
             if link.is_outbound() || self.table.len() >= MAX_LINKS {
-                return Err("this connection cannot be used for slots");
+                return Err("this connection cannot be used to lend or borrow slots");
             }
             let new = SlotLink {
                 side,
@@ -396,7 +396,7 @@ impl SlotLinks {
             target.failures = target.failures.saturating_add(1);
             let is_new_error = target.last_error.as_deref() != Some(reason);
             if target.grant.is_some() && side == LoanSide::Borrower && is_new_error {
-                let text = format!("neighbour {address} is not connected: {reason}; it is called again");
+                let text = format!("neighbour {address} is not connected: {reason}; retrying");
                 self.out.log_limited(LogLevel::Warn, "neighbours", text);
             }
             target.last_error = Some(reason.to_owned());

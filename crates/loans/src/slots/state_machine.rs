@@ -96,7 +96,7 @@ impl SlotLoans {
     /// Closes this master's outbound links to `address`. With a grant, it then connects to a neighbour at that address.
     pub fn set_neighbour(&mut self, address: &mutirao_wire::Address, grant: Option<&NeighbourGrant>, now: Time) {
         for link in self.links.remove_target(address) {
-            self.disconnect(link, "this master no longer calls it there", now);
+            self.disconnect(link, "the neighbour was removed or its settings changed", now);
         }
         if let Some(grant) = grant {
             self.links.add_neighbour(address, grant);
@@ -140,7 +140,7 @@ impl SlotLoans {
     /// Closes the links to a peer that heartbeats or gossip have found to be down.
     pub fn peer_timeout(&mut self, peer: &ServerId, now: Time) {
         for link in [self.borrowing.link_of(peer), self.lending.link_of(peer)].into_iter().flatten() {
-            self.disconnect(link, "it does not answer heartbeats", now);
+            self.disconnect(link, "the other master does not answer heartbeats", now);
         }
     }
 
@@ -156,7 +156,7 @@ impl SlotLoans {
             LoanSide::Lender => self.lending.link_of(&partner.id),
         };
         if let Some(earlier) = earlier {
-            self.disconnect(earlier, "a newer connection replaces it", now);
+            self.disconnect(earlier, "replaced by a newer connection", now);
         }
         match side {
             LoanSide::Borrower => self.on_lender_connected(link, partner, now),
@@ -176,7 +176,7 @@ impl SlotLoans {
         if !is_valid {
             self.reject(
                 link,
-                "this message comes before HELLO or from the wrong side, or too much is unconfirmed",
+                "protocol error: message before HELLO or from the wrong side, or too many unconfirmed messages",
                 now,
             );
         }
@@ -206,8 +206,8 @@ impl SlotLoans {
     }
 
     pub(super) fn disconnect(&mut self, link: LinkId, reason: &str, now: Time) {
-        let text = format!("a connection for slots is closed: {reason}");
-        self.links.out.log_limited(LogLevel::Debug, "connections for slots that are closed", text);
+        let text = format!("closed a lending connection: {reason}");
+        self.links.out.log_limited(LogLevel::Debug, "closed lending connections", text);
         self.on_closed(link, reason, now);
         self.links.close(link);
     }
@@ -239,7 +239,7 @@ impl SlotLoans {
             self.lending.paused.insert(worker.clone(), now + self.policy.grace + RELEASE_PAUSE);
             return Some(
                 "is released: its guest jobs are stopped after the grace time, and it is lent again 10 minutes later, or \
-                 after `node member resume`",
+                 after `mutirao member resume`",
             );
         }
         self.release_borrowed_worker(worker, now)
@@ -249,7 +249,7 @@ impl SlotLoans {
     /// Explains why a local worker is not being lent, if an operator released it recently.
     pub fn why_paused(&self, worker: &ServerId, now: Time) -> Option<String> {
         let rest = age_text(self.lending.paused.get(worker)?.since(now));
-        Some(format!("an operator has ended its loans, {rest} to go"))
+        Some(format!("an administrator paused lending; resumes in {rest}"))
     }
 
     /// Undoes [`SlotLoans::release`] for a local worker. Returns whether it was released.

@@ -105,7 +105,7 @@ impl WorkerLoans {
         }
         let (view, ago) = self.find_ended(|view| view.loan_id == *loan, now)?;
         Some(format!(
-            "over for {}: {} was {} {}: {}",
+            "finished {} ago: {} was {} {}: {}",
             format_seconds(ago),
             view.worker,
             direction(&view),
@@ -141,7 +141,7 @@ fn why_not_lent(loans: &WorkerLoans, candidate: &LendCandidate, candidates: &[Le
         return "this master lends no workers (lend=nobody)".to_owned();
     }
     if loans.borrower.load.saturated {
-        return "this master is saturated itself".to_owned();
+        return "this master is overloaded".to_owned();
     }
     if let Some(why) = loans.borrowed_counts().refusal_reason() {
         return why;
@@ -149,13 +149,13 @@ fn why_not_lent(loans: &WorkerLoans, candidate: &LendCandidate, candidates: &[Le
     let free: Vec<LendCandidate> = candidates.iter().filter(|one| !loans.has_lent(&one.worker)).cloned().collect();
     let healthy = count_healthy(&free);
     if healthy <= config.keep as usize {
-        return format!("it is reserved for this master: keep={}, and {} here", config.keep, format_workers(healthy));
+        return format!("reserved for this master (keep={}, {} here)", config.keep, format_workers(healthy));
     }
     let waiting = loans.lender.waiting(now);
     if waiting > 0 {
         let (target, asks) =
             if waiting == 1 { ("a waiting borrower", "it asks") } else { ("waiting borrowers", "they ask") };
-        return format!("it is reserved for {target}, until {asks} again");
+        return format!("reserved for {target} until {asks} again");
     }
     // The borrower may have been told of its cooldown long ago, so mention it here.
     let cooling = loans.lender.active_cooldowns(now).next();
@@ -163,6 +163,6 @@ fn why_not_lent(loans: &WorkerLoans, candidate: &LendCandidate, candidates: &[Le
         cooling.map_or(String::new(), |(who, rest)| format!("; {who} may borrow again in {}", format_seconds(rest)));
     match loans.lender.last_request(now) {
         Some((text, ago)) => format!("the last request was {} ago: {text}{cooling}", format_seconds(ago)),
-        None => format!("nobody has asked for workers{cooling}"),
+        None => format!("no master has asked for workers{cooling}"),
     }
 }

@@ -60,7 +60,7 @@ impl History {
                 _ => return None,
             };
             let name = self.name(record).filter(|name| seen.insert(*name) && ago < DISCONNECTED_RETENTION)?.to_string();
-            let reason = format!("it has not called for {} ({why})", age_text(ago));
+            let reason = format!("last connected {} ago ({why})", age_text(ago));
             Some((record.node.as_ref()?, NeighbourView { name, reason, ..NeighbourView::default() }))
         })
     }

@@ -174,7 +174,7 @@ impl HistorySearches {
                 search.add(master, *page, now);
             }
             Body::Error(error) if error.code != ErrorCode::UnknownTask => search.fail(link, &error.detail),
-            _ => search.fail(link, "it is too old to keep a history"),
+            _ => search.fail(link, "that master is too old to keep a history"),
         }
         self.tick(now);
     }

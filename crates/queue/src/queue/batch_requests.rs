@@ -17,7 +17,7 @@ use super::{JobTable, Queue};
 const MAX_REMOVALS: usize = 50_000;
 
 /// The reason given for stopping the attempt of a job that was removed from its batch.
-const REMOVED_REASON: &str = "it has left its batch";
+const REMOVED_REASON: &str = "the job was removed from its batch";
 
 impl Queue {
     /// Lists one page of batches. A batch with no jobs on this master is included only if it is requested by name.
@@ -135,7 +135,8 @@ impl Queue {
         let is_unfinished = |job: &Job| !matches!(job.state, JobState::Ended(_)) && job.batch() != Some(name);
         let mut dependents = names.flat_map(|name| self.batches().dependents(&name));
         if let Some(number) = dependents.find(|number| self.table.get(*number).is_some_and(is_unfinished)) {
-            let detail = format!("job {} needs the outputs of this batch; let it end, or cancel it", self.id(number));
+            let detail =
+                format!("job {} needs the outputs of this batch; let that job finish, or cancel it", self.id(number));
             return Err(refusal(ErrorCode::WrongState, &detail));
         }
         let jobs = Vec::from_iter(numbers.iter().filter_map(|it| Some((*it, self.remove_job(*it, REMOVED_REASON)?))));

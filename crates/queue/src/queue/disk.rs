@@ -145,10 +145,10 @@ impl WriteTracker {
     /// Describes the disk's failure or slowness in one sentence. `None` if it is healthy.
     pub fn problem(&self, now: Time) -> Option<String> {
         if let Some(reason) = self.failure() {
-            return Some(format!("the disk refuses to write: {}", quote(reason, MAX_QUOTE)));
+            return Some(format!("cannot write to the disk: {}", quote(reason, MAX_QUOTE)));
         }
         let age = self.slow_for(now)?;
-        Some(format!("the disk is slow: its oldest write has been under way for {} s", Seconds(age)))
+        Some(format!("the disk is slow: a write has been pending for {} s", Seconds(age)))
     }
 
     /// Whether any disk write is in flight.

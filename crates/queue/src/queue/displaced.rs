@@ -70,7 +70,7 @@ impl Queue {
 
     /// Deletes a job that was displaced from its batch, and returns its file set.
     pub(super) fn discard(&mut self, number: JobNumber, now: Time) -> Option<SetName> {
-        let job = self.remove_job(number, "it is discarded")?;
+        let job = self.remove_job(number, "the job was discarded")?;
         self.send_remove(number, now);
         job.options()?.files.clone()
     }

@@ -55,13 +55,13 @@ impl Queue {
             let Some(job) = self.drop_job(number) else { break };
             if job.status() == Some(JobStatus::Buried) {
                 let reason = match why {
-                    ExpiryReason::Age => "it is too old",
-                    ExpiryReason::Count => "more jobs are buried than max-jobs and keep-results allow",
-                    ExpiryReason::Bytes => "buried jobs hold more than half of max-bytes",
+                    ExpiryReason::Age => "its retention time expired",
+                    ExpiryReason::Count => "there are more failed jobs than --max-jobs and --keep-results allow",
+                    ExpiryReason::Bytes => "failed jobs use more than half of --max-bytes",
                 };
                 let id = self.id(number);
                 let task = self.classes.task_name(job.class);
-                let text = format!("buried job {id} ({task}) is forgotten: {reason}");
+                let text = format!("deleted failed job {id} ({task}): {reason}");
                 self.out.log(LogLevel::Warn, text);
             }
             self.classes.release(job.class, &mut self.events);

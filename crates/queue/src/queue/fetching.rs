@@ -73,7 +73,7 @@ impl Queue {
         let Some(((nth, worker), fetch)) = self.running_attempt(number).zip(self.fetch_of(number)) else { return };
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
         let slow = if fetch.is_preparing { "its setup was slow" } else { "its files were slow to arrive" };
-        let reason = format!("{slow}, so it was taken back before its start");
+        let reason = format!("{slow}, so the job was requeued before it started");
         self.out.notice(QueueNotice::Unwanted { attempt, worker: worker.clone(), reason: reason.clone() });
         self.fetching.remove(&number);
         self.table.change(number, |job| job.retry_history_mut().was_taken_over = true);

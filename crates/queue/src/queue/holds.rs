@@ -182,13 +182,13 @@ impl Queue {
         let is_lab = self.grace_policy == GracePolicy::Growing;
         let why = match (&worker, process) {
             (Some(worker), Some(WorkerProcessHistory::New)) if is_lab => format!("worker {worker} was restarted"),
-            (Some(worker), None) if is_lab => format!("worker {worker} has not come back in time"),
+            (Some(worker), None) if is_lab => format!("worker {worker} did not reconnect in time"),
             (Some(worker), Some(WorkerProcessHistory::New)) => {
                 format!("worker {worker} and this master were both restarted")
             }
-            (Some(worker), Some(_)) => format!("worker {worker} is back without it"),
-            (Some(worker), None) => format!("worker {worker} has not come back in time after a restart of this master"),
-            (None, _) => "no worker has come back with it".to_owned(),
+            (Some(worker), Some(_)) => format!("worker {worker} reconnected without the job"),
+            (Some(worker), None) => format!("worker {worker} did not reconnect in time after a restart of this master"),
+            (None, _) => "no worker reconnected with the job".to_owned(),
         };
         self.remove_from_index(number);
         self.table.change(number, |job| {
@@ -197,7 +197,7 @@ impl Queue {
             job.since = since.min(SignedTime::at(now));
         });
         self.add_to_index(number);
-        let text = format!("job {} is not held back any longer: {why}", self.id(number));
+        let text = format!("job {} no longer waits for its previous worker: {why}", self.id(number));
         self.out.log(LogLevel::Debug, text);
         let Some(worker) = worker.filter(|_| process != Some(WorkerProcessHistory::Same)) else { return };
         let Some(job) = self.table.get(number) else { return };
@@ -267,7 +267,8 @@ impl QueueReport<'_> {
         };
         let when = if self.grace_policy == GracePolicy::Growing { "yet" } else { "since the restart" };
         view.reason = Some(format!(
-            "waits: its attempt {} may still run on {location} not come back {when}; held for at most {remaining} s more",
+            "waits: its attempt {} may still run on {location} not reconnected {when}; held for at most {remaining} \
+             s more",
             job.attempt,
         ));
     }

@@ -166,7 +166,7 @@ impl Queue {
         self.check_capacity(&submit, options, &needs, time)?;
         let number = self.next_number;
         if number.boot() != self.ids.boot() {
-            let detail = "this master has used up the job numbers of this start; restart it";
+            let detail = "this master has run out of job ids; restart it to get more";
             return Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
         }
         if !self.disk.try_admit(now) {

@@ -636,13 +636,16 @@ impl Job {
                 format!("waits until its start is stored, and then goes to worker {}", run.worker)
             }
             JobState::Running(run) if self.is_exclusive() => format!(
-                "has worker {} for itself once the other jobs there have ended, because {}",
+                "will run alone on worker {} once the other jobs there finish, because {}",
                 run.worker,
-                if self.oom_retry().is_some() { "memory ran out" } else { "a worker went down with it" }
+                if self.oom_retry().is_some() { "memory ran out" } else { "a worker went down while running it" }
             ),
             JobState::Running(run) => format!("on worker {} for {} s", run.worker, Seconds(now.since(run.started))),
             JobState::Delayed if self.attempt == 0 => {
-                format!("not before {} s from now, as its DELAY_MS says", Seconds(self.since.since(now)))
+                format!(
+                    "starts in {} s at the earliest, because it was submitted with a delay",
+                    Seconds(self.since.since(now))
+                )
             }
             JobState::Delayed => {
                 let next = self.attempt + 1;

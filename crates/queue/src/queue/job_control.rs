@@ -32,7 +32,7 @@ impl Queue {
         let attempt = job.attempt;
         let status = JobStatus::Cancelled;
         let why = Some((Cause::Other, format!("{user} cancelled it").into()));
-        self.end(number, FinalState::new(status, None, None), attempt, why, Some("it is cancelled"), now);
+        self.end(number, FinalState::new(status, None, None), attempt, why, Some("the job was cancelled"), now);
         Ok(())
     }
 

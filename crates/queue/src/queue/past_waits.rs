@@ -97,7 +97,10 @@ impl super::QueueReport<'_> {
         }
         let because = match job.past_wait {
             PastWait::Resumed => {
-                return Some(format!("its worker came back with it {} s after it was submitted", Seconds(waited)));
+                return Some(format!(
+                    "its worker reconnected with the job {} s after it was submitted",
+                    Seconds(waited)
+                ));
             }
             // Give no reason, because part of the time was spent on earlier attempts.
             _ if job.attempt > 1 => String::new(),
@@ -110,11 +113,11 @@ impl super::QueueReport<'_> {
             PastWait::Elsewhere => format!(", as only workers at other masters offered `{service}`"),
             PastWait::Limit => ", as its queue was at its limit".to_owned(),
             PastWait::After => ", as it waited for other jobs".to_owned(),
-            PastWait::Delay => ", as its DELAY_MS said".to_owned(),
+            PastWait::Delay => ", as it was submitted with a delay".to_owned(),
         };
         let ran = if job.running().is_none() { format!(", and ran for {} s", Seconds(took)) } else { String::new() };
         let earlier =
-            job.earlier_failure().map(|why| format!("; the attempt before failed: {why}")).unwrap_or_default();
+            job.earlier_failure().map(|why| format!("; the previous attempt failed: {why}")).unwrap_or_default();
         let what = if job.attempt > 1 { "this attempt" } else { "it" };
         Some(format!("{what} started after {} s{because}{ran}{earlier}", Seconds(waited)))
     }

@@ -400,7 +400,7 @@ impl Queue {
 
     /// Removes a replica that its primary no longer needs.
     pub(crate) fn remove_replica(&mut self, number: JobNumber, now: Time) {
-        if self.remove_job(number, "its first master is back").is_some() {
+        if self.remove_job(number, "the job's original master is available again").is_some() {
             self.send_remove(number, now);
         }
     }
@@ -427,7 +427,7 @@ impl QueueReport<'_> {
             Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
             None if self.replicas.is_cut_off => {
                 "waits: this master is cut off from the majority of its group, which may be \
-                 running it; it goes on when the majority is back, or after `node member recover`"
+                 running it; it resumes when the majority is back, or after `mutirao member recover`"
                     .into()
             }
             None => {

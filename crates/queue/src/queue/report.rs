@@ -108,7 +108,7 @@ impl<'q> QueueReport<'q> {
             view.attempt = view.attempt.saturating_sub(1);
         } else {
             let slow = self.disk.problem(now).map(|problem| format!("; {problem}")).unwrap_or_default();
-            view.reason = Some(format!("its end is being written to the disk{slow}"));
+            view.reason = Some(format!("its result is being written to the disk{slow}"));
         }
         Some(JobView { status: shown, result: None, worker: None, ..view })
     }
@@ -158,7 +158,7 @@ impl<'q> QueueReport<'q> {
         let id = self.ids.id(number);
         let task = self.classes.task_name(job.class);
         let JobState::Ended(end) = &job.state else {
-            return (EventKind::JobEnded, format!("job {id} ({task}) goes on"));
+            return (EventKind::JobEnded, format!("job {id} ({task}) has not finished"));
         };
         let mut detail = format!("job {id} ({task}) is {}", end.status.as_str());
         if let Some(worker) = &end.worker {

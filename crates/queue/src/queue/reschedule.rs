@@ -120,7 +120,8 @@ impl Queue {
         let known = self.classes.find(&submit.service, &submit.method, Some(&stored.options), &needs, time);
         // The second half of the ready queues is subject to per-user quotas, which only submissions check.
         if self.ready_queues.remaining_capacity(known).is_some_and(|free| free <= MAX_READY_QUEUES / 2) {
-            let detail = "too many jobs with different needs wait or run to change more in place; repeat the update";
+            let detail = "too many unfinished jobs have different resource requirements to update more of them now; \
+                repeat the update";
             return Err(ErrorAnswer::new("BATCH", ErrorCode::QueueFull, detail));
         }
         let old = job.class;
@@ -196,7 +197,7 @@ impl Queue {
         if has_exited || !(timed_out || exceeded_memory) {
             return None;
         }
-        let why = "its worker could not raise its limits, so the attempt does not count".to_owned();
+        let why = "the worker could not raise the job's limits; the attempt is not counted".to_owned();
         self.fail(number, attempt.attempt, AttemptFailure::Preempted, why, now);
         Some(FinishResult::Recorded(number))
     }

@@ -46,7 +46,7 @@ impl Queue {
             _ => return Err(wrong_state(JobTask::Kick, job, "BURIED or NOK, or CANCELLED if that is asked for")),
         };
         if !job.is_settled() {
-            return Err(refusal(JobTask::Kick, ErrorCode::Busy, "the end of the job is still being stored"));
+            return Err(refusal(JobTask::Kick, ErrorCode::Busy, "the job's result is still being stored"));
         }
         let timeout = retry.options.timeout.unwrap_or(job.timeout());
         let submit = self.as_submitted(job, timeout);

@@ -105,7 +105,7 @@ impl Queue {
             SpeculativeAttempt { attempt, worker: worker.clone(), started_at: SignedTime::at(now), is_promoted: false };
         self.speculation.running.insert(number, speculative);
         let job_id = self.id(number);
-        let text = format!("runs a speculative attempt at job {job_id}, which a lender has not finished yet");
+        let text = format!("runs a second copy of job {job_id}, which a lender has not finished yet");
         self.out.log(LogLevel::Debug, format!("worker {worker} {text}"));
         self.out.decision(worker, text);
         Some(JobOrder {
@@ -156,7 +156,7 @@ impl Queue {
         self.events.push(SchedulingEvent::SpeculationEnded);
         if speculative.is_promoted && !is_ok {
             // The sandbox may have caused the failure.
-            let why = "neither a lender nor a speculative attempt has finished it, which does not count";
+            let why = "neither the lender nor a second copy finished the job; the attempt is not counted";
             self.fail(number, nth, AttemptFailure::Preempted, why.to_owned(), now);
             self.set_scope(number, PlacementScope::LocalOnly);
         }

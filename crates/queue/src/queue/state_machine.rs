@@ -160,7 +160,7 @@ impl Queue {
             _ if self.may_lack_outputs(number, job, attempt.attempt) => {
                 if !matches!(job.state, JobState::Ended(_)) && attempt.attempt < self.first_unused_attempt(number, job)
                 {
-                    let why = "its master was restored from a backup, which may lack its files";
+                    let why = "the master was restored from a backup, which may be missing the job's files";
                     self.out.log(LogLevel::Warn, format!("job {} starts again: {why}", attempt.job_id));
                     self.table.change(number, |job| job.failure_reason = Some(why.into()));
                 }
@@ -418,9 +418,9 @@ impl Queue {
         let lost = matches!(failure, AttemptFailure::Lost { .. });
         let delay = if lost || is_preempted { Duration::ZERO } else { job.retry_delay(self.config.retry_pause, nth) };
         let next = match (last, is_uncounted) {
-            (true, _) => "it was the last".to_owned(),
-            (_, true) => "it waits again with all its attempts".to_owned(),
-            _ => format!("again in {} s", Seconds(delay)),
+            (true, _) => "no attempts left".to_owned(),
+            (_, true) => "requeued without counting the attempt".to_owned(),
+            _ => format!("retrying in {} s", Seconds(delay)),
         };
         let text = format!(
             "attempt {nth} of {limit} at job {} ({}) failed on worker {}: {}; {next}",
@@ -546,7 +546,7 @@ pub(super) fn refusal(task: JobTask, code: ErrorCode, detail: impl Into<String>)
 }
 
 pub(super) fn store_failed_text(reason: &str) -> String {
-    format!("the disk refuses to write: {}; nothing was accepted", quote(reason, MAX_QUOTE))
+    format!("cannot write to the disk: {}; nothing was accepted", quote(reason, MAX_QUOTE))
 }
 
 pub(super) fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {

@@ -15,8 +15,8 @@ use super::job::{FinalState, Job, JobState};
 use super::state_machine::{AttemptFailure, Queue};
 
 /// The reason shown to the user when no time-limited worker will start a job again.
-pub const OUTLASTED_REASON: &str = "it has outlasted two allocations, and is not started in a third. Let it save its \
-    progress in a --checkpoint, split it, or submit it again when workers have more time";
+pub const OUTLASTED_REASON: &str = "the job ran out of time in two allocations, and is not started in a third. Let \
+    it save its progress in a --checkpoint, split it, or submit it again when workers have more time";
 
 impl Job {
     fn time_limit_losses(&self) -> Option<TimeLimitLosses> {
@@ -40,7 +40,8 @@ impl Queue {
     /// Requeues a running job because its worker has reached its time limit.
     pub(super) fn on_worker_expired(&mut self, number: JobNumber, attempt: &Attempt, has_outlasted: bool, now: Time) {
         let ran = Duration::from_secs(self.report().attempt_age(attempt, now).as_secs());
-        let why = format!("the time of its worker was up after {}, which does not count", human_duration(ran));
+        let why =
+            format!("the worker reached its time limit after {}; the attempt is not counted", human_duration(ran));
         self.fail(number, attempt.attempt, AttemptFailure::Preempted, why, now);
         let Some(job) = self.table.get(number) else { return };
         let mut losses = job.time_limit_losses().unwrap_or_default();

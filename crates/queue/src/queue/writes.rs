@@ -34,12 +34,12 @@ impl Queue {
             }
         }
         if any && self.disk.detect_recovery(through) {
-            self.out.event(EventKind::StoreWell, None, "the disk writes again".to_owned());
+            self.out.event(EventKind::StoreWell, None, "the disk is writable again".to_owned());
         } else if let Some(took) = self.disk.detect_slowdown_end(now) {
             self.out.event(
                 EventKind::StoreWell,
                 None,
-                format!("the disk keeps up again; it was slow for {} s", Seconds(took)),
+                format!("the disk is back to normal; it was slow for {} s", Seconds(took)),
             );
         }
         self.flush(now);
@@ -50,7 +50,7 @@ impl Queue {
         let (failed, is_first_failure) = self.disk.on_failure(from, through, reason, now);
         if is_first_failure {
             let reason = quote(reason, MAX_QUOTE);
-            let detail = format!("the disk refuses to write: {reason}; new jobs are refused until it works");
+            let detail = format!("cannot write to the disk: {reason}; new jobs are refused until it works");
             self.out.event(EventKind::StoreFailed, None, detail);
         }
         for write in failed {

@@ -211,7 +211,11 @@ impl Replicator {
         let Some(partner) = self.partners.get_mut(id).filter(|partner| partner.refusal.is_none()) else { return };
         let why = quote(&why, 2 * MAX_QUOTE);
         if !partner.is_lost {
-            self.out.log_limited(LogLevel::Warn, "refused copies", format!("master {id} stores no copies: {why}"));
+            self.out.log_limited(
+                LogLevel::Warn,
+                "refused copies",
+                format!("master {id} cannot store job copies: {why}"),
+            );
         }
         partner.refusal = Some((why, self.now + self.timeout));
         self.unreviewed.extend(partner.jobs.keys());
@@ -340,7 +344,7 @@ impl Replicator {
             match is_stored(&incoming.jobs, queue) {
                 Ok(false) => _ = self.incoming.insert(id, incoming),
                 Ok(true) => self.answer(incoming.reply, &id, Ok(incoming.fields)),
-                Err(why) => self.answer(incoming.reply, &id, Err(&format!("its disk refuses to write: {why}"))),
+                Err(why) => self.answer(incoming.reply, &id, Err(&format!("it cannot write to its disk: {why}"))),
             }
         }
     }

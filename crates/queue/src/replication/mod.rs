@@ -162,9 +162,9 @@ impl Replicator {
         best.ok_or_else(|| {
             let refusal = |(id, _): &(ServerId, Address)| Some((id.clone(), self.partners.get(id)?.refusal.as_ref()?));
             match self.candidates.iter().find_map(refusal) {
-                Some((id, (why, _))) => format!("master {id} stores no copies: {why}"),
+                Some((id, (why, _))) => format!("master {id} cannot store job copies: {why}"),
                 None if has_newer_options && self.next_backup(false).is_ok() => ONLY_OLDER_MASTERS.to_owned(),
-                None => "no other master of this group is ALIVE".to_owned(),
+                None => "no other master of this group is reachable".to_owned(),
             }
         })
     }
@@ -174,7 +174,7 @@ impl Replicator {
         let job = self.jobs.get(&number)?;
         let other = job.primary.as_ref().or(job.backups.last());
         if let Some(id) = other.filter(|id| self.is_held(number) && self.partners[*id].is_lost) {
-            return Some(format!("master {id} has it too, but does not answer"));
+            return Some(format!("master {id} also has the job, but does not answer"));
         }
         let taken = job.primary.as_ref().map(|id| format!("it was taken over from master {id}; ")).unwrap_or_default();
         Some(match (self.live_primary(job), self.usable_backup(job)) {
@@ -447,13 +447,16 @@ impl StateMachine for Replicator {
                 let silence = Seconds(self.timeout);
                 let own = partner.jobs.len() - taken;
                 let consequence = if self.majority.is_missing {
-                    format!("{} jobs with copies wait, because this master hears no majority", taken + own)
+                    format!(
+                        "{} replicated jobs are paused, because this master cannot reach a majority of its group",
+                        taken + own
+                    )
                 } else {
                     format!(
                         "this master continues with {taken} of its jobs, and looks for another backup for {own} jobs"
                     )
                 };
-                let text = format!("master {id} has been silent for {silence} s: {consequence}");
+                let text = format!("master {id} has not responded for {silence} s: {consequence}");
                 self.out.log(LogLevel::Warn, text);
             }
             if is_lost | partner.refusal.take_if(|(_, until)| *until <= now).is_some() {

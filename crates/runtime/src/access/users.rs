@@ -208,7 +208,7 @@ fn authorise_retry(user: &UserClaims, retry: &mut RetryRequest, node: CoreView<'
 /// Resolves `job` to one of the user's own jobs, or fails as if it did not exist.
 fn resolve_own_job(user: &UserClaims, job: &mut JobRef, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     let detail = match job {
-        JobRef::Id(id) => format!("there is no job `{id}` here; it may be another master's, or forgotten"),
+        JobRef::Id(id) => format!("there is no job `{id}` here; it may be on another master, or have expired"),
         JobRef::Key(key) => {
             let detail = format!("there is no job with the key `{}` here", quote(key, MAX_QUOTE));
             *key = user.stored_key(key);

@@ -294,8 +294,8 @@ fn why_explains_the_workers_location() {
     let (harness, _) = lent();
     let why = harness.worker.why(harness.now + Duration::from_secs(10));
     for part in [
-        "serving: it works for M7, a native master at 10.0.0.7:9101; its master is 10.0.0.7:9101, for which it runs 0",
-        "; it belongs to M1, at home at 10.0.0.1:9101",
+        "serving: it works for M7, a native master at 10.0.0.7:9101; its master is 10.0.0.7:9101 (running jobs: 0)",
+        "; it belongs to M1 at 10.0.0.1:9101",
         "; lent to 10.0.0.7:9101 on loan M1-1, 20.0 s of its lease left",
     ] {
         assert!(why.contains(part), "`{part}` in `{why}`");
@@ -303,11 +303,11 @@ fn why_explains_the_workers_location() {
     let (mut harness, link) = WorkerHarness::native();
     harness.deliver(link, welcome_with_terms("M1", "M1", epoch(0, 0), None));
     let why = harness.worker.why(harness.now);
-    assert!(why.ends_with("; it is at home there"), "{why}");
+    assert!(why.ends_with("; that is its own master"), "{why}");
     harness.deliver(link, job(attempt_id(1, 1)));
     harness.deliver(link, lend(5));
     let why = harness.worker.why(harness.now);
-    assert!(why.contains("for which it runs 1") && why.ends_with("; about to go to 10.0.0.7:9101"), "{why}");
+    assert!(why.contains("(running jobs: 1)") && why.ends_with("; about to move to 10.0.0.7:9101"), "{why}");
 }
 
 #[test]
@@ -322,10 +322,10 @@ fn obeyed_and_ignored_orders_are_recorded_for_why() {
     let (mut harness, link) = WorkerHarness::native();
     harness.deliver(link, welcome_with_terms("M1", "M1", epoch(0, 0), None));
     harness.deliver(link, lend(5));
-    assert_eq!(decided(&mut harness), ["it goes to 10.0.0.7:9101: it is lent"]);
+    assert_eq!(decided(&mut harness), ["moving to 10.0.0.7:9101: lent by its master"]);
     let (mut harness, link) = lent();
     harness.deliver(link, move_command(MoveKind::Redirect, 9, "M9", "M1", epoch(0, 4), Some(30)));
-    assert_eq!(decided(&mut harness), ["an order with epoch 0.4 is ignored: epoch 0.5 was seen"]);
+    assert_eq!(decided(&mut harness), ["ignored an outdated request to move (epoch 0.4, latest 0.5)"]);
 }
 
 #[test]
@@ -506,7 +506,7 @@ fn a_third_party_master_sends_its_own_workers_anywhere_and_others_only_home() {
     harness.deliver(link, Body::NoTask);
     harness.take();
     harness.deliver(link, third_party(MoveKind::Return, 3));
-    assert!(harness.logged("this worker is at home there"));
+    assert!(harness.logged("that is this worker's own master"));
     harness.take();
     harness.deliver(link, third_party(MoveKind::Redirect, 7));
     let (next, address) = harness.take_connect();

@@ -215,7 +215,7 @@ fn a_third_party_master_is_asked_only_for_what_its_workers_can_do() {
         let loans = master.ask(&json!({"TASK": "LOANS"}));
         loans["ASKED"].as_str().is_some_and(|asked| asked.contains(text))
     };
-    wait_until("it to say that nobody can help", || says("none that is ALIVE, not saturated, and offers sleep"));
+    wait_until("it to say that nobody can help", || says("none is reachable, has spare capacity and offers sleep"));
     let is_request = |line: &Value| line["type"] == "request_help";
     assert_eq!(lender.count(is_request), 0, "its workers know `query` alone");
     // Submit the jobs in one write, so that the next round of requests cannot start between them.
@@ -254,7 +254,7 @@ fn s3_ct08_when_a_configured_borrower_dies_its_loan_is_over_and_its_workers_serv
     // The loan ends even though the worker has not come home.
     wait_until("the loan to be over", || only_loan(&master)["STATUS"] == "ENDED");
     let loan = only_loan(&master);
-    assert!(loan["REASON"].as_str().is_some_and(|why| why.contains("does not answer any more")), "{loan}");
+    assert!(loan["REASON"].as_str().is_some_and(|why| why.contains("stopped responding")), "{loan}");
     assert_eq!(master.ask(&json!({"TASK": "LOANS"}))["LENT"], 0);
     // The worker is back home, and shows that with a plain ALIVE.
     let job = submit(&master, Value::from("user-1"));
@@ -283,7 +283,7 @@ fn when_a_configured_borrower_of_2025_2_dies_that_has_named_nobody_its_loan_is_o
     drop(borrower);
     wait_until("the loan to be over", || only_loan(&master)["STATUS"] == "ENDED");
     let loan = only_loan(&master);
-    assert!(loan["REASON"].as_str().is_some_and(|why| why.contains("does not answer any more")), "{loan}");
+    assert!(loan["REASON"].as_str().is_some_and(|why| why.contains("stopped responding")), "{loan}");
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn s3_ct08_when_a_borrower_that_nobody_calls_dies_its_loan_is_over_though_its_wo
     assert_eq!(only_loan(&master)["STATUS"], "ACTIVE");
     wait_until("the loan to be over", || only_loan(&master)["STATUS"] == "ENDED");
     let loan = only_loan(&master);
-    assert!(loan["REASON"].as_str().is_some_and(|why| why.contains("sends no heartbeats any more")), "{loan}");
+    assert!(loan["REASON"].as_str().is_some_and(|why| why.contains("stopped sending heartbeats")), "{loan}");
     assert_eq!(master.ask(&json!({"TASK": "LOANS"}))["LENT"], 0);
 }
 

@@ -190,5 +190,5 @@ fn a_worker_says_where_it_listens_in_heartbeats_and_in_alive_and_can_be_called_t
     let answer = StudentConn::connect(port).ask(&order);
     assert_eq!(answer["STATUS"], "ACK", "{answer}");
     guest.wait_count("ALIVE", 1, is_alive);
-    wait_until("the log to say where it went", || worker.stderr.text().contains("its master lends it"));
+    wait_until("the log to say where it went", || worker.stderr.text().contains("lent by its master"));
 }

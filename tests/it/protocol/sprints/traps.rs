@@ -199,12 +199,9 @@ fn a_redirect_goes_to_the_workers_port_or_else_answers_its_next_alive() {
         one_shot(master.node.port, &help_request(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
         assert_eq!(wait_for_move(&master, &alive)["type"], "command_redirect", "{host}");
         if host == "127.0.0.1" {
-            wait_log(&master.node.process, &["worker B2 could not be reached with its order to go"]);
+            wait_log(&master.node.process, &["could not tell worker B2 to move"]);
         } else {
-            assert!(
-                !master.node.process.stderr.text().contains("could not be reached with its order"),
-                "it is not to be believed"
-            );
+            assert!(!master.node.process.stderr.text().contains("could not tell worker"), "it is not to be believed");
         }
     }
 }

@@ -253,7 +253,7 @@ impl DialectHandler<'_> {
         };
         loans.on_worker_arrived_with_id(guest, Some(loan.id()), now);
         if record.state == LoanState::Returning {
-            loans.return_worker(&worker, "it was released before", now);
+            loans.return_worker(&worker, "the worker was already released", now);
         }
     }
 
@@ -310,7 +310,7 @@ impl DialectHandler<'_> {
             if is_here {
                 self.course.missing_since.remove(&loan_id);
             } else if *self.course.missing_since.entry(loan_id).or_insert(now) + ABSENCE_TIMEOUT <= now {
-                let text = format!("the loan {loan_id} is given up: its worker has not been here for ten minutes");
+                let text = format!("abandoned loan {loan_id}: its worker has not been here for ten minutes");
                 self.outbox.log(LogLevel::Warn, text);
                 self.set_borrowed_state(loan_id, LoanState::Unknown, now);
                 continue;

@@ -152,9 +152,9 @@ impl DialectHandler<'_> {
                 ("identity_conflict", "this loan was offered to another master")
             }
             Some(it) if it.state == LoanState::Expired => {
-                ("reservation_expired", "the worker is free again; ask for help anew")
+                ("reservation_expired", "the worker is free again; ask for help again")
             }
-            Some(it) if !it.state.is_open() => ("invalid_state", "this loan has ended; ask for help anew"),
+            Some(it) if !it.state.is_open() => ("invalid_state", "this loan has ended; ask for help again"),
             Some(it) if it.loan.assignment_epoch != epoch => {
                 ("stale_epoch", "assignment_epoch differs from that of the offer")
             }
@@ -267,7 +267,7 @@ impl DialectHandler<'_> {
                     self.end_offer(loan_id, LoanState::Expired, "the offer was not confirmed in time", now);
                 }
                 LoanState::Offered if has_ended => {
-                    self.end_offer(loan_id, LoanState::Cancelled, "it was withdrawn", now)
+                    self.end_offer(loan_id, LoanState::Cancelled, "the offer was withdrawn", now)
                 }
                 // Renew the reservation, in case the worker has reconnected.
                 LoanState::Offered => self.farm.reserve(&worker, true, now),

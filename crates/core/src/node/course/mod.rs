@@ -80,7 +80,9 @@ impl Node {
         let answer = match request {
             Payload::Heartbeat { sequence, .. } => Payload::HeartbeatAck { sequence, status: "alive".to_owned() },
             _ if self.worker.is_some() => Payload::error("invalid_state", "this node is a worker; ask a master"),
-            _ if self.own.stopped => Payload::error("invalid_state", "this master stops; ask again when it is back"),
+            _ if self.own.stopped => {
+                Payload::error("invalid_state", "this master is shutting down; try again after it restarts")
+            }
             Payload::Register { home_master, assignment_epoch, loan_id } => {
                 let admission = self.dialects().register_local(requester, &home_master, assignment_epoch, loan_id, now);
                 return self.admit(admission, now);

@@ -139,9 +139,9 @@ impl DialectHandler<'_> {
         {
             return false;
         }
-        self.end_session(link, "it has registered anew", now);
+        self.end_session(link, "the worker registered again", now);
         if let Some(old) = self.course.link_of(&admission.requester.party.server_id()) {
-            self.close_session(old, "it has registered on another connection", now);
+            self.close_session(old, "the worker registered on another connection", now);
         }
         true
     }
@@ -180,7 +180,11 @@ impl DialectHandler<'_> {
             self.course.sessions.insert(link, session);
             self.course.schedule_check(now);
         }
-        self.course.answer(requester, registered(epoch, (!has_joined).then(|| "the farm is full".to_owned())), now);
+        self.course.answer(
+            requester,
+            registered(epoch, (!has_joined).then(|| "this master has too many workers".to_owned())),
+            now,
+        );
         has_joined
     }
 
@@ -201,10 +205,10 @@ impl DialectHandler<'_> {
             let Some(session) = self.course.sessions.get_mut(&link) else { continue };
             // Do not time out a busy worker: it may not read its socket until its task is done.
             if session.last_seen + HEARTBEAT_TIMEOUT <= now && session.attempt.is_none() {
-                self.close_session(link, "it has not answered three heartbeats", now);
+                self.close_session(link, "the worker has not answered three heartbeats", now);
             } else if let Some((attempt, _)) = session.attempt.take_if(|(_, due)| *due <= now) {
                 session.last_seen = now;
-                self.requeue_uncounted(link, &attempt, "it has sent no result in time", now);
+                self.requeue_uncounted(link, &attempt, "the worker sent no result in time", now);
             } else if session.next_heartbeat <= now {
                 session.next_heartbeat = now + HEARTBEAT_INTERVAL;
                 session.heartbeats += 1;

@@ -176,7 +176,7 @@ impl DialectHandler<'_> {
             Some(sum) => format!("its sum {sum} is wrong"),
             None => {
                 format!(
-                    "it has sent no sum: {}",
+                    "the worker sent no sum: {}",
                     quote(reported.error_code.as_deref().unwrap_or(&reported.status), MAX_QUOTE)
                 )
             }

@@ -78,7 +78,7 @@ fn slow(body: &Body) -> (&str, bool) {
     }
 }
 
-const SLOW: &str = "the disk is slow: its oldest write has been under way for";
+const SLOW: &str = "the disk is slow: a write has been pending for";
 
 #[test]
 fn a_client_waiting_for_a_slow_disk_gets_an_error_and_never_an_acceptance() {
@@ -500,7 +500,7 @@ fn no_answer_shows_a_result_before_it_is_stored() {
         [jobs, stats["SERVICES"][0]["FAILED"].take(), stats["ENDED"][0].take()]
     };
     assert_eq!(failed(&mut node), [0; 3]);
-    assert_eq!(ask(&mut node, WHY)["WHY"], "its end is being written to the disk");
+    assert_eq!(ask(&mut node, WHY)["WHY"], "its result is being written to the disk");
     written(&mut node, 3);
     assert_eq!(failed(&mut node), [1; 3]);
     assert_eq!(ask(&mut node, WHY)["WHY"], "NOK at attempt 1 on worker w: no ink");

@@ -205,7 +205,7 @@ fn a_burst_of_resumptions_is_logged_once_and_by_name() {
         harness.farm.alive(reply, localhost(), alive, harness.now);
         harness.all_effects().into_iter().filter_map(text).collect()
     };
-    let line = "worker w1 (W) resumes; it has 1 job";
+    let line = "worker w1 (W) reconnected with 1 job";
     assert_eq!([1, 2, 3].map(|link| logged(&mut harness, link)).concat(), [line]);
     harness.wait(Duration::from_secs(2));
     assert_eq!(logged(&mut harness, 4), [line]);

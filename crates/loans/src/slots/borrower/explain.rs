@@ -24,12 +24,14 @@ impl SlotLoans {
             if !ready_queue.needs.is_plain() && !lender.partner.accepts_needs {
                 clauses.push((Cause::TooOld, format!("{name} is too old for the options of this job")));
             } else if !self.may_run_at(id, ready_queue) {
-                clauses
-                    .push((Cause::Other, format!("the neighbour {name} may not get jobs of `{}`", ready_queue.method)));
+                clauses.push((
+                    Cause::Other,
+                    format!("the neighbour {name} is not allowed to run jobs of `{}`", ready_queue.method),
+                ));
             } else if let Some((cause, clause)) = refusal {
                 clauses.push((cause, format!("{name} {}", quote(clause, MAX_LENGTH))));
             } else if self.borrowing.released.keys().any(|worker| session.workers.contains(worker)) {
-                clauses.push((Cause::Other, format!("an operator has released a worker of {name}")));
+                clauses.push((Cause::Other, format!("an administrator released a worker of {name}")));
             } else if session
                 .sent_wants
                 .iter()
@@ -43,7 +45,7 @@ impl SlotLoans {
         }
         clauses.truncate(MAX_NAMED);
         if !asked.is_empty() {
-            let verb = if asked.len() == 1 { "is asked, and has" } else { "are asked, and have" };
+            let verb = if asked.len() == 1 { "was asked, but has" } else { "were asked, but have" };
             clauses.push((Cause::Busy, format!("{} {verb} no free slot for it", join_names(&asked))));
         }
         clauses
@@ -58,13 +60,15 @@ impl SlotLoans {
         let asked: Vec<&str> = lenders().filter(is_asked).map(|it| it.partner.name.as_str()).collect();
         let jobs: u64 = self.shortage.demand().map(|(_, count)| count).sum();
         let asks = match (jobs, asked.is_empty()) {
-            (0, _) => "asks nobody: no job waits that could run elsewhere".to_owned(),
-            (_, true) => "asks nobody: no other master that lends slots is reached".to_owned(),
-            (_, false) => format!("asks {} for slots, to run {} more", join_names(&asked), counted(jobs, "job")),
+            (0, _) => "is not borrowing: no waiting job could run elsewhere".to_owned(),
+            (_, true) => "is not borrowing: no lender is connected".to_owned(),
+            (_, false) => format!("is asking {} for slots to run {} more", join_names(&asked), counted(jobs, "job")),
         };
         match self.borrowing.running.len() {
             0 => asks,
-            slots => format!("runs {} on slots of {}, and {asks}", counted(slots as u64, "job"), join_names(&using)),
+            slots => {
+                format!("is running {} on slots of {}, and {asks}", counted(slots as u64, "job"), join_names(&using))
+            }
         }
     }
 

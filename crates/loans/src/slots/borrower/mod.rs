@@ -295,7 +295,7 @@ impl SlotLoans {
         now: Time,
     ) {
         let Some((ready_queue, prior_runtime)) = kept else {
-            return self.send_stop(id, worker.0, attempt, "nobody waits for it any more".to_owned(), now);
+            return self.send_stop(id, worker.0, attempt, "the result is no longer needed".to_owned(), now);
         };
         if let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.as_mut()) {
             listed.insert(attempt.clone());
@@ -328,7 +328,7 @@ impl SlotLoans {
     /// Called when a lender has listed all its attempts. Any others were lost in a disconnect or a restart.
     fn finish_listing(&mut self, id: &ServerId, now: Time) {
         let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.take()) else { return };
-        self.abandon_attempts(id, &listed, "does not have it any more", now);
+        self.abandon_attempts(id, &listed, "no longer has the job", now);
         self.borrowing.lenders.entry(id.clone()).and_modify(|lender| lender.silent_since = None);
         self.borrowing.search.wants_changed = true;
     }
@@ -339,7 +339,7 @@ impl SlotLoans {
         if lender.running == 0 {
             return;
         }
-        let reason = format!("it ran on a slot of {}, which {why}, so it does not count", lender.partner.name);
+        let reason = format!("lender {} {why}; the attempt is not counted", lender.partner.name);
         let lost = self.borrowing.running.iter().filter(|(attempt, it)| it.lender == *id && !except.contains(*attempt));
         for attempt in lost.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
             let was_sent = self.end_attempt(&attempt, false, now).is_some_and(|it| it.unsent.is_none());
@@ -418,13 +418,13 @@ impl SlotLoans {
             }
             GuestOutcome::Lost => SlotNotice::Lost {
                 attempt,
-                reason: format!("{name} of {lender_name} is lost: {}", detail_quoted()),
+                reason: format!("lost worker {name} of {lender_name}: {}", detail_quoted()),
                 loss: if retry { AttemptLoss::WorkerDiedShared } else { AttemptLoss::WorkerDiedAlone },
             },
             GuestOutcome::Unfit => SlotNotice::Unfit { worker, attempt, cause, detail },
             GuestOutcome::Returned => {
                 let reason =
-                    format!("{name} of {lender_name} handed it back, which does not count: {}", detail_quoted());
+                    format!("{name} of {lender_name} returned the job (attempt not counted): {}", detail_quoted());
                 let loss = if cause == Cause::Recalled { AttemptLoss::Recalled } else { AttemptLoss::Preempted };
                 SlotNotice::Lost { attempt, reason, loss: AttemptLoss::from_time_limit(cause).unwrap_or(loss) }
             }
@@ -635,7 +635,7 @@ impl SlotLoans {
             match self.borrowing.link_of(&id) {
                 // The lender may have listed attempts that are now abandoned. After reconnecting, it is told to stop
                 // them.
-                Some(link) => self.disconnect(link, "it has not listed its attempts in time", now),
+                Some(link) => self.disconnect(link, "the lender did not list its running jobs in time", now),
                 None if next.is_some() => {}
                 None => _ = self.borrowing.lenders.remove(&id),
             }

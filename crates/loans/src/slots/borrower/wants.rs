@@ -284,7 +284,7 @@ impl SlotLoans {
             }
         }
         for link in idle {
-            self.disconnect(link, "it is not needed any more", now);
+            self.disconnect(link, "the connection is no longer needed", now);
         }
         for (id, link, must_send) in to_update {
             self.send_wants(&id, link, must_send, now);

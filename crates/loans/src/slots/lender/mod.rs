@@ -367,11 +367,12 @@ impl SlotLoans {
         let refusal = if share.is_none() {
             Some((GuestOutcome::Returned, "the slot is not offered any more"))
         } else if self.lending.guests.contains_key(&key) || order.attempt.job_id.as_str().starts_with(&own_prefix) {
-            Some((GuestOutcome::Unfit, "its owner has a job with the same id"))
+            Some((GuestOutcome::Unfit, "the lender has a job with the same id"))
         } else if order.call || !borrower.may_run(&method, &self.links.hello) {
-            Some((GuestOutcome::Unfit, "its owner does not allow this job"))
+            Some((GuestOutcome::Unfit, "the lender does not allow this job"))
         } else {
-            (!params_fit).then_some((GuestOutcome::Unfit, "PARAMS leaves no room for the address of the files"))
+            (!params_fit)
+                .then_some((GuestOutcome::Unfit, "the job's parameters are too large to add the address of its files"))
         };
         if let Some((ending, why)) = refusal {
             borrower.results.push_back((outcomes::without_result(key, ending, Cause::HandedBack, why), name));
@@ -532,7 +533,7 @@ impl SlotLoans {
         let reason = format!("{RECALLED}, which had waited {} s", Seconds(waited));
         let (attempt, worker) = &key;
         let borrower = &self.lending.borrowers[&self.lending.guests[&key].borrower].partner.name;
-        let detail = format!("job {} of {borrower} goes back: {reason}", attempt.job_id);
+        let detail = format!("returning job {} to {borrower}: {reason}", attempt.job_id);
         self.links.out.decision(worker, detail.clone());
         self.links.out.event(EventKind::WorkerRecalled, Some(worker.clone()), detail);
         self.return_guest(key.clone(), Cause::Recalled, reason, now);
@@ -605,7 +606,7 @@ impl SlotLoans {
         for worker in released.map(|(worker, _)| worker.clone()).collect::<Vec<_>>() {
             self.lending.released.remove(&worker);
             self.lending.may_lend = true;
-            self.evict_guests(Some(&worker), "an operator has released the worker", now);
+            self.evict_guests(Some(&worker), "an administrator released the worker", now);
         }
         self.lending.may_lend |= self.lending.paused.values().any(|until| *until <= now);
         self.lending.paused.retain(|_, until| *until > now);

@@ -217,7 +217,7 @@ impl SlotLoans {
         let name = &borrower.partner.name;
         Some(match borrower.sent_status.as_ref().and_then(|(_, sent)| refusals::to_text(sent)) {
             Some(refusal) => format!("{name} asks for slots, but this master {refusal}"),
-            None => format!("{name} asks for slots, and gets those that are free, may be lent and can run its jobs"),
+            None => format!("{name} asks for slots; offering the free ones that can run its jobs"),
         })
     }
 
@@ -324,11 +324,11 @@ impl SlotLoans {
         let keep = self.policy.keep;
         let is_in_group = || partner.is_recognised && is_member(&partner.id);
         let (cause, detail) = match self.policy.lend {
-            Lend::Nobody => (Cause::Other, "lends to nobody (lend=nobody)".to_owned()),
+            Lend::Nobody => (Cause::Other, "does not lend (lend=nobody)".to_owned()),
             Lend::Group if !is_in_group() => (Cause::Other, "lends to its own group only (lend=group)".to_owned()),
             _ if self.policy.rule == LendingRule::Threshold && partner.grant.is_none() => (
                 Cause::StaysHere,
-                "lends only whole workers, to a master that is saturated (threshold rule)".to_owned(),
+                "lends only whole workers, to a master that is overloaded (threshold rule)".to_owned(),
             ),
             _ if keep > 0 && healthy <= keep as usize => (Cause::Other, format!("keeps all its workers (keep={keep})")),
             _ if now < borrower.cooldown_until => (

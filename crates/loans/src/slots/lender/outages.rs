@@ -66,7 +66,7 @@ impl SlotLoans {
         let lost = LostGuest { guest, borrower: borrower.partner.clone(), worker_name, since: now };
         self.lending.lost_guests.retain(|_, other| now < other.since + MAX_GRACE);
         self.lending.lost_guests.insert(key.clone(), lost);
-        self.guest_lost(&key.1, key.0, "it fell silent, and has not come back with the job", loss, now);
+        self.guest_lost(&key.1, key.0, "the worker stopped responding and did not reconnect with the job", loss, now);
     }
 
     /// Makes a guest that was reported as lost an awaited guest again.
@@ -77,7 +77,7 @@ impl SlotLoans {
         }
         let id = borrower.id.clone();
         if let Some(link) = self.lending.link_of(&id) {
-            self.disconnect(link, "a lost job is back, and only a new connection lists it", now);
+            self.disconnect(link, "reconnecting to report a lost job that was recovered", now);
         }
         let borrower = self.lending.borrowers.entry(id.clone()).or_insert_with(|| BorrowerState::new(borrower, now));
         borrower.results.retain(|(ended, _)| ended.attempt != key.0 || ended.worker != key.1);

@@ -466,7 +466,7 @@ fn a_released_worker_is_free_of_guests_after_the_grace() {
     cluster.run(SECOND);
     assert_eq!(running(&cluster, 0, 1), 1);
     cluster.run(policy().grace);
-    assert!(cluster.masters[0].jobs[1].reason.contains("an operator has released"));
+    assert!(cluster.masters[0].jobs[1].reason.contains("an administrator released"));
     cluster.run(590 * SECOND);
     assert_eq!(running(&cluster, 0, 1), 0, "the stopped job does not begin anew");
     cluster.run(20 * SECOND);

@@ -51,10 +51,10 @@ impl WorkerLoans {
     /// `None` if the worker is not borrowed.
     pub fn return_worker(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<&'static str> {
         if self.borrower.workers.get(worker)?.stage != BorrowStage::Active {
-            return Some("is already on its way home");
+            return Some("is already returning to its own master");
         }
         self.release_workers(vec![worker.clone()], why, now);
-        Some("is released: it finishes its jobs and goes home")
+        Some("is released: it finishes its jobs and returns to its own master")
     }
 
     /// Records that the status of the lender `peer` has become TIMEOUT.
@@ -62,7 +62,7 @@ impl WorkerLoans {
         if self.borrower.timed_out.len() < MAX_TIMED_OUT {
             self.borrower.timed_out.insert(peer.clone());
         }
-        self.set_loan_reasons(peer, "its owner does not answer: it works here until its lease is over");
+        self.set_loan_reasons(peer, "the lender is not responding; the worker stays until its lease expires");
     }
 
     /// Records that the lender `peer` has responded.
@@ -117,7 +117,7 @@ impl WorkerLoans {
     pub(super) fn on_release_failed(&mut self, token: LoanRequestToken, reason: &str, now: Time) -> bool {
         if let Some(pending) = self.borrower.releases.get(&token) {
             let count = format_workers(pending.workers.len());
-            let text = format!("command_release: {count} sent home without the owner's answer: {reason}");
+            let text = format!("command_release: returned {count} without the lender's answer: {reason}");
             self.ctx.out.log(LogLevel::Warn, text);
         }
         self.finish_release(token, now)
@@ -150,7 +150,7 @@ impl WorkerLoans {
         let Some(borrowed) = self.borrower.workers.get_mut(worker) else { return };
         borrowed.stage = BorrowStage::Leaving { renews, stop: grace.map(|grace| now + grace) };
         why.clone_into(&mut borrowed.reason);
-        self.ctx.record_decision(worker.as_str(), format!("it is sent home to {}: {why}", borrowed.name));
+        self.ctx.record_decision(worker.as_str(), format!("returning the worker to {}: {why}", borrowed.name));
         self.borrower.update_deadline(worker);
         self.send_return_command(worker, now);
     }
@@ -194,7 +194,7 @@ impl WorkerLoans {
         self.cancel_unused_release(borrowed.stage, worker);
         let Some(borrowed) = self.borrower.workers.get_mut(worker) else { return };
         borrowed.stage = BorrowStage::Expired;
-        let reason = format!("{why}, so it may not be used any more");
+        let reason = format!("{why}, so the worker can no longer be used");
         borrowed.reason.clone_from(&reason);
         let peer = borrowed.owner.peer.clone();
         self.ctx.record_decision(worker.as_str(), reason.clone());
@@ -210,7 +210,7 @@ impl WorkerLoans {
     pub fn on_recall(&mut self, reply: Reply, from: &ServerId, action: LoanAction, now: Time) {
         self.ctx.trace_received("loans_recall", reply.id.as_ref(), from.as_str());
         let LoanAction::Recall { loan_id, worker, epoch, grace } = action else {
-            let error = ErrorAnswer::new("LOANS", ErrorCode::BadField, "`ACTION` is something else; expected RECALL");
+            let error = ErrorAnswer::new("LOANS", ErrorCode::BadField, "invalid `ACTION`; expected RECALL");
             return self.ctx.out.error(reply, error);
         };
         self.recall(from, loan_id, worker, epoch, grace, now);
@@ -236,7 +236,7 @@ impl WorkerLoans {
         if borrowed.stage == BorrowStage::Expired {
             return self.send_return_command(&worker, now);
         }
-        let why = format!("{} wants it back", borrowed.name);
+        let why = format!("{} recalled the worker", borrowed.name);
         self.send_home(&worker, false, Some(grace), &why, now);
     }
 }

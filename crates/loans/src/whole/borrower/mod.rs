@@ -93,7 +93,7 @@ impl WorkerBorrower {
     pub(super) fn new(now: Time) -> WorkerBorrower {
         WorkerBorrower {
             next_round_at: now,
-            last_outcome: "nobody has been asked yet".to_owned(),
+            last_outcome: "no master has been asked yet".to_owned(),
             ..WorkerBorrower::default()
         }
     }

@@ -189,11 +189,11 @@ impl WorkerBorrower {
         let mut wanted: Vec<&str> =
             self.load.needs.iter().map(|need| need.service.as_str()).take(MAX_LISTED_SERVICES).collect();
         if self.load.needs.len() > MAX_LISTED_SERVICES {
-            wanted.push("or another that is needed");
+            wanted.push("or another required service");
         }
         let wanted = wanted.join(", ");
         let which = if all == 1 { "master" } else { "masters" };
-        format!("{all} {which} known, but none that is ALIVE, not saturated, and offers {wanted}")
+        format!("{all} {which} known, but none is reachable, has spare capacity and offers {wanted}")
     }
 
     /// The next peer of the round that can help, and how many workers to ask for.
@@ -370,7 +370,7 @@ impl WorkerLoans {
                     self.on_refused(&in_flight.target, &format!("{name} agreed, but offered no workers"));
                 } else {
                     self.borrower.last_outcome = format!("{name} has promised {}", format_workers(promised as usize));
-                    let detail = format!("{}, of {} asked for", self.borrower.last_outcome, in_flight.needed);
+                    let detail = format!("{} ({} requested)", self.borrower.last_outcome, in_flight.needed);
                     self.ctx.record_decision(peer.as_str(), detail.clone());
                     self.ctx.event(EventKind::LoanAccepted, None, Some(&peer), detail);
                     if let Some(round) = &mut self.borrower.round {
@@ -527,7 +527,7 @@ impl WorkerLoans {
             let name = &in_flight.target.name;
             let needed = format_workers(in_flight.needed as usize);
             return format!(
-                "waits for {name}, which was asked for {needed} {} ago",
+                "is waiting for {name}, which was asked for {needed} {} ago",
                 format_seconds(now.since(in_flight.sent))
             );
         }
@@ -537,38 +537,38 @@ impl WorkerLoans {
             let hold = format_seconds(load.hold);
             return match pending > capacity {
                 true => format!(
-                    "asks nobody yet: {pending} jobs waiting are above capacity={capacity}, but not yet for {hold}"
+                    "is not borrowing yet: {pending} jobs waiting, above capacity={capacity} for less than {hold}"
                 ),
                 false => {
-                    format!("asks nobody: {} waiting, saturated above capacity={capacity}", counted(pending, "job"))
+                    format!("is not borrowing: {} waiting, not above capacity={capacity}", counted(pending, "job"))
                 }
             };
         }
         if let Some(promise) = self.borrower.promises.values().next() {
             let count = format_workers(self.borrower.promised_count());
             let since = format_seconds(now.since(promise.since));
-            return format!("asks nobody: {count} on the way, promised {since} ago by {}", promise.name);
+            return format!("is expecting {count}, promised {since} ago by {}", promise.name);
         }
         if self.borrower.unnamed.count() > 0 {
-            return format!("asks nobody: {} on the way", format_workers(self.borrower.unnamed.count() as usize));
+            return format!("is expecting {}", format_workers(self.borrower.unnamed.count() as usize));
         }
         if !self.borrower.needs_workers() {
             let here = format_workers(self.borrower.active_workers().filter(|borrowed| borrowed.is_useful()).count());
             let recalled = format_workers(self.borrower.recalled as usize);
             return format!(
-                "asks nobody: {here} borrowed and {recalled} called back from loans are enough for {}, capacity={}",
+                "is not borrowing more: {here} borrowed and {recalled} recalled are enough for {}, capacity={}",
                 counted(load.pending, "job"),
                 load.capacity
             );
         }
         if self.borrower.next_round_at > now {
             return format!(
-                "asks again in {}: {}",
+                "will ask for workers again in {}: {}",
                 format_seconds(self.borrower.next_round_at.since(now)),
                 self.borrower.last_outcome
             );
         }
-        format!("is about to ask: {}", self.borrower.last_outcome)
+        format!("is about to ask for workers: {}", self.borrower.last_outcome)
     }
 }
 
@@ -592,7 +592,7 @@ impl PromisedWorker {
             agreed: terms.agreed,
             age: now.since(self.since),
             done: 0,
-            reason: format!("{} has promised it, but it has not arrived yet", self.name),
+            reason: format!("promised by {}, but not connected yet", self.name),
         })
     }
 }

@@ -15,7 +15,7 @@ use crate::whole::context::{format_seconds, format_workers, id_from_address};
 use crate::whole::{ArrivingWorker, LoanNotice, LoanParty, LoanPeer, LoanRequestToken, MAX_LOANS, WorkerLoans};
 
 /// The reason shown for an active loan.
-pub(super) const ACTIVE_REASON: &str = "it works here";
+pub(super) const ACTIVE_REASON: &str = "working for this master";
 
 /// The state of a worker borrowed from another master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -153,7 +153,7 @@ impl WorkerLoans {
             self.set_worker_services(&worker, arrival.services.iter(), now);
             return self.send_return_command(&worker, now);
         }
-        self.remove_borrowed_worker(&worker, EventKind::WorkerReturned, "it is here on another loan now", now);
+        self.remove_borrowed_worker(&worker, EventKind::WorkerReturned, "replaced by a new loan", now);
         if self.borrower.workers.len() >= MAX_LOANS {
             return;
         }
@@ -277,7 +277,7 @@ impl WorkerLoans {
         };
         let passed = |time: Option<Time>| time.is_some_and(|time| time <= now);
         if borrowed.stage != BorrowStage::Expired && (passed(borrowed.lease_end) || passed(stop)) {
-            let why = if passed(borrowed.lease_end) { "its lease is over" } else { "its grace is over" };
+            let why = if passed(borrowed.lease_end) { "the lease expired" } else { "the grace period expired" };
             self.stop_using(worker, why, now);
         } else if borrowed.renews() && passed(borrowed.renew_at) {
             let owner = borrowed.owner.clone();
@@ -356,7 +356,7 @@ impl WorkerLoans {
                 continue;
             }
             let Some((_, lease)) = done.renewed.iter().find(|(one, _)| *one == id) else {
-                let why = format!("{} does not renew its loan", borrowed.name);
+                let why = format!("{} did not renew the loan", borrowed.name);
                 let grace = self.ctx.config.grace;
                 self.send_home(&worker, false, Some(grace), &why, now);
                 continue;
@@ -403,8 +403,13 @@ impl WorkerLoans {
             self.record_sent_home(worker, now);
         }
         match unexpected {
-            true => self.remove_borrowed_worker(worker, EventKind::LoanEnded, "its link is gone", now),
-            false => self.remove_borrowed_worker(worker, EventKind::WorkerReturned, "it has gone home", now),
+            true => self.remove_borrowed_worker(worker, EventKind::LoanEnded, "the worker disconnected", now),
+            false => self.remove_borrowed_worker(
+                worker,
+                EventKind::WorkerReturned,
+                "the worker returned to its own master",
+                now,
+            ),
         }
         // Report an unexpected departure only to native lenders. A third-party master would take the message to mean
         // that the worker was sent home.

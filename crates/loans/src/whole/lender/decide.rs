@@ -52,13 +52,11 @@ impl BorrowedCounts {
         let BorrowedCounts { here, promised } = self;
         match (here, promised) {
             (0, 0) => None,
-            (here, 0) => Some(format!("this master itself uses {} borrowed from others", format_workers(here))),
-            (0, promised) => {
-                Some(format!("this master itself waits for {} promised by others", format_workers(promised)))
-            }
+            (here, 0) => Some(format!("this master is itself borrowing {}", format_workers(here))),
+            (0, promised) => Some(format!("this master is itself waiting to borrow {}", format_workers(promised))),
             (here, promised) => {
                 let here = format_workers(here);
-                Some(format!("this master itself uses {here} borrowed from others, and waits for {promised} more"))
+                Some(format!("this master is itself borrowing {here} and expects {promised} more"))
             }
         }
     }
@@ -104,13 +102,17 @@ pub(super) fn decide(
         _ => {}
     }
     if let Some(rest) = inputs.cooldown_left {
-        return refuse("refused", false, format!("{borrower} is cooling down for {} more", format_seconds(rest)));
+        return refuse(
+            "refused",
+            false,
+            format!("{borrower} must wait {} before borrowing again", format_seconds(rest)),
+        );
     }
     if !inputs.reachable {
         return refuse("refused", false, format!("{borrower} gave no address, and none is known here"));
     }
     if inputs.saturated {
-        return refuse("high_load", false, "this master is saturated itself".to_owned());
+        return refuse("high_load", false, "this master is overloaded".to_owned());
     }
     if let Some(why) = inputs.borrowed.refusal_reason() {
         return refuse("high_load", false, why);
@@ -162,7 +164,7 @@ pub(super) fn decide(
     if share == 0 {
         let others =
             if competitors.len() == 1 { "another waiting master that has" } else { "other waiting masters that have" };
-        let why = format!("the free workers are reserved for {others} no more workers than it ({figures})");
+        let why = format!("the free workers are reserved for {others} borrowed no more than the requester ({figures})");
         return refuse("no_workers_available", false, why);
     }
     lendable.truncate(share.min(inputs.loan_capacity));
@@ -280,21 +282,21 @@ mod tests {
             assert_eq!(refusal(&inputs), (reason, policy, why.to_owned()))
         };
         is(DecisionInputs { is_self: true, ..INPUTS }, "refused", false, "the request comes from this master itself");
-        let borrowed_reason = "this master itself uses 2 workers borrowed from others";
+        let borrowed_reason = "this master is itself borrowing 2 workers";
         is(
             DecisionInputs { borrowed: BorrowedCounts { here: 2, promised: 0 }, ..INPUTS },
             "high_load",
             false,
             borrowed_reason,
         );
-        let promised = "this master itself waits for 1 worker promised by others";
+        let promised = "this master is itself waiting to borrow 1 worker";
         is(
             DecisionInputs { borrowed: BorrowedCounts { here: 0, promised: 1 }, ..INPUTS },
             "high_load",
             false,
             promised,
         );
-        let both = "this master itself uses 1 worker borrowed from others, and waits for 2 more";
+        let both = "this master is itself borrowing 1 worker and expects 2 more";
         is(DecisionInputs { borrowed: BorrowedCounts { here: 1, promised: 2 }, ..INPUTS }, "high_load", false, both);
         is(DecisionInputs { loan_capacity: 0, ..INPUTS }, "refused", false, "it is full");
         is(
@@ -304,13 +306,15 @@ mod tests {
             "a already has 4 workers from this master, cap=3",
         );
         let cooldown_left = Some(Duration::from_millis(1500));
-        is(DecisionInputs { cooldown_left, ..INPUTS }, "refused", false, "a is cooling down for 1.5 s more");
+        is(DecisionInputs { cooldown_left, ..INPUTS }, "refused", false, "a must wait 1.5 s before borrowing again");
         let competitor = || CompetingBorrower { held: 0, needed: 1, waited_longer: true, services: Vec::new() };
         let one = vec![competitor()];
         let two = vec![competitor(), competitor()];
-        let kept = "the free workers are reserved for another waiting master that has no more workers than it (1 of 1 worker here idle, keep=0)";
+        let kept = "the free workers are reserved for another waiting master that has borrowed no more than the \
+            requester (1 of 1 worker here idle, keep=0)";
         is(DecisionInputs { competitors: one, ..INPUTS }, "no_workers_available", false, kept);
-        let kept = "the free workers are reserved for other waiting masters that have no more workers than it (1 of 1 worker here idle, keep=0)";
+        let kept = "the free workers are reserved for other waiting masters that have borrowed no more than the \
+            requester (1 of 1 worker here idle, keep=0)";
         is(DecisionInputs { competitors: two, ..INPUTS }, "no_workers_available", false, kept);
         assert!(matches!(decide(&INPUTS, &request(), vec![candidate()]), LendDecision::Lend { .. }));
     }

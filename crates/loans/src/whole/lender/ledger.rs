@@ -57,7 +57,7 @@ impl WorkerLoans {
                         loan.maybe_recorded = maybe_recorded;
                         self.lender.lends_due.insert(worker.clone());
                         self.lender.propose_at.get_or_insert(now + PROPOSAL_RETRY_DELAY);
-                        let text = format!("loan {loan_id} is not agreed by the group: {reason}");
+                        let text = format!("the group did not approve loan {loan_id}: {reason}");
                         self.ctx.record_decision(worker.as_str(), text);
                     }
                 }
@@ -131,7 +131,7 @@ impl WorkerLoans {
     pub fn reconcile_with_ledger(&mut self, loans: &[LentWorker], is_home: impl Fn(&ServerId) -> bool, now: Time) {
         let open = |id: &LoanId| loans.iter().any(|loan| loan.loan_id == *id);
         for worker in keys_where(&self.lender.lent, |loan| loan.restored && !open(&loan.loan_id)) {
-            self.end_loan(&worker, EventKind::LoanEnded, "the ledger says that it is over", now);
+            self.end_loan(&worker, EventKind::LoanEnded, "the cluster state lists the loan as finished", now);
         }
         for loan in loans {
             let id = &loan.loan_id;
@@ -158,8 +158,8 @@ impl WorkerLoans {
     /// worker is expected back.
     fn restore_loan(&mut self, loan: &LentWorker, now: Time) {
         let name = loan.borrower.to_string();
-        let reason = "this master was restarted: the loan is not renewed, and its worker is on its way home".to_owned();
-        let text = format!("loan {} to {name} stands in the ledger: {reason}", loan.loan_id);
+        let reason = "this master was restarted: the loan is not renewed, and its worker is returning".to_owned();
+        let text = format!("restored loan {} to {name} from the cluster state: {reason}", loan.loan_id);
         self.ctx.record_decision(loan.worker.as_str(), text);
         let lent = OutgoingLoan {
             loan_id: loan.loan_id.clone(),

@@ -62,7 +62,7 @@ impl WorkerLoans {
             }
             if let Some(why) = self.why_not_renewable(&worker, member) {
                 let text = format!("not renewed: {why}");
-                self.ctx.record_repeatable(worker.as_str(), format!("its loan {id} is {text}"));
+                self.ctx.record_repeatable(worker.as_str(), format!("loan {id} was {text}"));
                 self.lender.lent.get_mut(&worker).expect("the entry still exists").reason = text;
                 continue;
             }
@@ -109,11 +109,11 @@ impl WorkerLoans {
         }
         loan.stage = LendStage::Active;
         loan.is_at_home = false;
-        loan.reason = format!("it works for {}", loan.name);
+        loan.reason = format!("working for {}", loan.name);
         if loan.native && loan.renewal != RenewalMode::Lease {
-            loan.reason += &format!(", and comes home after {} without a task", format_seconds(loan.lease_duration));
+            loan.reason += &format!(", and returns after {} without a job", format_seconds(loan.lease_duration));
         }
-        let text = format!("it is at {} on loan {}", loan.name, loan.loan_id);
+        let text = format!("the worker joined {} on loan {}", loan.name, loan.loan_id);
         self.ctx.record_decision(worker.as_str(), text);
         self.lender.update_deadline(worker);
     }
@@ -181,16 +181,16 @@ impl WorkerLoans {
                 _ if unread => {
                     loan.is_at_home = true;
                     let reason = match seen {
-                        Some(_) => format!("it never went to {}", loan.name),
-                        None => "it was restarted, and is home".to_owned(),
+                        Some(_) => format!("the worker never moved to {}", loan.name),
+                        None => "the worker restarted and rejoined its own master".to_owned(),
                     };
                     self.cancel_move(worker, &reason, now);
                 }
                 _ => {
                     let reason = match loan.stage {
-                        LendStage::Moving { .. } => format!("it came back and was never seen at {}", loan.name),
-                        LendStage::Recalled { .. } => "it was recalled, and is home".to_owned(),
-                        _ => "it is home".to_owned(),
+                        LendStage::Moving { .. } => format!("the worker returned without having joined {}", loan.name),
+                        LendStage::Recalled { .. } => "the worker returned after a recall".to_owned(),
+                        _ => "the worker returned".to_owned(),
                     };
                     self.end_loan(worker, EventKind::WorkerReturned, &reason, now);
                 }
@@ -232,10 +232,12 @@ impl WorkerLoans {
         loan.is_at_home = true;
         loan.unconfirmed_since = None;
         loan.moves_sent += 1;
-        loan.reason = format!("it was ordered to go to {}", loan.name);
+        loan.reason = format!("the worker was told to move to {}", loan.name);
         let order = loan.move_command(&self.ctx, loan.lease_end.since(now));
-        self.ctx
-            .record_decision(worker.as_str(), format!("it has not gone to {}, so the order is repeated", loan.name));
+        self.ctx.record_decision(
+            worker.as_str(),
+            format!("the worker has not moved to {}; repeating the request", loan.name),
+        );
         self.ctx.out.notice(LoanNotice::MoveWorker { worker: worker.clone(), order });
         self.lender.update_deadline(worker);
     }
@@ -277,7 +279,7 @@ impl WorkerLoans {
         if let Some(&LendStage::Proposed { grant }) = self.lender.lent.get(worker).map(|loan| &loan.stage) {
             self.remove_from_grant(grant, worker, now);
         }
-        self.end_loan(worker, EventKind::LoanEnded, "it was adopted by another master", now);
+        self.end_loan(worker, EventKind::LoanEnded, "the worker was adopted by another master", now);
         self.lender.last_moves.remove(worker);
     }
 
@@ -303,7 +305,7 @@ impl WorkerLoans {
                 // The ledger does not hold the borrower's address, so the sender cannot be checked.
                 Some(loan) if loan.restored => accepted.push(worker),
                 Some(loan) if loan.is_borrower(sender, from) => {
-                    let reason = format!("{} gives it back", loan.name);
+                    let reason = format!("{} is returning the worker", loan.name);
                     self.expect_return(&worker, reason, now);
                     outstanding.insert(worker.clone());
                     accepted.push(worker);
@@ -362,7 +364,7 @@ impl WorkerLoans {
         let Some(loan) = self.lender.lent.get(&returned.worker) else { return };
         let same = returned.loan_id.is_none_or(|id| id == loan.loan_id);
         if same && loan.is_borrower(sender, from) {
-            let reason = format!("it has left {}", loan.name);
+            let reason = format!("the worker left {}", loan.name);
             self.expect_return(&returned.worker, reason, now);
         }
     }
@@ -432,7 +434,7 @@ impl WorkerLoans {
         self.lender.waiting_borrowers.remove(peer);
         for worker in self.lender.by_borrower.get(peer).cloned().unwrap_or_default() {
             let Some(loan) = self.lender.lent.get(&worker) else { continue };
-            let reason = format!("{} does not answer any more", loan.name);
+            let reason = format!("{} stopped responding", loan.name);
             match loan.stage {
                 LendStage::Proposed { grant } => self.cancel_grant(grant, None, &reason, now),
                 // An offer keeps its deadline. A third-party worker on a confirmed loan stays lent until it is home.

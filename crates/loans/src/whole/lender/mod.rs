@@ -353,31 +353,31 @@ impl WorkerLoans {
                 let reason = match until <= now {
                     true => {
                         format!(
-                            "it did not arrive at {} within {}",
+                            "the worker did not arrive at {} within {}",
                             loan.name,
                             format_seconds(self.ctx.config.match_timeout)
                         )
                     }
-                    false => format!("it did not arrive at {} before its lease ran out", loan.name),
+                    false => format!("the worker did not arrive at {} before its lease ran out", loan.name),
                 };
                 self.cancel_move(worker, &reason, now);
             }
             LendStage::Returning { until } if expired || until <= now => {
                 let reason = match loan.restored {
-                    true => "this master was restarted, and the worker has not come home in time".to_owned(),
-                    false => format!("{}, and it has not come home", loan.reason),
+                    true => "this master was restarted, and the worker did not return in time".to_owned(),
+                    false => format!("{}, but the worker has not reconnected", loan.reason),
                 };
                 self.end_loan(worker, EventKind::LoanEnded, &reason, now);
             }
             LendStage::Active | LendStage::Recalled { .. } if expired => {
                 let reason = match loan.renewal {
-                    RenewalMode::Lease => format!("its lease ran out without a renewal by {}", loan.name),
+                    RenewalMode::Lease => format!("the lease expired without a renewal by {}", loan.name),
                     RenewalMode::Heartbeats
                         if loan.native && loan.since + third_party_loan_limit(self.ctx.config.lease) <= now =>
                     {
-                        format!("it did not come back from {} after its longest stay", loan.name)
+                        format!("the worker did not return from {} within the maximum loan time", loan.name)
                     }
-                    RenewalMode::Heartbeats => format!("{} sends no heartbeats any more", loan.name),
+                    RenewalMode::Heartbeats => format!("{} stopped sending heartbeats", loan.name),
                     RenewalMode::Unmonitored => format!("{} has never sent a heartbeat", loan.name),
                 };
                 self.end_loan(worker, EventKind::LoanEnded, &reason, now);

@@ -68,7 +68,7 @@ impl WorkerLoans {
     /// Reserves a worker until [`WorkerLoans::commit`] or [`WorkerLoans::withdraw_offer`].
     pub fn offer(&mut self, worker: &ServerId, offer: WorkerOffer, now: Time) {
         let WorkerOffer { loan_id, native, service, generation, borrower, name } = offer;
-        let reason = format!("it is offered to {name}, which has not confirmed yet");
+        let reason = format!("offered to {name}, which has not confirmed yet");
         let terms = NewLoanTerms {
             claimed_id: Some(borrower.peer.clone()),
             borrower,
@@ -127,7 +127,7 @@ impl WorkerLoans {
         loan.epoch = epoch;
         loan.since = now;
         loan.stage = LendStage::Moving { until: now + self.ctx.config.match_timeout };
-        loan.reason = format!("it was ordered to go to {}", loan.name);
+        loan.reason = format!("the worker was told to move to {}", loan.name);
         loan.extend_lease(&self.ctx, now);
         self.lender.record_move(worker, epoch, false);
         self.lender.update_deadline(worker);

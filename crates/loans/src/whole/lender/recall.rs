@@ -16,7 +16,7 @@ impl WorkerLoans {
     pub(crate) fn recall_for_load(&mut self, now: Time) {
         let Saturation { saturated: true, pending, capacity, .. } = self.borrower.load else { return };
         while let Some(&grant) = self.lender.pending_grants.keys().next() {
-            let why = "this master became saturated itself before the borrower was answered";
+            let why = "this master became overloaded before it answered the borrower";
             self.cancel_grant(grant, Some("high_load"), why, now);
         }
         let load = &self.borrower.load;
@@ -32,8 +32,7 @@ impl WorkerLoans {
             if wanted == 0 {
                 break;
             }
-            let why =
-                format!("its owner is saturated itself: {} waiting, capacity={capacity}", counted(pending, "job"));
+            let why = format!("the lender is overloaded: {} waiting, capacity={capacity}", counted(pending, "job"));
             wanted -= u32::from(self.recall_worker(&worker, &why, now));
         }
     }
@@ -65,15 +64,15 @@ impl WorkerLoans {
         let loan = self.lender.lent.get(worker)?;
         Some(if let LendStage::Proposed { grant } = loan.stage {
             self.cancel_grant(grant, Some("no_workers_available"), why, now);
-            Ok("is released: it stays at home")
+            Ok("is released: it stays with its own master")
         } else if loan.stage == LendStage::Offered {
             Err("is offered to another master, which has 15 s to confirm that")
         } else if !loan.is_running() {
-            Ok("is already on its way home")
+            Ok("is already returning to its own master")
         } else if (loan.renewal == RenewalMode::Lease || loan.is_at_home) && self.recall_worker(worker, why, now) {
-            Ok("is released: it is called home")
+            Ok("is released: it is being recalled")
         } else {
-            Err("cannot be recalled: only its borrower can send it home")
+            Err("cannot be recalled: only its borrower can return it")
         })
     }
 
@@ -133,7 +132,7 @@ impl WorkerLoans {
         if let LendStage::Recalled { retry_at } = &mut loan.stage {
             *retry_at = *retry_at + self.ctx.config.grace;
         }
-        loan.reason = format!("{} sends it home", loan.name);
+        loan.reason = format!("{} is returning the worker", loan.name);
         self.lender.update_deadline(&worker);
     }
 

@@ -218,7 +218,7 @@ impl WorkerLoans {
             loan.stage = LendStage::Moving { until };
             loan.since = now;
             loan.extend_lease(&self.ctx, now);
-            loan.reason = format!("it was ordered to go to {name}");
+            loan.reason = format!("the worker was told to move to {name}");
             let epoch = loan.epoch;
             let agreed = loan.ledger_status == LedgerStatus::Agreed;
             offer.terms = native.then(|| OfferTerms { loan_id: loan.loan_id.clone(), epoch, lease, agreed });
@@ -269,14 +269,14 @@ impl WorkerLoans {
             return self.cancel_grant(
                 grant,
                 Some("no_workers_available"),
-                "the worker left before it got the order",
+                "the worker left before it was told to move",
                 now,
             );
         }
         // Cancel the reservation, because the worker may reconnect soon.
         self.ctx.out.notice(LoanNotice::Unreserve { worker: worker.clone() });
         entry.offers.retain(|offer| offer.worker != *worker);
-        self.end_loan(worker, EventKind::LoanEnded, "it left before it got the order", now);
+        self.end_loan(worker, EventKind::LoanEnded, "the worker left before it was told to move", now);
         self.complete_grant_if_decided(grant, now);
     }
 
@@ -335,7 +335,7 @@ impl NewLoanTerms {
             left_at: None,
             moves_sent: 1,
             restored: false,
-            reason: "the group is asked to agree".to_owned(),
+            reason: "waiting for the group to approve the loan".to_owned(),
         }
     }
 }

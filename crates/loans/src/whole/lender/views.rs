@@ -39,9 +39,9 @@ impl WorkerLender {
         let orders = usize::try_from(ctx.epochs_left() / 2).unwrap_or(usize::MAX);
         let loans = MAX_LOANS.saturating_sub(self.lent.len());
         match (self.pending_grants.len() < MAX_PENDING_GRANTS, loans, orders) {
-            (_, _, 0) => (0, "this master can give no more orders before its next start"),
+            (_, _, 0) => (0, "this master must be restarted before it can lend more workers"),
             (_, 0, _) => (0, "this master has lent as many workers as it can keep track of"),
-            (false, _, _) => (0, "too many requests wait here for the agreement of the group"),
+            (false, _, _) => (0, "too many loan requests are waiting for the group's approval"),
             (true, loans, orders) => (loans.min(orders), ""),
         }
     }

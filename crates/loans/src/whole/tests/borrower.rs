@@ -165,10 +165,7 @@ fn the_next_peer_is_asked_for_the_remainder() {
     harness.loans.on_failed(next[0].0, "connection refused", at(20));
     assert_eq!(worker_requests(&harness.effects()), []);
     assert!(!harness.loans.needs_round(at(5_000)), "no request while promised workers may still arrive");
-    assert_eq!(
-        harness.loans.describe_borrowing(at(1_010)),
-        "asks nobody: 1 worker on the way, promised 1.0 s ago by b"
-    );
+    assert_eq!(harness.loans.describe_borrowing(at(1_010)), "is expecting 1 worker, promised 1.0 s ago by b");
     harness.advance_to(at(10_010));
     assert!(harness.loans.needs_round(at(10_010)), "it did not come");
     assert_eq!(harness.loans.deadline(), Some(at(2_020)), "the node is told to look");
@@ -472,15 +469,19 @@ fn why_shows_a_borrowed_workers_lender_and_figures() {
     let mut harness = with_borrowed(&["w1"]);
     harness.now = at(2_000);
     let why = harness.loans.explain_worker(&id("w1"), &[], at(2_000)).unwrap();
-    assert_eq!(why, "borrowed from B for 2.0 s on loan B-1, ACTIVE, 28.0 s of its lease left: it works here");
+    assert_eq!(why, "borrowed from B for 2.0 s on loan B-1, ACTIVE, 28.0 s of its lease left: working for this master");
     assert!(harness.loans.explain_loan(&loan(1), at(2_000)).unwrap().starts_with("w1 is borrowed from B for 2.0 s"));
     harness.loans.on_borrowed_worker_gone(&id("w1"), at(3_000));
     let why = harness.loans.explain_worker(&id("w1"), &[], at(4_000)).unwrap();
-    assert_eq!(why, "not here: its loan B-1 (borrowed from B) ended 1.0 s ago: its link is gone");
+    assert_eq!(why, "not here: its loan B-1 (borrowed from B) ended 1.0 s ago: the worker disconnected");
     let counts = crate::whole::LoanCounts { local: 4, lent: 1, borrowed: 2 };
     let answer = harness.loans.answer(None, counts, at(4_000));
     assert_eq!((answer.local, answer.lent, answer.borrowed), (4, 1, 2));
-    assert!(answer.asks.starts_with("asks again in") || answer.asks.starts_with("is about to ask"), "{}", answer.asks);
+    assert!(
+        answer.asks.starts_with("will ask for workers again in") || answer.asks.starts_with("is about to ask"),
+        "{}",
+        answer.asks
+    );
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn unneeded_workers_leave_after_a_while_however_full_the_queue_is() {
     harness.loans.start_round(vec![b], at(40_000));
     assert_eq!(worker_requests(&harness.effects()), []);
     let why = harness.loans.describe_borrowing(at(40_100));
-    assert!(why.ends_with("1 master known, but none that is ALIVE, not saturated, and offers slepp"), "{why}");
+    assert!(why.ends_with("1 master known, but none is reachable, has spare capacity and offers slepp"), "{why}");
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_worker_whose_lender_is_down_stays_regardless_of_demand() {
     harness.loans.set_load(saturated_with(&[("slepp", 120)]), at(1_000));
     let effects = harness.advance_to(at(29_000));
     assert_eq!(sent_home(&effects), [""; 0]);
-    assert_eq!(stopped(&harness.advance_to(at(30_000))), [id("w1")], "its lease is over");
+    assert_eq!(stopped(&harness.advance_to(at(30_000))), [id("w1")], "the lease expired");
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn more_are_borrowed_than_one_request_can_ask_for() {
     let why = harness.loans.describe_borrowing(harness.now);
     assert_eq!(
         why,
-        "asks nobody: 150 workers borrowed and 0 workers called back from loans are enough for 3850 jobs, capacity=100"
+        "is not borrowing more: 150 workers borrowed and 0 workers recalled are enough for 3850 jobs, capacity=100"
     );
 }
 
@@ -389,10 +389,10 @@ fn the_explanation_mentions_an_unexpired_hold_time() {
     harness.loans.set_load(unsaturated(150), at(0));
     assert_eq!(
         harness.loans.describe_borrowing(at(0)),
-        "asks nobody yet: 150 jobs waiting are above capacity=100, but not yet for 2.0 s"
+        "is not borrowing yet: 150 jobs waiting, above capacity=100 for less than 2.0 s"
     );
     harness.loans.set_load(unsaturated(100), at(0));
-    assert_eq!(harness.loans.describe_borrowing(at(0)), "asks nobody: 100 jobs waiting, saturated above capacity=100");
+    assert_eq!(harness.loans.describe_borrowing(at(0)), "is not borrowing: 100 jobs waiting, not above capacity=100");
     harness.loans.set_load(saturated(150, 4), at(2_000));
     harness.loans.start_round(Vec::new(), at(2_000));
     assert!(harness.loans.describe_borrowing(at(2_000)).ends_with("no other master is known"));

@@ -100,7 +100,7 @@ fn workers_are_recalled_after_a_time_slice_and_reserved_for_the_waiting_borrower
     return_home(&mut harness, "w2");
     keep_renewing(&mut harness, 70_000);
     let why = harness.loans.explain_worker(&id("w1"), &[candidate("w1"), candidate("w2")], harness.now).unwrap();
-    assert_eq!(why, "not lent: it is reserved for a waiting borrower, until it asks again");
+    assert_eq!(why, "not lent: reserved for a waiting borrower until it asks again");
     let effects = request_workers(&mut harness, "A", 4, &["w1", "w2"], 70_000);
     assert_eq!(refusal_of(&effects), "no_workers_available");
     assert!(

@@ -217,7 +217,7 @@ fn workers_that_were_lent_before_a_start_count_as_lent_until_they_are_home() {
     let effects = harness.advance_to(at(40_000));
     assert_eq!((ended(&effects), harness.loans.counts().0), (vec![two.loan_id], 0));
     let why = harness.loans.explain_worker(&id("w2"), &[], harness.now).unwrap();
-    assert!(why.contains("not come home in time"), "{why}");
+    assert!(why.contains("did not return in time"), "{why}");
 }
 
 #[test]
@@ -319,11 +319,10 @@ fn a_saturated_or_borrowing_master_refuses_to_lend() {
         harness.loans.on_loan_request(incoming_request(1, &["w1", "w2"]), now);
         assert_eq!(refusal_of(&harness.effects()), "high_load");
         let promised = harness.loans.borrower.promised_count() == 1;
-        let rests =
-            if promised { "waits for 1 worker promised by others" } else { "uses 1 worker borrowed from others" };
+        let rests = if promised { "waiting to borrow 1 worker" } else { "borrowing 1 worker" };
         assert!(harness.decisions.last().unwrap().contains(rests), "{:?}", harness.decisions.last());
         let why = harness.loans.explain_worker(&id("w1"), &[candidate("w1"), candidate("w2")], now).unwrap();
-        assert_eq!(why, format!("not lent: this master itself {rests}"));
+        assert_eq!(why, format!("not lent: this master is itself {rests}"));
         assert_eq!(promised, now == at(3));
         let owner = Some(id("C"));
         let loan_id = Some(loan_id.clone());
@@ -392,7 +391,7 @@ fn after_a_loan_the_borrower_cools_down() {
     harness.effects();
     harness.loans.on_loan_request(incoming_request(1, &["w1", "w2"]), at(5999));
     assert_eq!(refusal_of(&harness.effects()), "refused");
-    assert!(harness.decisions.last().unwrap().contains("cooling down"));
+    assert!(harness.decisions.last().unwrap().contains("before borrowing again"));
     harness.loans.on_loan_request(incoming_request(1, &["w1", "w2"]), at(6000));
     assert_eq!(proposals(&harness.effects()).len(), 1, "the refusal did not restart the cool-down");
 }
@@ -453,14 +452,18 @@ fn why_and_loans_report_correct_figures() {
     let text = why(&harness, "w1", &[]).unwrap();
     assert_eq!(
         text,
-        format!("lent to A for 2.5 s on loan {loan}, MOVING, 27.5 s of its lease left: it was ordered to go to a")
+        format!(
+            "lent to A for 2.5 s on loan {loan}, MOVING, 27.5 s of its lease left: the worker was told to move to a"
+        )
     );
     assert!(harness.loans.explain_loan(&loan, harness.now).unwrap().starts_with("w1 is lent to A for 2.5 s"));
     harness.loans.on_worker_left(&id("w1"), at(2600));
     harness.loans.on_worker_home(&id("w1"), Some(Epoch { generation: 0, counter: 1 << 40 }), 0, at(3000));
     harness.effects();
     harness.now = at(4000);
-    assert!(harness.loans.explain_loan(&loan, harness.now).unwrap().starts_with("over for 1.0 s: w1 was lent to A"));
+    assert!(
+        harness.loans.explain_loan(&loan, harness.now).unwrap().starts_with("finished 1.0 s ago: w1 was lent to A")
+    );
     let text = why(&harness, "w1", &["w1"]).unwrap();
     let last =
         "a asked for workers: 2 wanted, 2 given (2 of 2 workers here idle, keep=0, cap=none, 0 lent to it before)";
@@ -470,13 +473,10 @@ fn why_and_loans_report_correct_figures() {
     assert!(text.contains("the last request was 9.0 s ago: a asked for workers: 2 wanted, 2 given"), "{text}");
     assert_eq!(why(&harness, "unknown", &["w1"]), None);
     let mut harness = WholeLoanHarness::new("B", 9102);
-    assert_eq!(
-        why(&harness, "w1", &["w1"]).unwrap(),
-        "not lent: it is reserved for this master: keep=1, and 1 worker here"
-    );
-    assert_eq!(why(&harness, "w1", &["w1", "w2"]).unwrap(), "not lent: nobody has asked for workers");
+    assert_eq!(why(&harness, "w1", &["w1"]).unwrap(), "not lent: reserved for this master (keep=1, 1 worker here)");
+    assert_eq!(why(&harness, "w1", &["w1", "w2"]).unwrap(), "not lent: no master has asked for workers");
     harness.loans.set_load(saturated(101, 4), at(0));
-    assert_eq!(why(&harness, "w1", &["w1", "w2"]).unwrap(), "not lent: this master is saturated itself");
+    assert_eq!(why(&harness, "w1", &["w1", "w2"]).unwrap(), "not lent: this master is overloaded");
 }
 
 #[test]
@@ -506,7 +506,7 @@ fn a_refusal_names_the_exhausted_limit() {
         asked.candidates = vec![candidate(&format!("w{n}"))];
         harness.loans.on_loan_request(asked, at(0));
     }
-    assert_eq!(capacity_of(&harness), (0, "too many requests wait here for the agreement of the group"));
+    assert_eq!(capacity_of(&harness), (0, "too many loan requests are waiting for the group's approval"));
     harness.effects();
     harness.loans.on_loan_request(incoming_request(1, &["x"]), at(0));
     assert_eq!(refusal_of(&harness.effects()), "refused");
@@ -515,13 +515,13 @@ fn a_refusal_names_the_exhausted_limit() {
             .decisions
             .last()
             .unwrap()
-            .ends_with("refused, too many requests wait here for the agreement of the group")
+            .ends_with("refused, too many loan requests are waiting for the group's approval")
     );
     harness.loans.tick(at(0) + AGREEMENT_TIMEOUT);
     harness.effects();
     assert!(capacity_of(&harness).0 > 0, "they have been answered");
     while harness.loans.ctx.next_counter().is_some() {}
-    assert_eq!(capacity_of(&harness), (0, "this master can give no more orders before its next start"));
+    assert_eq!(capacity_of(&harness), (0, "this master must be restarted before it can lend more workers"));
 }
 
 #[test]

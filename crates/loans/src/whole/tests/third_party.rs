@@ -148,7 +148,7 @@ fn the_heartbeats_of_a_native_borrower_renew_nothing() {
         harness.loans.on_borrower_heartbeat(&id("A"), IpAddr::from([10, 0, 0, 1]), harness.now);
     }
     harness.advance_to(at(31_500));
-    assert_eq!(state_of(&harness, "w1"), LoanState::Ended, "its lease is over");
+    assert_eq!(state_of(&harness, "w1"), LoanState::Ended, "the lease expired");
 }
 
 #[test]

@@ -225,11 +225,11 @@ impl<'q> BatchReader<'q> {
                 return refuse(ErrorCode::WrongState, gaps.describe(text).swap_remove(0));
             }
             if progress.jobs == 0 && gaps.open.is_empty() {
-                let detail = "which is no job or batch here; it may be another master's, or forgotten";
-                return refuse(ErrorCode::NotFound, format!("`AFTER` names `{text}`, {detail}"));
+                let detail = "which is not a job or batch on this master; it may be on another master, or have expired";
+                return refuse(ErrorCode::NotFound, format!("the job depends on `{text}`, {detail}"));
             }
             if progress.is_cancelled {
-                let advice = "run that again with --update, or go on without it with --after-any";
+                let advice = "run the dependency again with --update, or continue without it with --after-any";
                 return refuse(
                     ErrorCode::WrongState,
                     format!("the job could never start: {}; {advice}", self.cancelled_dependency_reason(name, owner)),
@@ -256,8 +256,8 @@ impl<'q> BatchReader<'q> {
     /// The message for a dependency that is, or contains, a cancelled job.
     pub(crate) fn cancelled_dependency_reason(&self, name: &ServiceName, owner: Option<&str>) -> String {
         match self.named_job(name) {
-            Some(_) => format!("it waits for job {name}, which was cancelled"),
-            None => format!("it waits for batch `{}`, of which a job was cancelled", display_name(name, owner)),
+            Some(_) => format!("it depends on job {name}, which was cancelled"),
+            None => format!("it depends on batch `{}`, in which a job was cancelled", display_name(name, owner)),
         }
     }
 
@@ -290,18 +290,18 @@ impl<'q> BatchReader<'q> {
         let key = gate_key(after);
         let mut progresses = key.iter().map(|it| (it, self.dependency_progress(std::slice::from_ref(it))));
         let Some(((name, may_fail), progress)) = progresses.find(|(_, progress)| !progress.is_done()) else {
-            let state = "this master has only some of them; cancel it if the others are lost";
+            let state = "some dependencies are missing on this master; cancel this job if they are lost";
             return Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")));
         };
         let text = display_name(name, job.owner());
         let state = if let Some(batch) = self.records.all.get(name).filter(|batch| batch.has_missing_jobs()) {
             batch.gaps.describe(text).swap_remove(0)
         } else if progress.jobs == 0 {
-            format!("this master has no job or batch `{text}`; cancel it if that is lost")
+            format!("this master has no job or batch `{text}`; cancel this job if that dependency is lost")
         } else if self.named_job(name).is_some() {
-            format!("job {name} has not ended")
+            format!("job {name} has not finished")
         } else {
-            let state = if *may_fail { "have ended" } else { "are OK" };
+            let state = if *may_fail { "have finished" } else { "have succeeded" };
             format!("{} of the {} jobs of batch `{text}` {state}", progress.ok, progress.jobs)
         };
         Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")))
@@ -315,12 +315,14 @@ impl<'q> BatchReader<'q> {
             failed.iter().find_map(|it| Some((*it, self.table.get(*it).filter(|job| job.has_failed())?)))?;
         let id = self.ids.id(number);
         if self.named_job(name).is_some() {
-            return Some(format!("job {id} has failed; to go on: node job retry {id}"));
+            return Some(format!("job {id} has failed; to continue: mutirao job retry {id}"));
         }
         let batch = display_name(name, job.owner());
         let others = if failed.len() > 1 { format!(" and {} more", failed.len() - 1) } else { String::new() };
         let verb = if failed.len() > 1 { "have" } else { "has" };
-        Some(format!("job {id}{others} of batch `{batch}` {verb} failed; to go on: node batch retry {batch} --failed"))
+        Some(format!(
+            "job {id}{others} of batch `{batch}` {verb} failed; to continue: mutirao batch retry {batch} --failed"
+        ))
     }
 
     /// Explains why jobs of a batch are blocked. A failed dependency takes precedence over other reasons.

@@ -87,7 +87,7 @@ fn a_failing_disk_refuses_jobs_except_for_one_probe_a_second() {
     harness.written();
     let effects = harness.effects();
     assert_eq!(effects[0], QueueEffect::Notice(QueueNotice::Accepted(probe)));
-    assert_eq!(events(&effects), [(EventKind::StoreWell, "the disk writes again")]);
+    assert_eq!(events(&effects), [(EventKind::StoreWell, "the disk is writable again")]);
     harness.submit(job("query"));
 }
 
@@ -98,7 +98,7 @@ fn a_slow_disk_is_reported_once_and_its_recovery_states_the_duration() {
     harness.advance(SECOND * 3);
     harness.submit(job("query"));
     harness.advance(SECOND / 2);
-    let slow = "the disk is slow: its oldest write has been under way for";
+    let slow = "the disk is slow: a write has been pending for";
     assert_eq!(events(&harness.effects()), [(EventKind::StoreSlow, format!("{slow} 1.0 s").as_str())]);
     assert_eq!(harness.queue.disk().problem(harness.now), Some(format!("{slow} 3.5 s")));
     assert!(
@@ -106,7 +106,7 @@ fn a_slow_disk_is_reported_once_and_its_recovery_states_the_duration() {
     );
     harness.written();
     let effects = harness.effects();
-    assert_eq!(events(&effects), [(EventKind::StoreWell, "the disk keeps up again; it was slow for 3.5 s")]);
+    assert_eq!(events(&effects), [(EventKind::StoreWell, "the disk is back to normal; it was slow for 3.5 s")]);
     assert!(harness.queue.jobs().is_accepted(first) && harness.queue.disk().problem(harness.now).is_none());
 
     let assignment = harness.start_and_persist(first, "W1");
@@ -116,7 +116,7 @@ fn a_slow_disk_is_reported_once_and_its_recovery_states_the_duration() {
     let listed = harness.queue.report().list(&query, harness.now).0;
     let reason = listed[0].reason.as_deref().unwrap();
     assert_eq!(listed[0].status, JobStatus::Running);
-    assert_eq!(reason, format!("its end is being written to the disk; {slow} 2.0 s"));
+    assert_eq!(reason, format!("its result is being written to the disk; {slow} 2.0 s"));
 }
 
 #[test]

@@ -11,7 +11,7 @@ fn a_cancelled_job_is_not_done_and_its_attempt_is_stopped() {
     harness.effects();
     harness.queue.cancel(number, harness.now).unwrap();
     let effects = harness.effects();
-    assert_eq!(unwanted(&effects), [(1, "W1", "it is cancelled")]);
+    assert_eq!(unwanted(&effects), [(1, "W1", "the job was cancelled")]);
     assert!(!effects.contains(&QueueEffect::Notice(QueueNotice::Settled(number))) && !harness.queue.is_settled(number));
     harness.written();
     let effects = harness.effects();

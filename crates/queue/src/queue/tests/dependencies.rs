@@ -50,10 +50,10 @@ fn a_job_is_blocked_until_the_results_of_all_its_dependencies_are_stored() {
     let sweep = [(); 2].map(|()| harness.add(Some("sweep"), &[]));
     let id = harness.queue.id(single);
     let merge = harness.add(None, &["sweep", id.as_str()]);
-    assert_eq!(harness.reason(merge), format!("waits for other jobs: job {id} has not ended"));
+    assert_eq!(harness.reason(merge), format!("waits for other jobs: job {id} has not finished"));
     harness.run_to(single, done());
     harness.run_to(sweep[1], done());
-    assert_eq!(harness.reason(merge), "waits for other jobs: 1 of the 2 jobs of batch `sweep` are OK");
+    assert_eq!(harness.reason(merge), "waits for other jobs: 1 of the 2 jobs of batch `sweep` have succeeded");
     let assignment = harness.start_and_persist(sweep[0], "W1");
     harness.finish(&assignment.attempt, "W1", done());
     harness.queue.batches_mut().set_marks(&name("sweep"), open());
@@ -75,7 +75,7 @@ fn a_failure_is_reported_throughout_a_pipeline_and_a_retry_unblocks_it() {
         let merge = harness.add(Some("merge"), &["process"]);
         let id = harness.queue.id(split);
         let reason = format!(
-            "waits for a retry: job {id} of batch `split` has failed; to go on: node batch retry split --failed"
+            "waits for a retry: job {id} of batch `split` has failed; to continue: mutirao batch retry split --failed"
         );
         assert_eq!([harness.reason(process), harness.reason(merge)], [reason.clone(), reason.clone()]);
         let query = NamesQuery { name: Some(name("merge")), after: None };
@@ -100,7 +100,7 @@ fn cancelling_a_dependency_cancels_the_rest_of_the_pipeline() {
         harness.queue.cancel(first, harness.now).unwrap();
         harness.settle_all();
         assert_eq!(harness.status(third), JobStatus::Cancelled);
-        assert_eq!(harness.reason(third), format!("it waits for job {id}, which was cancelled"));
+        assert_eq!(harness.reason(third), format!("it depends on job {id}, which was cancelled"));
         assert_eq!(harness.try_to_add(None, &["first"]).unwrap_err().code, ErrorCode::WrongState);
     }
 }

@@ -60,7 +60,7 @@ fn the_queue_order_survives_a_restart() {
     assert_eq!(harness.view(old).age, Some(hour + SECOND * 91), "ages from before the clock began");
     assert_eq!(harness.queue.oldest_queued(harness.now), Some(hour + SECOND * 91));
     assert_eq!(harness.status(delayed), JobStatus::Delayed);
-    assert_eq!(harness.reason(delayed), "not before 5.0 s from now, as its DELAY_MS says");
+    assert_eq!(harness.reason(delayed), "starts in 5.0 s at the earliest, because it was submitted with a delay");
     assert_eq!(harness.reason(paused), "attempt 3 of 3 in 1.5 s");
     harness.advance(SECOND * 5);
     assert_eq!((harness.status(delayed), harness.status(paused)), (JobStatus::Queued, JobStatus::Queued));

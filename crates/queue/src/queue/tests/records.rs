@@ -34,7 +34,7 @@ fn run_time_is_not_reported_as_waiting_and_a_long_error_keeps_its_cause() {
     harness.advance(85 * SECOND);
     harness.queue.on_attempt_lost(&first, AttemptLoss::WorkerDiedAlone, "silent", harness.now);
     assert!(harness.queue.claim(&first, &worker("W1"), harness.now));
-    assert_eq!(past(&harness), "its worker came back with it 86.0 s after it was submitted");
+    assert_eq!(past(&harness), "its worker reconnected with the job 86.0 s after it was submitted");
     harness.queue.on_attempt_lost(
         &first,
         AttemptLoss::Preempted,

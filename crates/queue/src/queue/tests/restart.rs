@@ -45,8 +45,8 @@ fn only_jobs_started_before_a_restart_are_held_for_their_workers() {
     assert_eq!((harness.status(one), harness.view(one).attempt), (JobStatus::Delayed, 1));
     assert_eq!(
         harness.reason(two),
-        "waits: its attempt 2 may still run on worker W2, which has not come back since the restart; held for at most \
-         10.0 s more"
+        "waits: its attempt 2 may still run on worker W2, which has not reconnected since the restart; held for at \
+         most 10.0 s more"
     );
     let fresh = harness.submit(job("query"));
     harness.written();
