@@ -17,13 +17,13 @@ RULES = [
     # It needs a change of the protocol, which OpenAPI cannot describe.
     ("GET /store", "expected mutirao-files"),
     # They depend on another field.
-    ("/tasks/publish", "is there too|`DELETE` takes no"),
+    ("/tasks/publish", "expected only one of them|`DELETE` takes no"),
     ("POST", "appears twice in the body"),  # In another letter case.
     ("POST", r'`SERVICE` is "[\w-]+\.'),
     ("GET /tasks/result", "`JOB_ID` is missing"),
     ("GET /tasks/fleet", "`LOGS` is missing"),
     ("POST /tasks/fleet", "^COMMAND: expected a program"),  # Only an update may leave it out.
-    ("/tasks/why", "stands beside another"),
+    ("/tasks/why", "conflicts with another field"),
     ("POST /tasks/settings", "`VALUE`"),
     ("/auth/token", "a worker token takes no method patterns"),
     ("POST", "`NEEDS`: .* (repeats a name|is one name too many|has a reserved name)"),

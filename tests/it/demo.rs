@@ -111,7 +111,7 @@ const PHASES: [&str; 7] = ["saturated", "asked", "agreed", "redirected", "workin
 fn a_cluster_lends_slots_by_default_and_no_worker_moves() {
     let mut cluster = DemoProcess::start(&["--jobs", "60"]);
     let status = cluster.wait_end();
-    cluster.wait_line(&["8 nodes were ended"]);
+    cluster.wait_line(&["8 nodes were stopped"]);
     let text = cluster.process.stdout.text();
     assert_eq!(status.code(), Some(0), "{text}");
     for part in ["lent, seen at m2", "working there, seen at m1", "given back, seen at m1", "60 jobs: 60 OK, 0 failed"]
@@ -132,7 +132,7 @@ fn no_worker_leaves_a_master_that_is_held_up_for_less_than_the_timeout() {
     sleep(Duration::from_secs(3));
     rustix::process::kill_process(lender, Signal::CONT).expect("it lives");
     let status = cluster.wait_end();
-    cluster.wait_line(&["8 nodes were ended"]);
+    cluster.wait_line(&["8 nodes were stopped"]);
     let text = cluster.process.stdout.text();
     assert!(status.success() && !text.contains("TIMEOUT") && !text.contains("goes to "), "{text}");
 }
@@ -143,14 +143,14 @@ fn a_cluster_shows_every_phase_returns_all_workers_and_leaves_no_process() {
     let status = cluster.wait_end();
     let text = wait_within(LONG, "all that it prints", || {
         let text = cluster.process.stdout.text();
-        text.contains("nodes were ended").then_some(text)
+        text.contains("nodes were stopped").then_some(text)
     });
     assert_eq!(status.code(), Some(0), "{text}");
     for phase in PHASES {
         assert!(text.contains(&format!("----    {phase}, seen at ")), "{phase}");
     }
     assert!(text.contains("60 jobs: 60 OK, 0 failed"), "{text}");
-    assert!(text.contains("8 nodes were ended") && text.contains("at home"), "{text}");
+    assert!(text.contains("8 nodes were stopped") && text.contains("with their own master"), "{text}");
     let others = text.lines().find_map(|line| line.strip_suffix(" of them were done by workers of other masters"));
     assert!(others.is_some_and(|count| count.parse::<u32>().is_ok_and(|count| count > 0)), "{others:?}");
     for counts in ["-- m1   local 3  lent 0  borrowed 2", "-- m2   local 1  lent 2  borrowed 0"] {
@@ -199,7 +199,7 @@ fn own_and_borrowed_workers_that_are_killed_cost_no_job() {
     let status = cluster.wait_end();
     cluster.wait_line(&["150 jobs: 150 OK, 0 failed"]);
     cluster.wait_line(&["killing w1, 2.00 s after the jobs were submitted"]);
-    cluster.wait_line(&["6 nodes were ended"]);
+    cluster.wait_line(&["6 nodes were stopped"]);
     assert_eq!(status.code(), Some(0));
     assert_eq!(cluster.nodes(), 0);
 }
@@ -233,7 +233,7 @@ fn kill_the_lender(rule: &str) {
     cluster.wait_line(&["200 jobs: 200 OK, 0 failed"]);
     cluster.wait_line(&["killing m2, 2.00 s after the jobs were submitted"]);
     cluster.wait_line(&["m1 ", "TIMEOUT"]);
-    cluster.wait_line(&["7 nodes were ended"]);
+    cluster.wait_line(&["7 nodes were stopped"]);
     assert_eq!(status.code(), Some(0), "{}", cluster.process.stdout.text());
     assert_eq!(cluster.nodes(), 0);
 }
@@ -341,7 +341,7 @@ fn ctrl_c_on_a_terminal_ends_the_demo_with_all_its_nodes() {
     terminal.press(b"\x03");
     assert_eq!(terminal.wait().code(), Some(1));
     let rows = terminal.screen().rows();
-    assert!(rows.iter().any(|row| row.contains("interrupted; all nodes were ended")), "{rows:#?}");
+    assert!(rows.iter().any(|row| row.contains("interrupted; all nodes were stopped")), "{rows:#?}");
     assert_nothing_is_left(&dir);
 }
 

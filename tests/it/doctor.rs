@@ -68,7 +68,7 @@ fn lost_packets_are_named() {
     let site = SecuredDir::new();
     let tap = Tap::start(&site, "");
     for (max_bytes, kind, text) in
-        [(1399, "udp OK", "full size"), (1200, "udp PROBLEM", "MTU"), (0, "udp PROBLEM", "no answer")]
+        [(1399, "udp OK", "full-size"), (1200, "udp PROBLEM", "MTU"), (0, "udp PROBLEM", "no answer")]
     {
         tap.state().max_bytes = max_bytes;
         finds(&site, &format!("{} --patience 2", tap.node.address()), kind, text);

@@ -130,7 +130,7 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
     bob.until("node job ls --local --batch sweep");
     assert!(bob.ok("node batch results sweep 2>&1").contains("belongs to ana"));
     assert_eq!(merge(&bob, "sweep"), "a1 a2");
-    assert!(bob.ok(&sweep("sweep", "b")).contains("call it ana__sweep"));
+    assert!(bob.ok(&sweep("sweep", "b")).contains("use the name ana__sweep"));
     ana.until("node batch show sweep 2>&1 | grep bob__sweep");
     assert_eq!([results(&ana, "sweep"), results(&bob, "sweep")], ["a1 a2", "b1 b2"]);
     assert_eq!([merge(&ana, "sweep"), merge(&bob, "sweep"), merge(&bob, "ana__sweep")], ["a1 a2", "b1 b2", "a1 a2"]);
@@ -143,7 +143,7 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
 
     bob.ok("node submit --batch late --delay 1h -- true");
     ana.until("node job ls --local --batch late");
-    ana.fails("node batch rm late", "call it bob__late");
+    ana.fails("node batch rm late", "use the name bob__late");
     ana.ok("node batch cancel late");
     assert!(bob.ok("node why late").contains("ana cancelled it"));
 }

@@ -67,7 +67,7 @@ impl TeamManifest {
             versions.push(("telemetry_destination".to_owned(), collector.get("version")));
         }
         for node in it.listeners().filter(|node| node.address().is_wildcard() || node.port == 0) {
-            errors.push(format!("{node} cannot be called; write the address of its machine and its port"));
+            errors.push(format!("{node} has no usable address; write the address of its machine and its port"));
         }
         versions.retain(|(_, version)| version.is_none_or(|version| version != VERSION));
         it.unversioned = versions.into_iter().map(|(path, _)| path).collect();
@@ -107,14 +107,14 @@ impl TeamManifest {
         require(paths.is_empty(), format!("the version is missing or wrong in {paths}; write \"{VERSION}\""));
         let is_label = Party::labelled(Default::default(), &format!("{group}_master_01")).is_some();
         require(is_label, format!("the group_label is `{group}`; write it like grupo_07"));
-        require(!self.masters.is_empty(), "it has no usable master; add one to `nodes`".to_owned());
+        require(!self.masters.is_empty(), "the manifest has no usable master; add one to `nodes`".to_owned());
         for (at, it) in self.nodes().enumerate() {
             let id = it.node_id;
             let form = if it.node_role == Role::Worker { "_worker_NN" } else { "" };
             let fits = it.group_label == *group && Party::labelled(id, &it.node_label).as_ref() == Some(it);
             require(fits || !is_label, format!("{it}: wrong labels; write {group} and {group}_master_NN{form}"));
             let is_random = id.get_version_num() == 4 && id.get_variant() == Variant::RFC4122;
-            require(is_random, format!("{it}: the node_id {id} is no UUID4; generate a random one"));
+            require(is_random, format!("{it}: the node_id {id} is not a UUID4; generate a random one"));
             for other in self.nodes().take(at).chain(others.iter().flat_map(|other| other.nodes())) {
                 require(other.node_label != it.node_label, format!("{it} is listed twice; remove or rename one"));
                 require(

@@ -42,7 +42,7 @@ pub fn named_owner<'o>(owners: &'o [String], name: &BatchName) -> Option<&'o Str
 
 /// The error for a change that would remove this owner's jobs without using the batch's full name.
 pub fn full_name_required(owner: &str, name: &BatchName) -> ErrorAnswer {
-    let advice = full_name(owner, name).map(|full| format!("; to change it on purpose, call it {full}"));
+    let advice = full_name(owner, name).map(|full| format!("; to change it anyway, use the name {full}"));
     let detail = format!("nothing was changed: batch `{name}` has jobs of {owner}{}", advice.unwrap_or_default());
     ErrorAnswer::new("BATCH", ErrorCode::WrongState, detail)
 }

@@ -38,7 +38,7 @@ pub fn remedy(lifetime: &CredentialLifetime) -> &'static str {
             "replace its certificate and key, for example by removing them and running `node admin cert`; it needs no restart"
         }
         CredentialKind::Authority => {
-            "add a new authority to the file of trusted ones everywhere, then replace the certificates"
+            "add a new certificate authority to every node's CA file, then replace the certificates"
         }
     }
 }

@@ -8,7 +8,7 @@ use mutirao_wire::software::{CIRCLES_PYTHON, GUESTS_PYTHON, RUNS_PYTHON, is_plat
 use mutirao_wire::{Json, Needs, checkpoint, shell};
 
 /// The mismatch message for a worker or master whose release lacks a required feature.
-pub const TOO_OLD: &str = "too old a release of mutirao";
+pub const TOO_OLD: &str = "an outdated release of mutirao";
 
 /// Whether a job requires a specific Python version.
 pub fn needs_python(needs: &Needs) -> bool {

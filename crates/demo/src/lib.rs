@@ -65,7 +65,7 @@ pub fn demo(rule: DemoLendingRule, page: bool) -> u8 {
         match sprints_and_tour(rule, signals) {
             Ok(code) => code,
             Err(DemoAbort::Closed) => exit::FAILURE,
-            Err(DemoAbort::Interrupted) => exit::error(exit::FAILURE, "interrupted; all nodes were ended"),
+            Err(DemoAbort::Interrupted) => exit::error(exit::FAILURE, "interrupted; all nodes were stopped"),
             Err(DemoAbort::Failed(message)) => exit::error(exit::FAILURE, message),
         }
     })

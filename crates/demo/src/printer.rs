@@ -185,11 +185,11 @@ pub(super) fn summary_lines(plan: &ClusterPlan, summary: &RunSummary) -> Vec<Str
         lines.push(format!("{} from saturation to the first job done by a borrowed worker", format_seconds(time)));
     }
     lines.push(match summary.away.as_slice() {
-        [] => "all workers of running masters are at home".to_owned(),
-        away => format!("not at home: {}", away.join(" ")),
+        [] => "all workers of running masters are with their own master".to_owned(),
+        away => format!("workers that have not returned: {}", away.join(" ")),
     });
     lines.extend(summary.problems.iter().map(|problem| format!("problem: {}", printable(problem))));
-    lines.push(format!("{} nodes were ended", summary.running_nodes));
+    lines.push(format!("{} nodes were stopped", summary.running_nodes));
     lines
 }
 
@@ -292,7 +292,7 @@ mod tests {
                 "0.12 s from saturation to the first job done by a borrowed worker",
                 "not at home: w4",
                 "problem: w5 ended unexpectedly: exit code 1",
-                "7 nodes were ended",
+                "7 nodes were stopped",
             ]
         );
         let dead = RunSummary { accepted: 9, ..RunSummary::default() };

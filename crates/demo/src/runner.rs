@@ -284,7 +284,7 @@ impl<'a> ClusterRunner<'a> {
                 recv(signals) -> _ => {
                     self.announce("interrupted");
                     if !self.plan.waves {
-                        self.problems.push("interrupted before all jobs had ended".to_owned());
+                        self.problems.push("interrupted before all jobs had finished".to_owned());
                     }
                     break;
                 }
@@ -605,7 +605,7 @@ impl<'a> ClusterRunner<'a> {
         }
         if let Some(phase) = self.phase_tracker.on_all_home(now_ms()) {
             let running_workers = self.plan.workers().filter(|worker| self.children.contains_key(worker)).count();
-            let text = format!("all {running_workers} workers are at home");
+            let text = format!("all {running_workers} workers are with their own masters");
             let node = self.states.keys().next().copied().unwrap_or(NodeIndex(0));
             self.push(OutputItem::Phase { phase, node, text });
         }

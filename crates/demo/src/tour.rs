@@ -154,7 +154,7 @@ fn caption(phase: DemoPhase, plan: &ClusterPlan) -> String {
         DemoPhase::Lent => "Lent. Jobs wait at m1, so it asks for help. The idle m2 lends its free slots.".to_owned(),
         DemoPhase::Returned => "Given back. Each slot returns after its job. The loan ends a second later.".to_owned(),
         DemoPhase::Working => "Working there. A worker of m2 has done its first job for m1.".to_owned(),
-        DemoPhase::Released => "Released. The queue of m1 is short again: the guests may go.".to_owned(),
+        DemoPhase::Released => "Released. The queue of m1 is short again: borrowed workers may return.".to_owned(),
         DemoPhase::Home => "Home again. Every worker is where it belongs.".to_owned(),
     };
     format!("{number}. {words}")

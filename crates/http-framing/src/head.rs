@@ -55,9 +55,11 @@ impl<'a> Head<'a> {
             Status::Complete(bytes) => bytes,
             Status::Partial if input.len() < MAX_HEAD_BYTES => return Ok(None),
             Status::Partial if request.path.is_none() => {
-                return Err(Violation { status: 414, detail: "the target is longer than 16 KiB" });
+                return Err(Violation { status: 414, detail: "the request target is longer than 16 KiB" });
             }
-            Status::Partial => return Err(Violation { status: 431, detail: "the head is longer than 16 KiB" }),
+            Status::Partial => {
+                return Err(Violation { status: 431, detail: "the HTTP headers are longer than 16 KiB" });
+            }
         };
         if memchr::memchr_iter(b'\n', &input[..bytes]).any(|at| !input[..at].ends_with(b"\r")) {
             return Err(bad("a line ends with LF alone; expected CR LF, which printf writes for \\r\\n"));
@@ -80,7 +82,7 @@ impl<'a> Head<'a> {
         let has_option = |option: &str| head.list("connection").any(|item| item.eq_ignore_ascii_case(option));
         head.keep_alive = !has_option("close") && (!head.is_http_10 || has_option("keep-alive"));
         if head.list("expect").any(|item| !item.eq_ignore_ascii_case("100-continue")) {
-            return Err(Violation { status: 417, detail: "Expect has another value than 100-continue" });
+            return Err(Violation { status: 417, detail: "the Expect header must be 100-continue" });
         }
         head.expects_continue = !head.is_http_10 && head.field("expect").is_some();
         Ok(Some(head))
@@ -127,7 +129,7 @@ impl<'a> Head<'a> {
             }
             (None, Some(_)) if self.is_http_10 => return Err(bad("HTTP/1.0 has no Transfer-Encoding")),
             (None, Some(coding)) if is_chunked(coding) => Length::Chunked,
-            (None, Some(_)) => return Err(bad("Transfer-Encoding has another value than chunked")),
+            (None, Some(_)) => return Err(bad("Transfer-Encoding must be chunked")),
         };
         if length != Length::Fixed(0) && matches!(self.method, "GET" | "HEAD") {
             return Err(bad("GET and HEAD take no body"));
@@ -137,7 +139,7 @@ impl<'a> Head<'a> {
 
     /// Sets host, path and query.
     fn parse_target(&mut self, target: &'a str) -> Result<(), Violation> {
-        let named = self.single("host")?.or(self.is_http_10.then_some("")).ok_or(bad("Host is missing"))?;
+        let named = self.single("host")?.or(self.is_http_10.then_some("")).ok_or(bad("the Host header is missing"))?;
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let is_web = |scheme: &str| scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https");
         (self.host, self.path) = if path.starts_with('/') || (target == "*" && self.method == "OPTIONS") {
@@ -145,7 +147,9 @@ impl<'a> Head<'a> {
         } else {
             let rest = path.split_once("://").filter(|(scheme, _)| is_web(scheme)).map_or("", |(_, rest)| rest);
             let parts = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
-            Some(parts).filter(|(host, _)| !host.is_empty()).ok_or(bad("the target is neither a path nor a URL"))?
+            Some(parts)
+                .filter(|(host, _)| !host.is_empty())
+                .ok_or(bad("the request target is neither a path nor a URL"))?
         };
         self.query = query;
         if !is_host(named) || (self.host != named && !is_host(self.host)) {
@@ -184,8 +188,10 @@ fn resembles_length(name: &str) -> bool {
 
 fn to_violation(error: httparse::Error, input: &[u8]) -> Violation {
     match error {
-        httparse::Error::TooManyHeaders => Violation { status: 431, detail: "the head has more than 100 fields" },
-        _ if input.starts_with(b"PRI * HTTP/2") => Violation { status: 505, detail: "this server speaks HTTP/1.1" },
+        httparse::Error::TooManyHeaders => Violation { status: 431, detail: "there are more than 100 HTTP headers" },
+        _ if input.starts_with(b"PRI * HTTP/2") => {
+            Violation { status: 505, detail: "unsupported HTTP version; use HTTP/1.1" }
+        }
         httparse::Error::HeaderName => bad("a field name is invalid; expected `Name: value` on one line"),
         httparse::Error::HeaderValue => bad("a field value has a control character"),
         _ => bad("the request line is invalid; expected one like `GET /health HTTP/1.1`"),

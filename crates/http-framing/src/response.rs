@@ -38,9 +38,9 @@ impl<'a> ResponseHead<'a> {
         let bytes = match parser.parse_response_with_uninit_headers(&mut response, input, space) {
             Ok(Status::Complete(bytes)) => bytes,
             Ok(Status::Partial) if input.len() < MAX_HEAD_BYTES => return Ok(None),
-            Ok(Status::Partial) => return Err(invalid("the head is longer than 16 KiB")),
-            Err(httparse::Error::TooManyHeaders) => return Err(invalid("the head has more than 100 fields")),
-            Err(_) => return Err(invalid("the head is not valid HTTP/1.1")),
+            Ok(Status::Partial) => return Err(invalid("the HTTP headers are longer than 16 KiB")),
+            Err(httparse::Error::TooManyHeaders) => return Err(invalid("there are more than 100 HTTP headers")),
+            Err(_) => return Err(invalid("the response headers are not valid HTTP/1.1")),
         };
         let status = response.code.filter(|code| *code >= 100).ok_or(invalid("the status is below 100"))?;
         let is_http_11 = response.version == Some(1);

@@ -49,7 +49,7 @@ impl AllowedSites {
                     || (head.method == "GET" && head.field("sec-fetch-mode") == Some("navigate"))
             }
         };
-        let detail = "pages of other sites may not use this server; a node allows one with --http-origin";
+        let detail = "requests from pages of other sites are blocked; allow a site with --http-origin";
         is_own.then_some(None).ok_or_else(|| Response::refusal(403, detail))
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn nodes(context: &mut RequestContext<'_>) -> HandlerResult {
                 let ago = peer.last_seen.unwrap_or_default();
                 listing.entries.push(entry(view, &peer.key, peer.name.as_deref(), Some(&peer.address), peer.role, ago));
                 if role == Role::Worker {
-                    listing.mark_unreachable(&peer, "this worker cannot pass the request on to it");
+                    listing.mark_unreachable(&peer, "this worker cannot forward the request to that node");
                 } else if peer.role == Some(Role::Master) {
                     listing.awaited.push(peer);
                 }
@@ -77,7 +77,7 @@ impl NodeListing {
         match answer {
             Ok(Body::WorkersAnswer(page)) => self.add(&page.workers, page.more, view),
             Ok(Body::Error(error)) => self.mark_unreachable(&master, &quote(&error.detail, MAX_QUOTE)),
-            Ok(_) => self.mark_unreachable(&master, "its answer is not a list of workers"),
+            Ok(_) => self.mark_unreachable(&master, "the master's answer is not a list of workers"),
             Err(reason) => self.mark_unreachable(&master, &reason),
         }
     }
@@ -89,7 +89,7 @@ impl NodeListing {
     /// Builds the response. Masters that have not answered are reported as unreachable.
     pub fn response(mut self, view: NodeView<'_>) -> Response {
         for master in std::mem::take(&mut self.awaited) {
-            self.mark_unreachable(&master, "it did not list its workers in time");
+            self.mark_unreachable(&master, "the master did not list its workers in time");
         }
         let NodeCounts { masters, mut workers, .. } = NodeCounts::of(view);
         // The worker counts in load reports are a few seconds old, so count the entries instead if this page has all

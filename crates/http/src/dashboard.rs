@@ -31,6 +31,11 @@ fn require_master(context: &RequestContext<'_>) -> Result<(), Response> {
     if context.view.node.config().role == Role::Master {
         return Ok(());
     }
-    let no_master = || Response::error(ErrorCode::NotAMaster, "this worker has no master now, so it knows no cluster");
+    let no_master = || {
+        Response::error(
+            ErrorCode::NotAMaster,
+            "this worker is not connected to a master, so it cannot show the cluster",
+        )
+    };
     Err(context.redirect_to_master(&context.view.node.master_address().ok_or_else(no_master)?, context.head.path))
 }

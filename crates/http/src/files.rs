@@ -112,7 +112,7 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
     let id = ServiceName::new(set).ok_or_else(|| invalid("set", set, ID_FORM))?;
     let id = caller.rights.user().map_or(Ok(id), |user| user.stored_set(set))?;
     if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
-        return Err(forbidden("File-Folder is for nodes; the outputs of a job are under /results").into());
+        return Err(forbidden("only nodes may send File-Folder; the outputs of a job are under /results").into());
     }
     if folder(head) == Some(mutirao_wire::terminal::VARIABLES_FILE)
         && head.method != "PUT"
@@ -127,7 +127,10 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
         caller.rights.require_method("shell", "run")?;
     }
     if is_app_set && head.method == "DELETE" && view.node.app_inputs().any(|used| used == set) {
-        return Err(Response::error(ErrorCode::WrongState, format!("a service uses the set `{set}`; stop it first")));
+        return Err(Response::error(
+            ErrorCode::WrongState,
+            format!("an app uses the file set `{set}`; remove the app first"),
+        ));
     }
     if let Some(folder) = folder(head).filter(|_| head.method == "GET")
         && matches!(&*context.argument(1), AFTER_FILE | AFTER_VERSION_FILE)
@@ -150,7 +153,12 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
 /// folder.
 fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str) -> HandlerResult {
     let NodeView { node, now, .. } = context.view;
-    let unknown = || Response::error(ErrorCode::NotFound, "this folder is not that of an open job with AFTER");
+    let unknown = || {
+        Response::error(
+            ErrorCode::NotFound,
+            "this folder does not belong to an unfinished job with dependencies (AFTER)",
+        )
+    };
     let job =
         attempt_of(folder).map(|it| it.job_id).filter(|job| node.files_of(job, now).is_some_and(|(own, _)| own == set));
     let job = job.ok_or_else(unknown)?;
@@ -201,13 +209,13 @@ pub fn outputs_of(
     if !job.status.is_ended() {
         // The client may have learned that the job ended before this master restarted.
         if node.has_unconfirmed_end(&job.job_id, now) {
-            let detail = format!("the end of job {job_id} is being copied to another master; try again");
+            let detail = format!("the result of job {job_id} is being copied to another master; try again");
             return Err(ErrorAnswer::new("", ErrorCode::Busy, detail));
         }
         return Err(ErrorAnswer::new(
             "",
             ErrorCode::WrongState,
-            format!("job {job_id} has not ended; wait for it first"),
+            format!("job {job_id} has not finished; wait for it first"),
         ));
     }
     Ok((set, folder_of(&job)))
@@ -219,7 +227,7 @@ pub fn dependencies_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec
     if node.has_incomplete_dependencies(job)
         || dependencies.iter().any(|it| !it.may_fail && it.job.status != mutirao_wire::JobStatus::Ok)
     {
-        let detail = "its predecessors have changed while it was starting; retry the job";
+        let detail = "the job's dependencies changed while it was starting; retry the job";
         return Err(ErrorAnswer::new("", ErrorCode::WrongState, detail));
     }
     let method = |it: &DependencyJob| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));
@@ -254,7 +262,10 @@ pub(super) fn handle_inputs(context: &mut RequestContext<'_>) -> HandlerResult {
 
 pub(super) fn backup(context: &mut RequestContext<'_>) -> HandlerResult {
     if context.view.node.config().role != Role::Master {
-        return Err(Response::error(ErrorCode::NotAMaster, "a worker stores nothing to save; ask its master"));
+        return Err(Response::error(
+            ErrorCode::NotAMaster,
+            "a worker has no state to back up; back up its master instead",
+        ));
     }
     if context.head.method == "HEAD" {
         return Err(Response::refusal(405, "`/backup` allows only GET").with_header("Allow", "GET"));

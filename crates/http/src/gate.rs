@@ -48,13 +48,13 @@ fn admit_local(head: &Head<'_>, peer: IpAddr) -> Result<(), Response> {
     let cause = if !peer.to_canonical().is_loopback() {
         "does not come from a loopback address"
     } else if names.any(|name| FORWARDING_HEADERS.iter().any(|start| name.starts_with(start))) {
-        "has passed another proxy"
+        "came through another proxy"
     } else if AllowedSites::default().check_host(head).is_err() {
-        "names another host than localhost or an IP address"
+        "names a host other than localhost or an IP address"
     } else {
         return Ok(());
     };
-    let advice = "ask 127.0.0.1 on the proxy's machine, or start the proxy with --secret-file and send a token";
+    let advice = "connect to 127.0.0.1 on the proxy's machine, or start the proxy with --secret-file and send a token";
     Err(Response::refusal(403, format!("this request {cause}; {advice}")))
 }
 

@@ -253,7 +253,7 @@ impl HttpSession {
             self.stream(view, b":\n\n", out);
         } else if self.reader.deadline().is_some() {
             self.last_activity = view.now;
-            let detail = "the request was too slow; expected its head within 10 s and its body within 30 s";
+            let detail = "the request was too slow; expected its headers within 10 s and its body within 30 s";
             self.respond(api, view, Response::refusal(408, detail), out);
         } else {
             self.end(out);

@@ -85,10 +85,10 @@ fn send(context: &RequestContext<'_>, task: &str, fixed: Option<(&str, Json)>) -
     let request = read(task, fields)?;
     let is_safe = is_safe(context);
     let is_handshake = matches!(&request, Body::Auth(auth) if !matches!(**auth, Auth::Revoke { .. }));
-    let no_output = || invalid("OUTPUT", "true", "false, because only a line connection carries the output of jobs");
+    let no_output = || invalid("OUTPUT", "true", "false, because job output cannot be streamed over HTTP");
     match (request.permission(), request) {
         (permission, _) if is_handshake || matches!(permission, Permission::Work | Permission::Node) => {
-            Err(Response::refusal(403, "this message belongs to a connection between nodes, not to HTTP"))
+            Err(Response::refusal(403, "this message is only valid between nodes, and cannot be sent over HTTP"))
         }
         (Permission::Submit | Permission::Admin, _) if is_safe => {
             Err(Response::refusal(405, "this request changes something; use POST")
@@ -159,7 +159,7 @@ fn read(task: &str, mut fields: SortedMap<String, Json>) -> Result<Body, Respons
         return Err(invalid("TASK", other.as_str(), &format!("{name}, as in the path")));
     }
     let rest: String = fields.iter().map(|(key, value)| format!(",{}:{value}", Json::string(key))).collect();
-    let no_request = || Response::error(ErrorCode::BadField, format!("the fields are not those of a {task} request"));
+    let no_request = || Response::error(ErrorCode::BadField, format!("invalid fields for a {task} request"));
     match decode(format!("{{\"TASK\":{name}{rest}}}").as_bytes()) {
         Ok(Message { body, .. }) if !fields.contains_key("RESPONSE") => Ok(body),
         Err(Undecoded::Refused(answer)) => match answer.body {

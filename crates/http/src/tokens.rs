@@ -69,7 +69,7 @@ fn credentials<'a>(context: &RequestContext<'a>) -> Result<(&'a Secret, &'a Clai
     let secret =
         context.view.authority.secret.as_ref().ok_or_else(|| Response::error(ErrorCode::WrongState, detail))?;
     let claims = context.caller.rights.claims();
-    Ok((secret, claims.ok_or_else(|| unauthorized("this needs a token; the first one comes from `node admin token`"))?))
+    Ok((secret, claims.ok_or_else(|| unauthorized("this request needs a token; create one with `node admin token`"))?))
 }
 
 fn bad_field(error: TokenError) -> Response {

@@ -21,7 +21,7 @@ pub(super) struct UploadCounter(Arc<()>);
 
 impl UploadCounter {
     pub(super) fn begin(&self) -> Result<UploadCounter, Response> {
-        let busy = || format!("{MAX_UPLOADS} long values are being uploaded already; nothing was stored");
+        let busy = || format!("{MAX_UPLOADS} large values are already being uploaded; try again later");
         (Arc::strong_count(&self.0) <= MAX_UPLOADS)
             .then(|| self.clone())
             .ok_or_else(|| Response::error(ErrorCode::Busy, busy()))
@@ -30,7 +30,7 @@ impl UploadCounter {
 
 pub(super) fn put(context: &mut RequestContext<'_>) -> HandlerResult {
     if context.head.field("content-range").is_some() {
-        return Err(Response::refusal(400, "a value is replaced as a whole; expected no Content-Range"));
+        return Err(Response::refusal(400, "Content-Range is not supported; send the whole value"));
     }
     let ttl = |text: &str| parse_duration(text).filter(|ttl| (Duration::from_millis(1)..=MAX_TTL).contains(ttl));
     write(context, Some(context.body.into()), context.parse_parameter("ttl", "a duration from 1ms to 8760h", ttl)?)

@@ -131,7 +131,9 @@ fn explain(end: &TreeExit, missing: &str) -> (Cause, String) {
         // On Windows, a killed process has exit code 0.
         return (Cause::Other, "killed".to_owned());
     }
-    let Some(status) = end.status else { return (Cause::Other, "its guard process was killed".to_owned()) };
+    let Some(status) = end.status else {
+        return (Cause::Other, "the instance's supervisor process was killed".to_owned());
+    };
     let exit = os::exit_of(status);
     match end.left_behind.first() {
         Some(process) if status.success() => {

@@ -153,7 +153,7 @@ impl HomeAssistantDevices {
         let action = match message.payload.trim_ascii() {
             _ if !self.switches => return Err(forbidden("the switches are off; see --mqtt-switches")),
             _ if message.retained => {
-                return bad("a retained message switches nothing; publish it without the retain flag");
+                return bad("a retained message cannot change a switch; publish it without the retain flag");
             }
             b"ON" => ControlAction::Resume,
             b"OFF" => ControlAction::Drain,
@@ -161,7 +161,8 @@ impl HomeAssistantDevices {
         };
         // Accept only ids that the node lists as workers, because CONTROL would also accept a master's id.
         let found = self.workers.iter().find(|(id, worker)| worker.is_known && slug(id.tag()) == level);
-        let unknown = || ErrorAnswer::new("", ErrorCode::NotFound, format!("no worker `{}` is here", quote(level, 64)));
+        let unknown =
+            || ErrorAnswer::new("", ErrorCode::NotFound, format!("this master has no worker `{}`", quote(level, 64)));
         found.map(|(id, _)| Control { action, worker: id.clone() }).ok_or_else(unknown)
     }
 

@@ -234,7 +234,7 @@ impl MqttJobs {
             return Err(forbidden(format!("`{service}.{method}` is not allowed over MQTT; see --mqtt-method")));
         }
         if self.is_full(outbox) {
-            let detail = format!("{MAX_OPEN} jobs from MQTT are open; try again when results have come");
+            let detail = format!("{MAX_OPEN} jobs from MQTT are unfinished; try again when some have finished");
             return Err(ErrorAnswer::new("", ErrorCode::QueueFull, detail));
         }
         let own = key.insert(submit.key.clone().unwrap_or_else(|| generated_key.to_string()));

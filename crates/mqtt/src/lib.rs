@@ -138,7 +138,7 @@ impl MqttBridge {
                 },
                 recv(if has_capacity { link_events } else { &paused }) -> link_events => match link_events {
                     Ok(link_events) => self.on_link_event(link_events),
-                    Err(_) => return log::error!("mqtt: the connection has failed for good; restart this master"),
+                    Err(_) => return log::error!("mqtt: the connection failed permanently; restart this master"),
                 },
                 recv(ticks) -> _ => self.tick(),
             }

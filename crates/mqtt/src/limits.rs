@@ -50,7 +50,7 @@ impl BrokerLimits {
             warnings.push("has only QoS 0, so jobs and results can be lost".to_owned());
         }
         if !self.has_wildcards {
-            warnings.push("has no wildcards, so devices of workers from before this start are not removed".to_owned());
+            warnings.push("does not support wildcards, so worker devices from earlier runs are not removed".to_owned());
         }
         if let Some(expiry) = self.expiry.filter(|expiry| *expiry < wanted) {
             warnings.push(format!("keeps jobs for only {} s while this master is away", expiry.as_secs()));

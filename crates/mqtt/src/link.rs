@@ -247,7 +247,7 @@ impl BrokerLink {
             self.connection.output.drain(..written);
             let _ = stream.flush();
             match stream.read(&mut buffer) {
-                Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "it closed the connection")),
+                Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "the broker closed the connection")),
                 Ok(count) => input.extend_from_slice(&buffer[..count]),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     let ping_in = self.connection.ping_at().map(|at| at.saturating_duration_since(Instant::now()));
@@ -262,7 +262,7 @@ impl BrokerLink {
                 input.get(next..).and_then(|rest| packet::read(rest, self.connection.is_v5))
             {
                 next += length;
-                self.receive(packet.ok_or_else(|| io::Error::other("it sent something else"))?, &client)?;
+                self.receive(packet.ok_or_else(|| io::Error::other("the broker sent an unexpected packet"))?, &client)?;
             }
             next -= input.drain(..next.min(input.len())).len();
         }
@@ -345,7 +345,7 @@ impl BrokerLink {
                 self.connection.code = Some(code);
                 return Err(ErrorKind::ConnectionAborted.into());
             }
-            (_, false) => return Err(io::Error::other("it sent something else")),
+            (_, false) => return Err(io::Error::other("the broker sent an unexpected packet")),
             (MqttPacket::SubAck { codes }, _) => {
                 self.connection.subscriptions.on_suback(&codes);
                 if self.connection.is_subscribed || !self.connection.subscriptions.all_acknowledged() {
@@ -394,7 +394,7 @@ impl BrokerLink {
         match (code, error.kind()) {
             (Some(4 | 5 | 0x86 | 0x87), _) if !is_up => match &self.broker.user {
                 Some(user) => format!("the broker refuses the user `{user}` or its password (--mqtt-password-file)"),
-                None => "the broker demands a user; give it as mqtt://USER@HOST, with --mqtt-password-file".to_owned(),
+                None => "the broker requires a user; give it as mqtt://USER@HOST, with --mqtt-password-file".to_owned(),
             },
             (Some(code), _) if !is_up => format!("the broker refuses the connection: {}", reason(code)),
             _ if !is_open => format!("cannot connect: {error}"),
@@ -402,10 +402,10 @@ impl BrokerLink {
             (_, ErrorKind::InvalidData) => error.to_string(),
             (_, ErrorKind::TimedOut) => "the broker does not answer".to_owned(),
             _ if !is_up && self.broker.tls.is_some() => {
-                "no MQTT over TLS; check the port, and whether the broker demands or rejects --mqtt-cert".to_owned()
+                "cannot connect with MQTT over TLS; check the port, and whether the broker requires or rejects --mqtt-cert".to_owned()
             }
             _ if !is_up => format!("no answer in MQTT ({error}); if this port needs TLS, use mqtts://"),
-            _ if !is_subscribed => format!("the connection is lost at {}", self.describe_subscription()),
+            _ if !is_subscribed => format!("the connection is lost during {}", self.describe_subscription()),
             // Reason code 0x8e means that another client has taken over the session.
             (Some(code), _) if code != 0x8e => format!("the connection is lost: {}", reason(code)),
             _ => format!(

@@ -122,9 +122,7 @@ fn parse_broker(url: &str, raw: &RawMqttOptions) -> Result<BrokerConfig, OptionE
         None => env::var(PASSWORD_VARIABLE).ok().filter(|text| !text.is_empty()),
     };
     check(password.is_none() || user.is_some(), || "--mqtt: a password needs a user, as in mqtt://USER@HOST".into())?;
-    check(raw.cert.is_some() == raw.key.is_some(), || {
-        "--mqtt-cert and --mqtt-key belong together; expected both".into()
-    })?;
+    check(raw.cert.is_some() == raw.key.is_some(), || "--mqtt-cert and --mqtt-key must be given together".into())?;
     check(is_tls || (raw.ca.is_none() && raw.cert.is_none()), || {
         "--mqtt-ca and --mqtt-cert are only for TLS; expected --mqtt mqtts://HOST".into()
     })?;

@@ -125,7 +125,9 @@ impl MqttOutbox {
         let kind = if name == "results" { PublicationKind::Result } else { PublicationKind::Notice };
         if kind == PublicationKind::Notice && self.queued.len() >= MAX_QUEUED {
             if !std::mem::replace(&mut self.is_dropping, true) {
-                log::warn!("mqtt: {MAX_QUEUED} messages wait for the broker; new ones are dropped, except results");
+                log::warn!(
+                    "mqtt: {MAX_QUEUED} messages are waiting for the broker; new ones are dropped, except results"
+                );
             }
             return;
         }
@@ -234,7 +236,7 @@ impl MqttOutbox {
             && let Some(SentPublication { item, .. }) = self.unconfirmed.pop_front()
         {
             let why = code.map_or_else(|| "check its access list and its size limit".to_owned(), packet::reason);
-            self.refuse(item, &format!("the broker closes the connection at it ({why})"), now);
+            self.refuse(item, &format!("the broker closes the connection on receiving it ({why})"), now);
         }
         while let Some(SentPublication { item, .. }) = self.unconfirmed.pop_back() {
             self.urgent.push_front(Publication { is_suspect: is_lost, ..item });

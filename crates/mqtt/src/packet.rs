@@ -50,13 +50,13 @@ pub(super) enum MqttPacket {
 /// Describes an MQTT 5 reason code.
 pub(super) fn reason(code: u8) -> String {
     match code {
-        0x87 => "its access list forbids it".to_owned(),
-        0x8f | 0x90 => "it does not allow the topic".to_owned(),
+        0x87 => "forbidden by the broker's access list".to_owned(),
+        0x8f | 0x90 => "the topic is not allowed".to_owned(),
         0x95 => "the message is too large".to_owned(),
         0x96 | 0x97 => "a quota is used up".to_owned(),
-        0x9a => "it retains no messages".to_owned(),
-        0x9b => "it has only QoS 0".to_owned(),
-        0x9c | 0x9d => "it says to use another server".to_owned(),
+        0x9a => "retained messages are not supported".to_owned(),
+        0x9b => "only QoS 0 is supported".to_owned(),
+        0x9c | 0x9d => "the broker redirects clients to another server".to_owned(),
         _ => format!("reason code {code:#04x}"),
     }
 }

@@ -52,7 +52,7 @@ impl RefusedMessages {
         if item.refusals == 0 && (self.streak < MAX_STREAK || (item.is_probe && self.attempts <= 1)) {
             let Publication { topic, size, .. } = &item;
             let job = item.key.as_ref().map(|key| format!(" for the job {key:?}")).unwrap_or_default();
-            log::warn!("mqtt: a message of {size} bytes on {topic}{job} is put aside and tried again later: {how}");
+            log::warn!("mqtt: a message of {size} bytes on {topic}{job} will be retried later: {how}");
         }
         self.smallest = if self.streak == 0 { item.size } else { self.smallest.min(item.size) };
         self.streak = self.streak.saturating_add(1);
@@ -122,7 +122,7 @@ impl RefusedMessages {
 
     fn log_dropped(&mut self, item: Option<Publication>) {
         if let Some(Publication { topic, .. }) = item.filter(|_| !std::mem::replace(&mut self.is_dropping, true)) {
-            log::warn!("mqtt: the broker refuses {topic}, and {MAX_HELD} messages wait; the oldest are dropped");
+            log::warn!("mqtt: the broker refuses {topic}, and {MAX_HELD} messages are waiting; the oldest are dropped");
         }
     }
 }

@@ -300,17 +300,17 @@ impl RegistryPeer {
             return reason.clone();
         }
         if let Some(activity) = self.activity_without_answer() {
-            return format!("it has answered no heartbeat, but it {activity}");
+            return format!("the peer does not answer heartbeats, but it {activity}");
         }
         let since = self.last_seen.map(|seen| Seconds(now.since(seen)));
         let last_error = match (&self.last_error, self.heartbeat.link()) {
             (Some(last_error), _) => last_error.as_str(),
             (None, Some(_)) => "connecting",
-            (None, None) => "not called yet",
+            (None, None) => "not contacted yet",
         };
         match (self.status, since) {
             (Status::Alive, Some(_)) if self.heartbeat.is_paused() => {
-                "connected; it gets no heartbeats, because it answers them with tasks".to_owned()
+                "connected; heartbeats are off, because the peer answers them with tasks".to_owned()
             }
             // Any answer shows that a third-party program is alive, but users should also see what was wrong with it.
             (Status::Alive, Some(since)) if self.has_no_presence() && self.last_error.is_some() => {
@@ -329,7 +329,7 @@ impl RegistryPeer {
             (Status::Timeout, Some(since)) => {
                 format!("no answer for {since} s, the timeout is {} s; {last_error}", Seconds(timeout))
             }
-            (Status::Left, _) => format!("said goodbye {} s ago", Seconds(now.since(self.gone_since))),
+            (Status::Left, _) => format!("shut down {} s ago", Seconds(now.since(self.gone_since))),
             _ => format!("has never answered; {last_error}"),
         }
     }
@@ -364,7 +364,7 @@ mod tests {
     fn each_status_has_an_accurate_explanation() {
         let timeout = Duration::from_secs(6);
         let mut peer = peer();
-        assert_eq!(peer.reason(timeout, second(0)), "has never answered; not called yet");
+        assert_eq!(peer.reason(timeout, second(0)), "has never answered; not contacted yet");
         peer.last_error = Some("connection refused".to_owned());
         assert_eq!(peer.reason(timeout, second(0)), "has never answered; connection refused");
         peer.on_answer(Duration::ZERO, second(1));
@@ -374,7 +374,7 @@ mod tests {
         let expected = "no answer for 7.0 s, the timeout is 6.0 s; connection refused";
         assert_eq!(peer.reason(timeout, second(8)), expected);
         peer.mark_lost(Status::Left, second(9));
-        assert_eq!(peer.reason(timeout, second(12)), "said goodbye 3.0 s ago");
+        assert_eq!(peer.reason(timeout, second(12)), "shut down 3.0 s ago");
     }
 
     #[test]

@@ -168,7 +168,8 @@ impl Registry {
                 Some(HeartbeatStep::Disconnect { link }) => {
                     peer.left_unanswered = true;
                     peer.probes.on_heartbeat_failed();
-                    peer.last_error.get_or_insert_with(|| "it accepted the connection but did not answer".to_owned());
+                    peer.last_error
+                        .get_or_insert_with(|| "the peer accepted the connection but did not answer".to_owned());
                     let works_silently = peer.activity.is_some() && peer.last_seen.is_none();
                     if !self.is_master && works_silently && peer.heartbeat.failures() >= activity::MAX_ALTERNATE_FORMS {
                         peer.heartbeat.keep_open();
@@ -222,7 +223,7 @@ impl Registry {
                 peer.has_disconnected = true;
                 peer.probes.on_heartbeat_failed();
                 peer.last_error
-                    .get_or_insert_with(|| format!("it accepted the connection but did not answer: {reason}"));
+                    .get_or_insert_with(|| format!("the peer accepted the connection but did not answer: {reason}"));
             }
         });
         self.by_link.remove(&link);
@@ -302,7 +303,7 @@ impl Registry {
         }
         if let Some(peer) = self.peers.get_mut(&key) {
             peer.last_error =
-                Some(format!("it answered `{line}`; expected RESPONSE ALIVE with SERVER_ID or SERVER_UUID"));
+                Some(format!("the peer answered `{line}`; expected RESPONSE ALIVE with SERVER_ID or SERVER_UUID"));
         }
         self.tick(now);
     }

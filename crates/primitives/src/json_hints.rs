@@ -53,7 +53,9 @@ fn mistake_in_value(text: &str) -> Option<&'static str> {
                     Some((_, '"')) => break,
                     Some((at, '\\')) => match escape_length(&text[at + 1..]) {
                         Some(length) => chars.by_ref().take(length).for_each(drop),
-                        None => return Some("a string has half a character in it: \\ud800 to \\udfff stand in pairs"),
+                        None => {
+                            return Some("a string contains half a character: \\ud800 to \\udfff must come in pairs");
+                        }
                     },
                     Some((_, '\n')) => {
                         return Some("a string is not closed, or has a line break in it; write that as \\n");
@@ -70,13 +72,13 @@ fn mistake_in_value(text: &str) -> Option<&'static str> {
                 }
             },
             '\'' => {
-                return Some("strings stand in single quotes, as Python's str() writes them; use json.dumps(), or \"");
+                return Some("strings are in single quotes, as Python's str() writes them; use json.dumps(), or \"");
             }
             '\u{201c}'..='\u{201f}' | '\u{2018}'..='\u{201b}' | '\u{ab}' | '\u{bb}' => {
-                return Some("strings stand in typographic quotes, as a word processor makes them; expected \"");
+                return Some("strings are in typographic quotes, as a word processor makes them; expected \"");
             }
             '/' | '#' => return Some("JSON has no comments"),
-            '}' | ']' if last == ',' => return Some("a comma stands before the closing bracket"),
+            '}' | ']' if last == ',' => return Some("there is a comma before the closing bracket"),
             '}' | ']' => {
                 depth = depth.saturating_sub(1);
                 if depth == 0 && chars.any(|(_, char)| !char.is_whitespace()) {
@@ -91,11 +93,11 @@ fn mistake_in_value(text: &str) -> Option<&'static str> {
                 return Some("JSON has no NaN and no Infinity; send null, or a string");
             }
             char if matches!(last, '{' | ',') && (char.is_alphabetic() || char == '_') && is_key(rest) => {
-                return Some("a key stands without quotes; expected \"KEY\":");
+                return Some("a key is written without quotes; expected \"KEY\":");
             }
             char if char.is_whitespace() || char == '\u{feff}' => {
                 return Some(
-                    "a special space stands in it, as web pages and word processors have; expected plain spaces",
+                    "the text contains a special space, perhaps from a web page or word processor; expected plain spaces",
                 );
             }
             _ => {}

@@ -26,8 +26,8 @@ impl JsonStream {
                     Err(_) => self.0.rescan(line, from, input),
                 },
                 Framed::Line(line) => return Some(JsonStream::parse(&line)),
-                Framed::TooLong => return Some(Err("it is longer than 64 KiB".into())),
-                Framed::TooSlow => return Some(Err("it did not end within a minute".into())),
+                Framed::TooLong => return Some(Err("the JSON value is longer than 64 KiB".into())),
+                Framed::TooSlow => return Some(Err("the JSON value was still incomplete after a minute".into())),
             }
         }
     }

@@ -163,7 +163,7 @@ impl Backend {
         let micros = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX).max(1);
         self.samples[self.live.responses.fetch_add(1, Relaxed) as usize % LATENCY_SAMPLES].store(micros, Relaxed);
         match status {
-            502..=504 => return self.record_failure("it answers with status 502, 503 or 504", now),
+            502..=504 => return self.record_failure("the server answers with status 502, 503 or 504", now),
             // Leave errors out of the latency, so that failing quickly does not make a backend look fast.
             500.. => drop(self.live.errors.fetch_add(1, Relaxed)),
             _ => {
@@ -269,7 +269,7 @@ impl Backend {
             HealthStatus::Unchecked => {}
             HealthStatus::Up(_) => log::info!("backend {} is healthy", self.url),
             HealthStatus::Down => log::warn!("backend {} is unhealthy: {}", self.url, health.reason),
-            HealthStatus::Ejected => log::warn!("backend {} is ejected for a while: {}", self.url, health.reason),
+            HealthStatus::Ejected => log::warn!("backend {} is ejected temporarily: {}", self.url, health.reason),
         }
     }
 

@@ -98,7 +98,7 @@ fn select_address(
 ) -> io::Result<Option<TcpStream>> {
     let current = backend.address();
     found.order_by_key(|it| (Some(*it) != current, it.is_ipv6()));
-    let mut failure = io::Error::other("its name has no address");
+    let mut failure = io::Error::other("the host name cannot be resolved");
     for socket in found.iter().filter(|_| checks.path.is_some() || found.len() > 1) {
         match TcpStream::connect_timeout(socket, checks.timeout) {
             Ok(stream) => {

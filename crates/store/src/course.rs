@@ -25,7 +25,9 @@ pub fn load(dir: &DataDir) -> io::Result<CourseState> {
         let Some(bytes) = dir.read(FILE)? else { return Ok(CourseState::default()) };
         match serde_json::from_slice(&bytes)? {
             CourseFile { format: FORMAT, state } => Ok(serde_json::from_value(state)?),
-            CourseFile { format, .. } => Err(io::Error::other(format!("it has format {format}; expected {FORMAT}"))),
+            CourseFile { format, .. } => {
+                Err(io::Error::other(format!("the file has format {format}; expected {FORMAT}")))
+            }
         }
     };
     let advice = "repair it, or delete it to forget the loans of generation 2026/2";

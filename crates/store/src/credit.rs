@@ -53,7 +53,7 @@ impl CreditStore {
         match load(dir) {
             Ok(stored) => Some((CreditStore { dir: dir.clone(), writer: None }, stored)),
             Err(error) => {
-                let outcome = "it is left as it is; the account of favours begins at zero and is not stored";
+                let outcome = "the file is left unchanged; lending credit starts at zero and will not be saved";
                 log::warn!("{}: {error}; {outcome}", dir.join(FILE).display());
                 None
             }
@@ -82,7 +82,7 @@ pub(super) fn load(dir: &DataDir) -> io::Result<Vec<CreditTotals>> {
     let file = dir.join(FILE);
     let aside = dir.join(&format!("{FILE}.damaged"));
     fs::rename(&file, &aside).map_err(|error| io::Error::other(format!("{damage}; cannot rename it: {error}")))?;
-    log::warn!("{}: {damage}; renamed to {}; the account of favours begins at zero", file.display(), aside.display());
+    log::warn!("{}: {damage}; renamed to {}; lending credit starts at zero", file.display(), aside.display());
     Ok(Vec::new())
 }
 
@@ -91,12 +91,12 @@ fn parse(bytes: &[u8]) -> io::Result<Vec<CreditTotals>> {
     let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let CreditFileHeader { format } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
     if format != FORMAT {
-        return Err(io::Error::other(format!("it has format {format}; this version reads format {FORMAT}")));
+        return Err(io::Error::other(format!("the file has format {format}; this version reads format {FORMAT}")));
     }
     let CreditFile { peers, .. } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
     let to_credit = |(peer, totals): (String, StoredCredit)| {
         Ok(CreditTotals {
-            peer: ServerId::new(peer).ok_or_else(|| damaged("a key of `peers` is no id".to_owned()))?,
+            peer: ServerId::new(peer).ok_or_else(|| damaged("a key of `peers` is not a valid id".to_owned()))?,
             name: totals.name,
             lent: Duration::from_millis(totals.lent_ms),
             borrowed: Duration::from_millis(totals.borrowed_ms),

@@ -63,7 +63,7 @@ fn parse(text: &[u8]) -> Result<DialectMemory, String> {
     for (address, dialect) in &content.dialects {
         let address: Address = address.parse().map_err(|error| format!("{error}"))?;
         let dialect =
-            Dialect::parse(dialect).ok_or_else(|| format!("no dialect is called `{}`", dialect.escape_debug()))?;
+            Dialect::parse(dialect).ok_or_else(|| format!("unknown protocol dialect `{}`", dialect.escape_debug()))?;
         memory.learn(&address, dialect);
     }
     Ok(memory)

@@ -152,7 +152,10 @@ impl FileStore {
                 let mut names = content.name.splitn(3, '/').map(str::to_owned);
                 let [set, folder, name] = [(); 3].map(|()| names.next().unwrap_or_default());
                 if self.set_dir(&set) != dir {
-                    return Err(io::Error::new(ErrorKind::InvalidData, "it holds a file of another set"));
+                    return Err(io::Error::new(
+                        ErrorKind::InvalidData,
+                        "the directory contains a file from another file set",
+                    ));
                 }
                 found.push((SetDirEntry { set, folder, name, ..entry }, content.len));
             }
@@ -270,7 +273,7 @@ impl FileStore {
         if from > received {
             return Err(io::Error::new(
                 ErrorKind::InvalidInput,
-                format!("only {received} bytes have arrived; continue there"),
+                format!("only {received} bytes have arrived; resume the upload from that offset"),
             ));
         }
         let missing = total.unwrap_or(0).saturating_sub(from);

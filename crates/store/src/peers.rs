@@ -70,7 +70,7 @@ fn load(dir: &DataDir) -> io::Result<Vec<(Address, ExpectedMaster)>> {
     let Some(bytes) = dir.read(FILE)? else { return Ok(Vec::new()) };
     let PeersFile { format, peers } = serde_json::from_slice(&bytes)?;
     if format != FORMAT {
-        return Err(io::Error::other(format!("it has format {format}; this version reads format {FORMAT}")));
+        return Err(io::Error::other(format!("the file has format {format}; this version reads format {FORMAT}")));
     }
     let to_expected = |StoredPeer { address, server_id, group }| {
         Some((address.parse().ok()?, ExpectedMaster { server_id: server_id.and_then(ServerId::new), group }))

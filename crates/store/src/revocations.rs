@@ -23,7 +23,7 @@ pub fn load(dir: &DataDir) -> io::Result<Revocations> {
     let why = match dir.read(FILE).map(|bytes| bytes.map(|bytes| serde_json::from_slice(&bytes))) {
         Ok(None) => return Ok(Revocations::default()),
         Ok(Some(Ok(RevocationsFile { format: FORMAT, tokens }))) => return Ok(tokens),
-        Ok(Some(Ok(RevocationsFile { format, .. }))) => format!("it has format {format}; expected {FORMAT}"),
+        Ok(Some(Ok(RevocationsFile { format, .. }))) => format!("the file has format {format}; expected {FORMAT}"),
         Ok(Some(Err(error))) => error.to_string(),
         Err(error) => error.to_string(),
     };

@@ -296,10 +296,10 @@ fn is_same(one: &Path, other: &Path) -> bool {
 /// Checks that `base` can contain directories, to give a clearer error than the OS would.
 fn check_base(base: &Path) -> Result<(), StateError> {
     let what = match fs::metadata(base) {
-        Ok(data) if !data.is_dir() => "it is a file; expected a directory",
+        Ok(data) if !data.is_dir() => "the path is a file; expected a directory",
         // Another node that starts at the same time may have created the directory since the first check.
         Err(error) if error.kind() == io::ErrorKind::NotFound && base.is_symlink() => {
-            "it is a link to a place that does not exist, such as a disk that is not mounted"
+            "the path is a link to a location that does not exist, such as a disk that is not mounted"
         }
         _ => return Ok(()),
     };
@@ -513,7 +513,7 @@ mod tests {
         let file = base.path().join("file");
         fs::write(&file, "").unwrap();
         let error = open(&file, BIND).unwrap_err().to_string();
-        assert!(error.contains("file: it is a file") && error.contains("--data-dir"), "{error}");
+        assert!(error.contains("file: the path is a file") && error.contains("--data-dir"), "{error}");
         #[cfg(unix)]
         {
             let link = base.path().join("link");

@@ -92,7 +92,7 @@ impl<D: LogDisk> ValuesLog<D> {
             (first, start) = read_first::<ValuesFormat>(&disk, file, &bytes)?;
             let table = first.strip_prefix(HEADER.as_bytes());
             let table =
-                table.ok_or_else(|| damaged("it does not have format 1; a later release may have written it"))?;
+                table.ok_or_else(|| damaged("the file does not have format 1; a later release may have written it"))?;
             read_entries(table, &mut stored).map_err(|what| damaged(&what))?;
             newest = read_newest::<ValuesFormat>(&disk, file, &bytes, start, |frame| {
                 read_entries(frame.records, &mut stored)
@@ -145,7 +145,7 @@ impl<D: LogDisk> ValuesLog<D> {
 fn read_entries(lines: &[u8], into: &mut StoredValues) -> Result<(), String> {
     for line in str::from_utf8(lines).map_err(|error| error.to_string())?.lines() {
         let read = |(wall, json): (&str, &str)| Some((Duration::from_millis(wall.parse().ok()?), Entry::decode(json)?));
-        into.push(line.split_once(' ').and_then(read).ok_or("a line is no shared value")?);
+        into.push(line.split_once(' ').and_then(read).ok_or("a line is not a valid shared value")?);
     }
     Ok(())
 }

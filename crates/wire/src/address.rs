@@ -58,7 +58,7 @@ fn url_error_text(text: &str) -> Option<String> {
     let address = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let example =
         address.parse::<Address>().map_or_else(|_| "127.0.0.1:9102".to_owned(), |address| address.to_string());
-    Some(format!("is a link; expected host:port without {scheme}://, such as {example}"))
+    Some(format!("is a URL; expected host:port without {scheme}://, such as {example}"))
 }
 
 impl Address {
@@ -220,7 +220,7 @@ mod tests {
             ("https://lab", "127.0.0.1:9102"),
         ] {
             let error = error(link).to_string();
-            assert!(error.contains("is a link") && error.ends_with(&format!("such as {address}")), "{error}");
+            assert!(error.contains("is a URL") && error.ends_with(&format!("such as {address}")), "{error}");
         }
     }
 }

@@ -48,7 +48,7 @@ fn a_backup_that_fails_leaves_the_earlier_one_and_a_restore_names_a_bad_file() {
     let token = keys.file("token", &keys.token(mutirao::TokenRole::Client, &[]));
     site.fails(&format!("backup --to {} --token-file {token} saved.tar", protected.address()), 1, "admin");
     assert_eq!(fs::read_to_string(site.path("saved.tar")).unwrap(), "earlier");
-    site.fails("restore saved.tar --data-dir state", 1, "it is not a backup");
+    site.fails("restore saved.tar --data-dir state", 1, "the file is not a backup");
     assert!(!site.path("state").exists());
 }
 
@@ -95,7 +95,7 @@ fn a_restored_majority_waits_for_the_master_with_the_newest_ledger() {
     }
     let request = json!({"TASK": "SETTINGS", "NAME": "capacity"});
     wait_until("the reason", || {
-        masters.ask(0, &request).to_string().contains("restored from a copy, and waits for m2")
+        masters.ask(0, &request).to_string().contains("restored from a backup, and is waiting for m2")
     });
     masters.start(2);
     assert_eq!(masters.wait_leader(), 2);

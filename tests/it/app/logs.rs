@@ -97,12 +97,12 @@ fn a_change_of_leader_repeats_no_line_and_no_crash() {
         wait_until("the restart", || follow.stdout.text().matches("READY").count() > times);
     };
     crash(1);
-    assert_eq!(history(masters.node(home), "SERVICE_CRASHED"), ["web.0 has failed on w: exit code 3"]);
+    assert_eq!(history(masters.node(home), "SERVICE_CRASHED"), ["web.0 failed on w: exit code 3"]);
     masters.kill(leader);
     masters.wait_leader();
     crash(2);
     // The old leader's history is no longer available.
-    assert_eq!(history(masters.node(home), "SERVICE_CRASHED"), ["web.0 has failed on w: exit code 3"]);
+    assert_eq!(history(masters.node(home), "SERVICE_CRASHED"), ["web.0 failed on w: exit code 3"]);
     let text = follow.stdout.text();
     assert_eq!((text.matches("ouch").count(), shown_and_missing(&text)), (2, (10, 0)), "{text}");
     assert!(masters.node(home).ok("logs gone").contains("farewell"));

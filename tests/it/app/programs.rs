@@ -101,7 +101,7 @@ fn a_program_that_cannot_run_is_told_why() {
         ("--input crlf -- crlf", "write ./crlf".to_owned()),
         ("--input crlf -- ./crlf", "(CRLF)".to_owned()),
         ("--input snake -- ./snake", "interpreter `python99`".to_owned()),
-        ("--input plain -- ./plain", "`chmod +x` sets the missing bit of plain".to_owned()),
+        ("--input plain -- ./plain", "make the file executable with `chmod +x plain`".to_owned()),
     ];
     for (nth, (options, expected)) in cases.iter().enumerate() {
         site.fails(&format!("run s{nth} --to {} {options}", master.address()), 1, expected);

@@ -264,7 +264,9 @@ fn a_worker_runs_no_instance_for_an_open_master() {
     let wary = TestProcess::spawn(&mut worker_command(&master.address(), "wary", &EXEC));
     wait_for_stderr(&wary, "runs no commands for it");
     succeeds(&mut command(["run", "job", "--detach", "--to", &master.address(), "--", "sleep", "60"]));
-    wait_until("the reason", || node(&master, "ps", &[]).1.contains("wary runs no commands for an open master"));
+    wait_until("the reason", || {
+        node(&master, "ps", &[]).1.contains("wary refuses commands from an unauthenticated master")
+    });
     let options = ["--allow-exec", "--allow-exec-from-anybody"];
     let _trusting = TestProcess::spawn(&mut worker_command(&master.address(), "trusting", &options));
     assert_eq!(settled(&master, "ON"), ["trusting"]);
@@ -313,13 +315,13 @@ fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
     wait_until("the job", || site.path("gate").exists());
     let script = "echo has gpu $CUDA_VISIBLE_DEVICES; exec sleep 60";
     expect(master, "run model --needs gpu --slots 1 --detach", &["sh", "-c", script], 0, "stored");
-    wait_until("the reason", || node(master, "ps", &[]).1.contains("it waits for jobs"));
+    wait_until("the reason", || node(master, "ps", &[]).1.contains("waiting for other jobs"));
     fs::remove_file(&gate).unwrap();
     wait_until("the instance", || node(master, "logs model", &[]).1.contains("has gpu 0"));
     let show = ["sh", "-c", "echo job has gpu $CUDA_VISIBLE_DEVICES"];
     expect(master, "submit --wait --needs gpu shell.run", &show, 0, "job has gpu 1");
     expect(master, "workers", &[], 0, "gpu=1");
-    expect(master, "run other --needs tpu", &["sleep", "60"], 6, "w lacks what the instance needs");
+    expect(master, "run other --needs tpu", &["sleep", "60"], 6, "w is missing a required resource");
     expect(master, "run model --update --needs none --slots 0", &[], 0, "revision 2");
     expect(master, "submit --wait --needs gpu=2 --slots 4 shell.run", &show, 0, "job has gpu 0,1");
 }

@@ -119,7 +119,7 @@ fn a_cluster_lends_changes_its_leader_and_loses_masters() {
     browser.click("[name=saturate]");
     send(&browser, "m0 accepted 55 of 55 jobs");
     browser.wait_for_text("[data-name=m0] .guest", "from m1");
-    browser.wait_for_text("[data-name=m0]", "saturated");
+    browser.wait_for_text("[data-name=m0]", "overloaded");
     browser.wait_for_text("[data-name=m1] .gap", "→ m0");
     browser.wait_for_text("#arrows", "1 worker");
     assert_eq!(browser.eval("travelled"), json!(["b1"]));

@@ -123,7 +123,7 @@ fn neither_a_newer_nor_a_damaged_file_stops_a_master() {
     stop(&mut owner);
     fs::write(owner.state(FILE), newer).unwrap();
     start(&mut owner, &[]);
-    wait_for_stderr(&owner.node.process, "it has format 2");
+    wait_for_stderr(&owner.node.process, "the file has format 2");
     lend(&owner, &borrower);
     stop(&mut owner);
     assert_eq!(fs::read_to_string(owner.state(FILE)).unwrap(), newer);
@@ -131,6 +131,6 @@ fn neither_a_newer_nor_a_damaged_file_stops_a_master() {
     fs::write(owner.state(FILE), "{").unwrap();
     let site = SecuredDir::new();
     start(&mut owner, &["--seal-key-file", site.path("secret").to_str().unwrap()]);
-    wait_for_stderr(&owner.node.process, "the account of favours begins at zero");
+    wait_for_stderr(&owner.node.process, "lending credit starts at zero");
     assert_eq!(entry(&owner), Value::Null);
 }

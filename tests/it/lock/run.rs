@@ -261,7 +261,7 @@ fn without_its_watchdog_the_command_dies_and_is_started_again() {
     wait_until("the command to die", || !exists(first));
     journal.wait_starts(2);
     journal.assert_one_at_a_time();
-    wait_until("it to name the cause", || candidate.stderr.text().contains("guard"));
+    wait_until("it to name the cause", || candidate.stderr.text().contains("supervisor process"));
     // If both `node lock run` and its watchdog are killed, the kernel kills the command.
     let (_, second) = journal.wait_starts(2);
     let watchdog = child_of(candidate.id());

@@ -40,7 +40,7 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
         (answer["ERROR"] == "NO_QUORUM").then_some(answer)
     });
     let detail = refused["DETAIL"].as_str().unwrap();
-    assert!(detail.contains("m1") && detail.contains("two cannot decide alone"), "{detail}");
+    assert!(detail.contains("m1") && detail.contains("a group of two needs both members"), "{detail}");
     let ways_out = ["Start them again", "`node member recover --to 127.0.0.1:"];
     assert!(ways_out.iter().all(|way| detail.contains(way)), "{detail}");
     let reported =
@@ -271,7 +271,7 @@ fn one_id_at_two_addresses_has_no_vote_until_one_of_the_two_stops() {
         let answer: Value = node.ask(&json!({"TASK": "ELECT"}).to_string());
         answer["REASON"].as_str().unwrap_or_default().to_owned()
     };
-    let doubled = |node: &NodeProcess| reason(node).contains("at two addresses at once");
+    let doubled = |node: &NodeProcess| reason(node).contains("has the same id as this one");
     wait_until("both to know that they are two", || doubled(masters.node(2)) && doubled(&twin));
     wait_until("an event at a member", || masters.node(0).process.stderr.text().contains("TWINS"));
     let refused = twin.ask(&json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": 1}).to_string());
@@ -300,7 +300,7 @@ fn a_master_alone_and_its_copy_find_each_other() {
     masters.start(0);
     let doubled = |node: &NodeProcess| {
         let answer: Value = node.ask(&json!({"TASK": "ELECT"}).to_string());
-        answer["REASON"].as_str().unwrap_or_default().contains("at two addresses at once")
+        answer["REASON"].as_str().unwrap_or_default().contains("has the same id as this one")
     };
     wait_until("both to know that they are two", || doubled(masters.node(0)) && doubled(&copy));
     assert_eq!(masters.ask(0, &json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": 7}))["ERROR"], "NO_LEADER");

@@ -198,9 +198,9 @@ fn only_a_batch_with_uncopied_jobs_at_a_lost_master_is_incomplete() {
     });
     first.master.node.process.kill();
     assert_eq!(second.node("batch results copied --wait"), "3\n1\n");
-    assert_contains(&second.exits(6, "batch results split", "").1, "lacks its jobs at master");
+    assert_contains(&second.exits(6, "batch results split", "").1, "is missing the jobs stored on master");
     for line in ["submit --after split sleep", "batch rm split", "each --batch split --update echo ::: 2"] {
-        assert_contains(&second.exits(1, line, "").1, "lacks its jobs at master");
+        assert_contains(&second.exits(1, line, "").1, "is missing the jobs stored on master");
     }
     assert_eq!(
         second.master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "AFTER": "split"}))["STATUS"],

@@ -88,9 +88,11 @@ pub(super) fn master(partner: Arc<PracticePartner>, listener: TcpListener) {
             match master.answer(&next(&master.partner, &mut link)?) {
                 Some(Value::Null) => {}
                 Some(answer) => master.partner.send(link.get_ref(), answer)?,
-                None => {
-                    master.partner.print("--", remote, "ignored: no request of this generation, or a key is missing")
-                }
+                None => master.partner.print(
+                    "--",
+                    remote,
+                    "ignored: not a request of this protocol generation, or a key is missing",
+                ),
             }
         }
     });

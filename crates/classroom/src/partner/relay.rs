@@ -79,7 +79,7 @@ impl ChildNodes {
             let work = options.work.as_millis();
             self.spawn(&format!("worker --ephemeral --slots 1 --work {work}ms --master {master},dialect=2026-2{name}"))?
         };
-        thread::spawn(move || (log.count(), partner.end.send(Err(io::Error::other("the node has ended")))));
+        thread::spawn(move || (log.count(), partner.end.send(Err(io::Error::other("the node exited")))));
         Ok(())
     }
 }
@@ -123,7 +123,7 @@ impl PartnerRelay {
                         translate(&mut message, &|outer| self.loopback_address(outer));
                         let _ = node.write_all(format!("{message}\n").as_bytes());
                     } else {
-                        self.partner.print("--", "ignored:", "no JSON object with version and source");
+                        self.partner.print("--", "ignored:", "not a JSON object with version and source");
                     }
                 }
                 node.shutdown(Shutdown::Write)

@@ -156,7 +156,7 @@ fn next_line(link: &mut BufReader<TcpStream>, recorded: &str, within: Duration) 
     let mut byte = [0];
     let text = |line: &[u8]| String::from_utf8_lossy(line).into_owned();
     let skips = !kind(recorded).to_lowercase().contains("heartbeat");
-    let mut why = format!("nothing came for {:.1} s", within.as_secs_f64());
+    let mut why = format!("nothing was received for {:.1} s", within.as_secs_f64());
     while !line.ends_with(b"\n") && line.len() < recorded.len() + MAX_LINE && started.elapsed() < within {
         match link.read(&mut byte) {
             Ok(1) if byte == *b"\n" && skips && kind(&text(&line)).eq_ignore_ascii_case("heartbeat") => line.clear(),

@@ -48,7 +48,7 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
             return Ok(literal!(AppRecord { copies, ..old.clone() }));
         }
         Some(_) if matches!(change, AppChange::Run(_)) => {
-            let detail = format!("`{name}` runs with other settings, and nothing was changed; add --update");
+            let detail = format!("app `{name}` is already running with other settings; add --update to change them");
             return Err((ErrorCode::WrongState, detail));
         }
         // An unfinished update is not a safe rollback target.
@@ -142,7 +142,7 @@ pub(crate) fn differences(old: Option<&AppRecord>, new: &AppRecord) -> Vec<Strin
             ("port", spec.port.map(|port| port.to_string())),
             ("stop-within", spec.stop_within.map(|time| format!("{time:?}"))),
             ("needs", spec.instance_needs().map(|needs| needs.to_string())),
-            ("declared at an open master", spec.open.then(|| "yes".to_owned())),
+            ("created on an unauthenticated master", spec.open.then(|| "yes".to_owned())),
         ]
     };
     let old = old.filter(|record| !record.stopped);

@@ -89,9 +89,9 @@ impl IncidentTracker {
             }
             tracked.counts.moves += 1;
             let why = match fences.contains(&old.fence) {
-                false => "its lease there has ended".to_owned(),
+                false => "the lease on the old worker ended".to_owned(),
                 true if old.revision != instance.revision => format!("revision {} takes over", instance.revision),
-                true => "the instance there is replaced".to_owned(),
+                true => "the old instance is being replaced".to_owned(),
             };
             let text = format!("moves from {} to {}: {why}", self.name_of(&old), self.name_of(instance));
             self.add_incident(instance, IncidentKind::Moved, &text);
@@ -157,12 +157,12 @@ impl IncidentTracker {
         }
         tracked.paused_until = Some(paused_until);
         let why = quote(report.reason.as_deref().unwrap_or("the reason is not known"), MAX_QUOTE);
-        let mut text = format!("has failed on {worker}: {why}");
+        let mut text = format!("failed on {worker}: {why}");
         if let count @ 2.. = std::mem::take(&mut tracked.unreported) {
             text += &format!("; the app has had {count} failures since its last such event");
         }
         if paused_until > now + CRASH_REPORT_INTERVAL * (CRASH_BURST - 1) {
-            text += &format!("; further failures are told every {} minutes", CRASH_REPORT_INTERVAL.as_secs() / 60);
+            text += &format!("; further failures are reported every {} minutes", CRASH_REPORT_INTERVAL.as_secs() / 60);
         }
         self.add_incident(instance, IncidentKind::Crashed, &text);
     }

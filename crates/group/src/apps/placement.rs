@@ -104,8 +104,8 @@ impl<'a> InstancePlacement<'a> {
                 !free.fits(&needs)
             });
             let obstacles = [
-                (is_port_taken, "is on a machine where another instance has the port"),
-                (lacks_resources, "has given what the instance needs to other instances"),
+                (is_port_taken, "is on a machine where another instance uses the port"),
+                (lacks_resources, "has allocated the required resources to other instances"),
                 (on(holder).count() >= MAX_INSTANCES_PER_WORKER, "has too many instances"),
             ];
             let lack = obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why));
@@ -138,7 +138,7 @@ impl<'a> InstancePlacement<'a> {
         // A worker that is merely full gives a more useful explanation than one that could never take the instance.
         let most_relevant = candidates.iter().max_by_key(|candidate| candidate.worker.refusal(request.spec).is_none());
         Some(match most_relevant.and_then(|candidate| Some((&candidate.worker.sync.name, candidate.obstacle?))) {
-            Some((name, why)) => format!("no worker takes it: {name} {why}"),
+            Some((name, why)) => format!("no worker can run the instance: {name} {why}"),
             None => "no worker with --allow-exec is connected".to_owned(),
         })
     }

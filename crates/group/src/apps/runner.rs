@@ -207,9 +207,9 @@ impl InstanceRunner {
         let port = |it: &LocalInstance| it.order.spec.as_ref()?.port;
         let has_port = |other: &LocalInstance| other.process.is_some() && port(other) == port(instance);
         if instance.order.spec.as_ref().and_then(Spec::instance_needs).is_some() && instance.grant.is_none() {
-            Some("it waits for jobs or instances that still have what it needs")
+            Some("waiting for other jobs or instances to free the required resources")
         } else if port(instance).is_some() && self.instances.values().any(has_port) {
-            Some("it waits for an instance that still has its port")
+            Some("waiting for another instance to free the port")
         } else {
             None
         }
@@ -229,7 +229,7 @@ impl InstanceRunner {
             // The worker must stay to renew the leases, or the instances would be killed early.
             self.waits_until = Some(now + self.handover_time().unwrap_or(HANDOVER_TIMEOUT));
             self.gives_up_at = self.handover_time().map(|_| now + HANDOVER_TIMEOUT);
-            let text = "handing over the instances of apps; a second signal ends them at once";
+            let text = "moving app instances to other workers; a second signal stops them immediately";
             self.out.log(LogLevel::Info, text.to_owned());
         }
         self.send_report(now);
@@ -323,7 +323,7 @@ impl InstanceRunner {
                 self.instances.insert(fence, instance);
             }
             if stop {
-                self.stop_instance(fence, "it is no longer needed", now);
+                self.stop_instance(fence, "the instance is no longer needed", now);
             }
         }
         for fence in &unwanted {
@@ -331,7 +331,7 @@ impl InstanceRunner {
                 // Delay the stop, because a proxy that was partitioned along with this worker has not read the new
                 // ready list yet.
                 Some(surplus) => surplus.deadlines.term_at = surplus.deadlines.term_at.min(now + UNLIST_DELAY),
-                None => self.stop_instance(*fence, "its lease has ended", now),
+                None => self.stop_instance(*fence, "the instance's lease ended", now),
             }
         }
         self.instances.retain(|fence, instance| instance.process.is_some() || !unwanted.contains(fence));
@@ -384,7 +384,7 @@ impl InstanceRunner {
                 it.due = now + READY_CHECK_INTERVAL;
                 if state == Starting {
                     let is_checked = it.order.spec.as_ref().is_some_and(|spec| spec.health.is_some());
-                    let why = if is_checked { "its health check has passed" } else { "it keeps running" };
+                    let why = if is_checked { "the health check passed" } else { "the process is still running" };
                     self.set_state(fence, Ready, why, now);
                 }
             }
@@ -472,7 +472,11 @@ impl InstanceRunner {
             let Order { name, index, revision, .. } = &it.order;
             let limits = it.deadlines;
             let Some(spec) = it.order.spec.as_ref().filter(|_| now < limits.term_at) else {
-                let why = if it.keeps_running() { "it is surplus" } else { "its lease could not be renewed" };
+                let why = if it.keeps_running() {
+                    "the app has more instances than it needs"
+                } else {
+                    "the instance's lease could not be renewed"
+                };
                 self.stop_instance(fence, why, now);
                 continue;
             };
@@ -481,7 +485,7 @@ impl InstanceRunner {
                 (Some(process), path, Some(at)) if path.is_some() || spec.port.is_some() => {
                     self.processes.push_back((process, ProcessCommand::Check(at, path.clone().unwrap_or_default())));
                 }
-                (Some(_), ..) => self.set_state(fence, Ready, "it keeps running", now),
+                (Some(_), ..) => self.set_state(fence, Ready, "the process is still running", now),
                 (None, ..) if start_blocker.is_some() => {
                     it.report.state = Starting;
                     it.report.cause = Some(Cause::Other);
@@ -535,7 +539,7 @@ impl StateMachine for InstanceRunner {
         }
         if self.gives_up_at.take_if(|at| *at <= now).is_some() {
             for fence in Vec::from_iter(self.instances.keys().copied()) {
-                self.stop_instance(fence, "its worker stops", now);
+                self.stop_instance(fence, "the worker is stopping", now);
             }
         }
         if self.waits_until.take_if(|until| *until <= now).is_some() {

@@ -247,7 +247,7 @@ impl AppScheduler {
         let failed =
             new().find_map(|instance| Some((instance, self.report_of(instance).filter(|report| report.restarts > 0)?)));
         if let Some((instance, report)) = failed {
-            let why = quote(report.reason.as_deref().unwrap_or("it has failed"), MAX_QUOTE);
+            let why = quote(report.reason.as_deref().unwrap_or("failed for an unknown reason"), MAX_QUOTE);
             let note = format!("revision {} was rolled back: instance {}: {why}", instance.revision, instance.index);
             let current = fallback.clone();
             return Some(Some(literal!(AppRecord { current, fallback: None, note: Some(note), ..record.clone() })));

@@ -274,7 +274,8 @@ fn an_app_that_keeps_running_can_be_stopped_while_a_worker_is_cut_off() {
 #[test]
 fn a_machine_has_one_instance_with_a_fixed_port_and_an_update_stops_it_first() {
     let mut cluster = AppTestCluster::new(&["a1", "a2", "b"], r#""COPIES":3,"PORT":8080"#);
-    let placements = ["a1", "b", "no worker takes it: b is on a machine where another instance has the port"];
+    let placements =
+        ["a1", "b", "no worker can run the instance: b is on a machine where another instance uses the port"];
     assert_eq!(cluster.placements(), placements);
     for (program, expected) in [("two", "two"), ("broken", "two")] {
         cluster.change(&format!(r#""ACTION":"UPDATE","COMMAND":["{program}"]"#));
@@ -297,12 +298,12 @@ fn an_instance_is_updated_in_its_place_if_no_worker_has_room_for_two() {
     assert_eq!(cluster.extremes, (1, 2));
     cluster.change(r#""ACTION":"SCALE","COPIES":3"#);
     cluster.advance(1);
-    assert!(cluster.placements()[2].ends_with("has given what the instance needs to other instances"));
+    assert!(cluster.placements()[2].ends_with("has allocated the required resources to other instances"));
 }
 
 #[test]
 fn an_update_that_no_worker_can_run_leaves_the_instances_alone_and_says_why() {
-    for (settings, why) in [(r#""SLOTS":5"#, "a lacks what the instance needs"), (r#""PORT":80"#, "a runs an older")] {
+    for (settings, why) in [(r#""SLOTS":5"#, "a is missing a required resource"), (r#""PORT":80"#, "a runs an older")] {
         let mut cluster = AppTestCluster::new(&["a"], r#""COPIES":1"#);
         cluster.worker("a").runner.report_template.machine.take_if(|_| why.contains("older"));
         cluster.advance(1);

@@ -71,8 +71,10 @@ impl AppScheduler {
             .unwrap_or(literal!(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() }));
         report.fence = instance.fence;
         let moves = match self.lapsed.contains(&instance.fence) {
-            true => "it may still run there, and is replaced as soon as another worker can take it".to_owned(),
-            false => format!("it moves after {} s of silence", Seconds(instance.ttl)),
+            true => {
+                "the instance may still be running, and will be replaced when another worker is available".to_owned()
+            }
+            false => format!("the instance is moved after {} s without contact", Seconds(instance.ttl)),
         };
         match worker {
             None => (report.state, report.reason) = (InstanceState::Unknown, Some(format!("no report yet; {moves}"))),
@@ -84,7 +86,7 @@ impl AppScheduler {
             Some(_) if self.retiring.contains_key(&instance.fence) => report.state = InstanceState::Stopping,
             Some(worker) => {
                 let leaves = worker.reason_to_leave(&record.current.spec);
-                let waits = leaves.map(|why| format!("it waits for another worker: this one {why}"));
+                let waits = leaves.map(|why| format!("waiting for another worker, because this one {why}"));
                 report.reason = waits.or(report.reason);
             }
         }
@@ -100,6 +102,7 @@ impl AppScheduler {
         let name = &self.workers.get(&first.holder)?.sync.name;
         let is_shared = instances.iter().any(|it| it.index != first.index)
             && instances.iter().all(|it| machine(it) == machine(first));
-        is_shared.then(|| format!("all instances are on one machine, that of {name}; if it fails, none is left"))
+        is_shared
+            .then(|| format!("all instances are on one machine ({name}), so the app goes down if that machine fails"))
     }
 }

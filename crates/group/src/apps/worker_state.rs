@@ -38,7 +38,7 @@ impl ReportingWorker {
             sync if sync.stopping => Some("is stopping"),
             sync if sync.drained => Some("is drained, or belongs to another group"),
             sync if (sync.open || spec.open) && !sync.for_anybody => {
-                Some("runs no commands for an open master; use --secret-file, or --allow-exec-from-anybody")
+                Some("refuses commands from an unauthenticated master; use --secret-file, or --allow-exec-from-anybody")
             }
             _ => None,
         }
@@ -51,7 +51,7 @@ impl ReportingWorker {
         }
         let is_too_small = spec.instance_needs().is_some_and(|needs| !self.total_resources().fits(&needs));
         self.reason_to_leave(spec)
-            .or(is_too_small.then_some("lacks what the instance needs; `node member ls` shows what it has"))
+            .or(is_too_small.then_some("is missing a required resource; `node member ls` shows what it has"))
     }
 }
 

@@ -123,7 +123,7 @@ impl RaftEngine {
         first_ticket: LogTicket,
         now: Time,
     ) -> Result<RaftEngine, String> {
-        let membership = stored.membership.as_ref().ok_or("the stored group has no membership")?;
+        let membership = stored.membership.as_ref().ok_or("the stored cluster state has no member list")?;
         let me = membership.raft_id;
         let group_id = membership.group_id.clone();
         if me.0 == 0 {
@@ -628,7 +628,7 @@ fn load(stored: &StoredGroup) -> Result<RaftLog, String> {
     for entry in &stored.entries {
         if entry.index != before.0 + 1 || entry.term < before.1.max(1) {
             return Err(format!(
-                "the stored entry {} of term {} does not follow on entry {}",
+                "the stored entry {} of term {} does not follow entry {}",
                 entry.index, entry.term, before.0
             ));
         }

@@ -149,7 +149,7 @@ pub(crate) struct MemberProgress {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RaftRefusal {
     /// This member is not the leader.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader,
     /// The leader cannot accept the request now, because a voter change or a leadership transfer is in progress, or too
     /// much is pending. Try again.

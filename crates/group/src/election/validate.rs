@@ -82,10 +82,10 @@ impl RaftValidator<'_> {
         match elect.kind {
             ElectKind::Vote { last_log_index, last_log_term, commit_index, commit_term, .. } => {
                 if last_log_index > MAX_INDEX || last_log_term >= term {
-                    return invalid("LAST_LOG_INDEX or LAST_LOG_TERM is beyond what TERM allows");
+                    return invalid("LAST_LOG_INDEX or LAST_LOG_TERM is out of range for TERM");
                 }
                 if (last_log_index == 0) != (last_log_term == 0) {
-                    return invalid("LAST_LOG_TERM is 0 if and only if LAST_LOG_INDEX is");
+                    return invalid("LAST_LOG_TERM and LAST_LOG_INDEX must both be 0, or both be positive");
                 }
                 if commit_index > last_log_index || commit_term > last_log_term {
                     return invalid("COMMIT_INDEX or COMMIT_TERM is beyond the candidate's log");
@@ -102,7 +102,7 @@ impl RaftValidator<'_> {
 
     fn validate_vote(&self, vote: &ElectVote) -> Result<MessageVerdict, RaftRefusal> {
         if vote.commit_index > MAX_INDEX || vote.commit_term > vote.envelope.term {
-            return invalid("COMMIT_INDEX or COMMIT_TERM is beyond what TERM allows");
+            return invalid("COMMIT_INDEX or COMMIT_TERM is out of range for TERM");
         }
         let from = vote.envelope.from;
         if !self.members.voters.contains(&from) && !self.members.voters_outgoing.contains(&from) {
@@ -130,7 +130,7 @@ impl RaftValidator<'_> {
                 let prev_index = *prev_log_index;
                 let prev_term = *prev_log_term;
                 if prev_index > MAX_INDEX || prev_term > term || (prev_index == 0) != (prev_term == 0) {
-                    return invalid("PREV_LOG_INDEX or PREV_LOG_TERM is beyond what TERM allows");
+                    return invalid("PREV_LOG_INDEX or PREV_LOG_TERM is out of range for TERM");
                 }
                 let mut before = (prev_index, prev_term);
                 for entry in entries {
@@ -165,17 +165,17 @@ impl RaftValidator<'_> {
                     return Ok(MessageVerdict::Drop);
                 }
                 if *last_index == 0 || *last_index > MAX_INDEX || *last_term == 0 || *last_term > term {
-                    return invalid("LAST_INCLUDED_INDEX or LAST_INCLUDED_TERM is beyond what TERM allows");
+                    return invalid("LAST_INCLUDED_INDEX or LAST_INCLUDED_TERM is out of range for TERM");
                 }
                 if let Some(why) = invalid_sets(members) {
                     return invalid(why);
                 }
                 let end = usize::try_from(*offset).ok().and_then(|offset| offset.checked_add(data.len()));
                 if data.len() > AGREE_BYTES || end.is_none_or(|end| end > MAX_SNAPSHOT_BYTES) {
-                    return invalid("OFFSET and DATA are beyond the longest snapshot");
+                    return invalid("OFFSET and DATA exceed the maximum snapshot size");
                 }
                 if data.is_empty() && !done {
-                    return invalid("DATA is empty before the end");
+                    return invalid("DATA is empty, but the snapshot is incomplete");
                 }
                 if *last_index <= self.committed && self.log.term_at(*last_index).is_some_and(|mine| mine != *last_term)
                 {
@@ -210,7 +210,7 @@ impl RaftValidator<'_> {
                     return invalid("HINT_INDEX and HINT_TERM are allowed only in refusals");
                 }
                 if hint.is_some_and(|(index, hinted)| index > *match_index || hinted > term) {
-                    return invalid("HINT_INDEX or HINT_TERM is beyond what was refused");
+                    return invalid("HINT_INDEX or HINT_TERM is beyond the rejected entry");
                 }
                 Ok(MessageVerdict::Accept)
             }
@@ -242,10 +242,10 @@ pub(super) fn invalid_sets(sets: &VoterSets) -> Option<String> {
     ];
     for (name, ids) in fields {
         if ids.iter().any(|id| id.0 == 0) || !ids.is_sorted_by(|one, next| one < next) {
-            return Some(format!("{name} are not ascending numbers from 1 on"));
+            return Some(format!("{name} must be positive numbers in ascending order"));
         }
         if ids.len() > MAX_MEMBERS {
-            return Some(format!("{name} are more than {MAX_MEMBERS}"));
+            return Some(format!("{name} has more than {MAX_MEMBERS} entries"));
         }
     }
     let has = |ids: &[RaftId], id: &RaftId| ids.binary_search(id).is_ok();
@@ -256,9 +256,9 @@ pub(super) fn invalid_sets(sets: &VoterSets) -> Option<String> {
         return Some("LEARNERS vote".to_owned());
     }
     if sets.learners_next.iter().any(|id| !has(&sets.voters_outgoing, id) || has(&sets.voters, id)) {
-        return Some("LEARNERS_NEXT are not among VOTERS_OUTGOING alone".to_owned());
+        return Some("LEARNERS_NEXT must be in VOTERS_OUTGOING and not in VOTERS".to_owned());
     }
-    (sets.auto_leave && sets.voters_outgoing.is_empty()).then(|| "AUTO_LEAVE without VOTERS_OUTGOING".to_owned())
+    (sets.auto_leave && sets.voters_outgoing.is_empty()).then(|| "AUTO_LEAVE requires VOTERS_OUTGOING".to_owned())
 }
 
 /// Whether the leader `me` may propose this change of the voters.
@@ -274,7 +274,7 @@ pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId
         }
     }
     if named.is_empty() {
-        return invalid("the change changes nothing");
+        return invalid("the membership change has no effect");
     }
     if add_learners.contains(&me) || remove.contains(&me) {
         return Err(RaftRefusal::TryLater("the leader must hand over the leadership first"));

@@ -111,7 +111,9 @@ impl ConsensusGroup {
             LedgerRefusal::GrantEnded { lease: None } => {
                 (ErrorCode::Over, "the lease has ended for this holder, and nobody holds it now".to_owned())
             }
-            LedgerRefusal::Claimed { tick } => (ErrorCode::Claimed, format!("tick {tick} was claimed before")),
+            LedgerRefusal::Claimed { tick } => {
+                (ErrorCode::Claimed, format!("the scheduled run at tick {tick} was already claimed"))
+            }
             LedgerRefusal::Full(why) => (ErrorCode::Busy, why.clone()),
             LedgerRefusal::Contradicts(why) => (ErrorCode::BadField, why.clone()),
         }
@@ -154,7 +156,7 @@ impl ConsensusGroup {
         if leader == Some(wanted) {
             return self.members_done(pending.reply, "LEAD", None, format!("{who} leads now"));
         }
-        let detail = format!("{who} leads now, not the requested member; ask again");
+        let detail = format!("{who} is now the leader, not the requested member; try again");
         self.refuse(&pending, ErrorCode::Busy, &detail);
     }
 }

@@ -102,7 +102,8 @@ impl ConsensusGroup {
                 .filter(|_| change.declaration().is_some())
         };
         if let Some(older) = older_than(APPS_VERSION) {
-            let detail = format!("{} runs a version that knows no apps; update it first", self.member_label(older));
+            let detail =
+                format!("{} runs a version that does not support apps; update it first", self.member_label(older));
             return self.refuse(&pending, ErrorCode::WrongState, &detail);
         }
         let (old, new) = match apply_change(self.apps(), change) {

@@ -137,7 +137,7 @@ impl ConsensusGroup {
         if active.duplicates.record_proof(&identity.server_id, &identity.run, challenged_at, now, timeout) {
             let name = active.ledger.member(identity.raft_id).map_or(identity.server_id.tag(), |member| &member.name);
             let detail = format!(
-                "the id of {name} is at two addresses at once; neither has a vote here until one of them was silent for {} s; was a data \
+                "two nodes have the id of {name}; neither can vote until one has been stopped for {} s. Was a data \
                  directory copied?",
                 Seconds(timeout)
             );
@@ -187,8 +187,8 @@ impl ConsensusGroup {
     /// The message shown while two processes are using this node's id.
     pub(super) fn duplicate_id_text(&self) -> String {
         format!(
-            "the id of this node is at two addresses at once, so that neither votes until one of them has stopped for {} s; a copied data \
-             directory is discarded by starting once with --fresh",
+            "another node has the same id as this one; neither can vote until one has been stopped for {} s. If a \
+             data directory was copied, start the copy once with --fresh to discard its state",
             Seconds(self.timeout)
         )
     }
@@ -198,10 +198,10 @@ impl ConsensusGroup {
         self.challenge_own_duplicates(now);
         let Some(active) = &mut self.active else { return };
         if active.duplicate_until.take_if(|until| *until <= now).is_some() {
-            self.out.log(LogLevel::Info, "the id of this node is at one address only again: it votes again".to_owned());
+            self.out.log(LogLevel::Info, "this node's id is unique again, so it can vote again".to_owned());
         }
         for id in active.duplicates.expire(now, self.timeout) {
-            self.out.log(LogLevel::Info, format!("the id {} is at one address again", id.tag()));
+            self.out.log(LogLevel::Info, format!("the id {} is unique again", id.tag()));
         }
     }
 }

@@ -179,7 +179,7 @@ impl ConsensusGroup {
                 self.out.notice(GroupNotice::Archive);
             }
             (Some(why), ArchiveState::Stored) => {
-                self.leave_group(&format!("it was only an exercise, and {why}"), now);
+                self.leave_group(&format!("the group was only used for an exercise, and {why}"), now);
                 // Invite the partners, because the registry would refuse a master with its own group at a former
                 // member's address.
                 return partners.iter().for_each(|it| self.out.notice(GroupNotice::Invite(it.address.clone())));
@@ -257,7 +257,7 @@ impl ConsensusGroup {
         if let Err(why) = result {
             review.not_before = now + ARCHIVE_RETRY_DELAY;
             review.inquiries.clear();
-            self.out.log(LogLevel::Warn, format!("the old group cannot be set aside: {why}; trying again"));
+            self.out.log(LogLevel::Warn, format!("cannot archive the old group's state: {why}; trying again"));
         }
         self.poll_soon(now);
     }

@@ -149,7 +149,7 @@ impl GroupSearch {
         let seen: Vec<&MasterView> = self.awaited(view).filter(|master| master.presence.group_id.is_none()).collect();
         let sees = 1 + seen.len() + self.supporters(view).count();
         if let Some(expect) = self.expect {
-            let waits = format!("waits for {expect} masters to see each other, as set by --expect");
+            let waits = format!("waiting for {expect} masters to see each other, as set by --expect");
             let remedy = "each of them must name the others with --peer, or be named by them";
             if sees < expect as usize {
                 return FoundingStep::Wait(format!("{waits}; this node sees {sees}; {remedy}"));
@@ -161,18 +161,18 @@ impl GroupSearch {
         }
         if let Some(other) = self.nominee.0.as_ref().filter(|other| **other != self.own_id) {
             return FoundingStep::Wait(format!(
-                "waits for {} to found the group, because its id is the smallest",
+                "waiting for {} to found the group, because its id is the smallest",
                 other.short()
             ));
         }
         let dissenter = seen.iter().find(|master| master.presence.founder.as_ref() != Some(&self.own_id));
         if let Some(master) = dissenter {
-            return FoundingStep::Wait(format!("waits for {} to agree that this node founds the group", master.name));
+            return FoundingStep::Wait(format!("waiting for {} to agree that this node founds the group", master.name));
         }
         if view.unanswered > 0 && now < self.wait_until && self.expect.is_none() {
             let unanswered = counted(view.unanswered as u64, "peer");
             let timeout = Seconds(self.timeout);
-            return FoundingStep::Wait(format!("waits {timeout} s for a first answer from {unanswered}"));
+            return FoundingStep::Wait(format!("waiting up to {timeout} s for a first answer from {unanswered}"));
         }
         FoundingStep::Found {
             with: seen.into_iter().chain(self.supporters(view)).map(|master| master.server_id.clone()).collect(),
@@ -194,7 +194,7 @@ impl GroupSearch {
         let link = members.iter().find(leads).and_then(|master| master.link);
         match link.or_else(|| members.iter().find_map(|master| master.link)) {
             Some(link) => Some(FoundingStep::Join { group_id: (*group_id).clone(), link, others }),
-            None => Some(FoundingStep::Wait(format!("waits for a link to group {}", group_id.short()))),
+            None => Some(FoundingStep::Wait(format!("waiting for a connection to group {}", group_id.short()))),
         }
     }
 }

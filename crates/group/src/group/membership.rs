@@ -24,7 +24,7 @@ const ADMIT_ID: &str = "admit";
 impl ConsensusGroup {
     pub(super) fn search(&mut self, now: Time) {
         if self.stays_out {
-            self.wait_reason = "it has left its group; use `node member join` to join one".to_owned();
+            self.wait_reason = "this node has left its group; use `node member join` to join one".to_owned();
             return;
         }
         let filtered = self.review.as_ref().map(|review| review.filtered(&self.view));
@@ -50,7 +50,7 @@ impl ConsensusGroup {
                     );
                     self.out.log(LogLevel::Warn, text);
                 }
-                self.wait_reason = format!("asks to join group {}", group_id.short());
+                self.wait_reason = format!("asking to join group {}", group_id.short());
                 self.join_request = Some((link, now + JOIN_RETRY_DELAY));
                 let LocalNode { server_id, name, address, group } = self.own.clone();
                 let state_id = self.state_id.clone();
@@ -99,7 +99,7 @@ impl ConsensusGroup {
         self.review = None;
         if let Err(why) = self.resume(stored, now) {
             // This node created the state itself, so it should be valid. If it is not, warn the operator.
-            self.out.log(LogLevel::Warn, format!("this node cannot start its membership: {why}"));
+            self.out.log(LogLevel::Warn, format!("this node cannot start as a member of its group: {why}"));
         }
         self.poll_soon(now);
     }
@@ -175,7 +175,7 @@ impl ConsensusGroup {
         }
         // The operator's latest command overrides an earlier one to leave that group.
         self.left_group = self.active.as_ref().map(|active| active.membership.group_id.clone());
-        self.leave_group("the operator has told this node to join another group", now);
+        self.leave_group("an administrator told this node to join another group", now);
         self.stays_out = false;
         self.watch(target.clone());
         if self.watched.contains(target) {

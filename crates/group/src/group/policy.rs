@@ -146,7 +146,7 @@ impl VoterPolicy {
             Some((old, newer))
         });
         let (old, newer) = replaced.min_by_key(|(old, _)| old.raft_id)?;
-        let reason = format!("replaced by member {} after it lost its state", newer.raft_id);
+        let reason = format!("replaced by member {} after losing its state", newer.raft_id);
         Some(VoterStep::Propose(Command::Remove { raft_id: old.raft_id, reason }))
     }
 
@@ -194,7 +194,7 @@ impl VoterPolicy {
         if reachable * 2 <= left.len() {
             return None;
         }
-        let reason = format!("it was gone for {} s", Seconds(timeouts.forget));
+        let reason = format!("unreachable for {} s", Seconds(timeouts.forget));
         Some(VoterStep::Propose(Command::Remove { raft_id: member.raft_id, reason }))
     }
 }

@@ -42,7 +42,7 @@ impl ConsensusGroup {
         }
         if matches!(pending.body, Body::LoanAction(_)) && !by_member && link != LinkId::OWN {
             let detail =
-                "only members that have proved on this connection that they know the group key may request this";
+                "this request is only for members that have authenticated with the group key on this connection";
             return self.refuse(&pending, ErrorCode::NotAMember, detail);
         }
         let name = match &pending.body {
@@ -53,11 +53,11 @@ impl ConsensusGroup {
             return self.refuse(
                 &pending,
                 ErrorCode::BadField,
-                "NAME is reserved for apps; the task FLEET changes them",
+                "NAME is reserved for apps; use the task FLEET to change an app",
             );
         }
         if self.requests.len() >= max_pending(&pending) {
-            let detail = format!("{MAX_WAITING} requests wait for the group; try again later");
+            let detail = format!("{MAX_WAITING} requests are already waiting for the group; try again later");
             return self.refuse(&pending, ErrorCode::Busy, &detail);
         }
         self.dispatch(pending, now);
@@ -67,7 +67,7 @@ impl ConsensusGroup {
     /// Executes, forwards, queues or refuses a request.
     pub(super) fn dispatch(&mut self, pending: PendingRequest, now: Time) {
         if pending.sender_gone {
-            return self.refuse(&pending, ErrorCode::Held, "the client that asked for the lease is gone");
+            return self.refuse(&pending, ErrorCode::Held, "the client that requested the lease disconnected");
         }
         match &pending.body {
             Body::Settings(query) if query.local && query.value.is_none() => {
@@ -97,7 +97,7 @@ impl ConsensusGroup {
             return self.execute_as_leader(pending, false, now);
         }
         match active.leader_link() {
-            _ if pending.is_forwarded => self.refuse(&pending, ErrorCode::NoLeader, "this member does not lead"),
+            _ if pending.is_forwarded => self.refuse(&pending, ErrorCode::NoLeader, "this member is not the leader"),
             None => self.requests.hold(pending),
             Some(link) => {
                 let body = pending.body.clone();
@@ -150,7 +150,7 @@ impl ConsensusGroup {
             let may_have_executed = pending.may_have_executed || is_change(&pending.body);
             return self.requests.hold(PendingRequest { may_have_executed, ..pending });
         }
-        let detail = "the leader is gone and may have executed the request; check before you repeat it";
+        let detail = "lost contact with the leader, which may have executed the request; check before you repeat it";
         self.refuse(&pending, ErrorCode::Lost, detail);
     }
 
@@ -292,7 +292,7 @@ impl ConsensusGroup {
         let (raft_id, member) = found.ok_or_else(|| (ErrorCode::NotFound, no_such_member(server_id)))?;
         if alive(*raft_id) && !force {
             let detail =
-                format!("member `{}` is ALIVE; it leaves by `node member leave`, or with FORCE true", member.name);
+                format!("member `{}` is ALIVE; run `node member leave` on it, or set FORCE to true", member.name);
             return Err((ErrorCode::WrongState, detail));
         }
         if active.ledger.members().count() == 1 {
@@ -307,13 +307,13 @@ impl ConsensusGroup {
         let others = voters.iter().filter(|id| *id != raft_id && active.ledger.member(**id).is_some());
         if voters.contains(raft_id) && others.count() == 0 {
             let detail = format!(
-                "`{}` is the only voter; another member gets a vote once it has caught up and was ALIVE for {} s",
+                "`{}` is the only voter; another member gets a vote once it has caught up and been ALIVE for {} s",
                 member.name,
                 Seconds(self.timeout * 3)
             );
             return Err((ErrorCode::WrongState, detail));
         }
-        Ok(Command::Remove { raft_id: *raft_id, reason: "removed by an operator".to_owned() })
+        Ok(Command::Remove { raft_id: *raft_id, reason: "removed by an administrator".to_owned() })
     }
 
     /// Transfers the leadership. The answer is sent when the other member leads.
@@ -366,7 +366,7 @@ impl ConsensusGroup {
                 };
                 if active.membership.group_id != *confirm {
                     let detail =
-                        format!("CONFIRM must be the GROUP_ID that is given up: {}", active.membership.group_id);
+                        format!("CONFIRM must be the GROUP_ID of the group to abandon: {}", active.membership.group_id);
                     return self.refuse(&pending, ErrorCode::BadField, &detail);
                 }
                 if self.missing_voters(now).is_none() {
@@ -431,7 +431,7 @@ impl ConsensusGroup {
     fn cancel(&mut self, reply: Reply, name: &str, now: Time) {
         if let Some(id) = &reply.id {
             if let Some(pending) = self.requests.cancel(reply.link, id) {
-                self.refuse(&pending, ErrorCode::Held, "the client that asked for the lease is gone");
+                self.refuse(&pending, ErrorCode::Held, "the client that requested the lease disconnected");
             } else if let Some(index) = self.requests.grant_of(name, reply.link, id) {
                 self.revoke_undelivered(name, index, now);
             }
@@ -455,14 +455,16 @@ impl ConsensusGroup {
             let silent =
                 self.active.as_ref().map(|active| active.silent_voters(REQUEST_TIMEOUT, now)).unwrap_or_default();
             let silent: Vec<String> = silent.iter().map(|id| self.member_label(*id)).collect();
-            let who = if silent.is_empty() { String::new() } else { format!("; silent: {}", silent.join(", ")) };
+            let who =
+                if silent.is_empty() { String::new() } else { format!("; no response from {}", silent.join(", ")) };
             let (code, detail) = match wanted {
                 WaitingFor::Leader | WaitingFor::Transfer(_) => {
-                    (ErrorCode::NoLeader, format!("no leader was elected in time, nothing was done{who}{disk}"))
+                    (ErrorCode::NoLeader, format!("no leader was elected in time, so nothing was done{who}{disk}"))
                 }
-                WaitingFor::Confirmation => {
-                    (ErrorCode::NoLeader, format!("no majority confirmed in time that this node leads{who}{disk}"))
-                }
+                WaitingFor::Confirmation => (
+                    ErrorCode::NoLeader,
+                    format!("no majority confirmed in time that this node is the leader{who}{disk}"),
+                ),
                 WaitingFor::Agreement { .. } => {
                     let detail = format!("no majority agreed in time; the request may still take effect{who}{disk}");
                     (ErrorCode::TimedOut, detail)
@@ -480,7 +482,7 @@ impl ConsensusGroup {
                         TickClaim::TooFarAhead(detail) => (ErrorCode::BadField, detail),
                         _ => (
                             ErrorCode::Busy,
-                            "the clock of the leader was changed meanwhile; claim the tick again".to_owned(),
+                            "the leader's clock changed during the request; claim the tick again".to_owned(),
                         ),
                     }
                 }

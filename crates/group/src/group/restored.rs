@@ -76,9 +76,9 @@ impl ConsensusGroup {
     pub(super) fn restore_wait_reason(&self, who: &str) -> Option<String> {
         self.catch_up.as_ref()?;
         Some(format!(
-            "this master was restored from a copy, and waits for {who}, whose ledger may be newer. Restore and start them, or \
-             start them once with --fresh. A majority goes on without them after {} s (--forget), and `node member recover` lets this \
-             master go on alone",
+            "this master was restored from a backup, and is waiting for {who}, whose cluster state may be newer. \
+             Restore and start them, or start them once with --fresh. A majority continues without them after {} s \
+             (--forget), and `node member recover` lets this master continue alone",
             Seconds(self.forget)
         ))
     }
@@ -88,7 +88,7 @@ impl ConsensusGroup {
         // Once there are other voters, a stale heartbeat naming a former leader must not be mistaken for a newer group.
         self.is_restored_alone &= self.active.as_ref().is_some_and(|active| active.voters().len() == 1);
         if self.is_restored_alone && self.has_outgrown_backup() {
-            self.leave_group("it was restored from a copy that is older than the other members", now);
+            self.leave_group("this node was restored from a backup that is older than the other members' state", now);
         }
         let Some(catch_up) = &self.catch_up else { return };
         let is_done = self.active.as_ref().is_none_or(|active| {

@@ -137,7 +137,7 @@ impl ConsensusGroup {
             requests: PendingRequests::default(),
             next_ticket: LogTicket(1),
             join_request: None,
-            wait_reason: "it has just started".to_owned(),
+            wait_reason: "this node has just started".to_owned(),
             disk_error: None,
             pending_writes: VecDeque::new(),
             presence: GroupPresence::default(),
@@ -162,7 +162,9 @@ impl ConsensusGroup {
 
     /// Resumes the stored membership.
     pub(super) fn resume(&mut self, stored: StoredGroup, now: Time) -> Result<(), String> {
-        let Some(membership) = stored.membership.clone() else { return Err("no membership is stored".to_owned()) };
+        let Some(membership) = stored.membership.clone() else {
+            return Err("no group membership is stored".to_owned());
+        };
         let ledger = match &stored.snapshot {
             Some((_, text)) => Ledger::restored(text)?,
             None => Ledger::default(),
@@ -238,11 +240,11 @@ impl ConsensusGroup {
         match (&reason, &self.disk_error) {
             (Some(reason), None) => {
                 let text = format!(
-                    "the ledger cannot be written: {reason}; until it can, this node takes no part in decisions"
+                    "cannot write the cluster state: {reason}; this node cannot vote until writing works again"
                 );
                 self.out.log(LogLevel::Warn, text);
             }
-            (None, Some(_)) => self.out.log(LogLevel::Info, "the ledger can be written again".to_owned()),
+            (None, Some(_)) => self.out.log(LogLevel::Info, "the cluster state can be written again".to_owned()),
             _ => {}
         }
         self.disk_error = reason;
@@ -256,7 +258,7 @@ impl ConsensusGroup {
     /// The disk problem that delays requests, if any: on this node, or on members that answer but do not store entries.
     pub fn disk_problem(&self, now: Time) -> Option<String> {
         if let Some(reason) = &self.disk_error {
-            return Some(format!("the disk refuses: {reason}"));
+            return Some(format!("cannot write to disk: {reason}"));
         }
         if let Some((_, since)) = self.pending_writes.front().filter(|(_, since)| *since + SLOW_WRITE <= now) {
             return Some(format!("the disk is slow: a write has been under way for {} s", Seconds(now.since(*since))));
@@ -269,7 +271,8 @@ impl ConsensusGroup {
             is_responsive && progress.iter().any(|member| member.id == *id && member.matched < last)
         });
         let behind: Vec<String> = behind.map(|id| self.member_label(id)).collect();
-        (!behind.is_empty()).then(|| format!("alive, but has not stored the entry: {}", behind.join(", ")))
+        (!behind.is_empty())
+            .then(|| format!("members that are alive but have not stored the change yet: {}", behind.join(", ")))
     }
 
     /// Handles a closed link.
@@ -369,10 +372,8 @@ impl ConsensusGroup {
                 let (code, detail) = match failed {
                     ProofError::NoGroup => (ErrorCode::NoGroup, "this node has no group yet"),
                     ProofError::OtherGroup(_) => (ErrorCode::NotAMember, "this node is in another group"),
-                    ProofError::Wrong => (ErrorCode::NotAMember, "the proof does not fit the key of this group"),
-                    ProofError::DuplicateId => {
-                        (ErrorCode::NotAMember, "the id of this node is at two addresses at once")
-                    }
+                    ProofError::Wrong => (ErrorCode::NotAMember, "authentication failed: wrong group key"),
+                    ProofError::DuplicateId => (ErrorCode::NotAMember, "another node has the same id as this one"),
                     ProofError::Busy => (ErrorCode::Busy, "too many nodes are being authenticated at the moment"),
                 };
                 self.out.error(reply, ErrorAnswer::new("HELLO", code, detail));
@@ -460,7 +461,7 @@ impl ConsensusGroup {
         }
         let Some(active) = &mut self.active else { return false };
         if let Err(refused) = active.engine.step(peer_message, now) {
-            self.out.log(LogLevel::Debug, format!("dropped a message of member {from}: {refused}"));
+            self.out.log(LogLevel::Debug, format!("dropped a message from member {from}: {refused}"));
         }
         self.apply_raft_actions(now);
         self.check_catch_up(now);
@@ -589,7 +590,7 @@ impl ConsensusGroup {
                 let text =
                     format!("the snapshot at index {} cannot be read: {why}; this node leaves the group", head.index);
                 self.out.log(LogLevel::Warn, text);
-                self.leave_group("its ledger could not be read", now);
+                self.leave_group("the cluster state could not be read", now);
             }
         }
     }
@@ -692,7 +693,7 @@ impl ConsensusGroup {
         }
         if self.may_refound(missing) {
             return format!(
-                "{} is missing; nothing was ever agreed, so this node goes on alone when it is asked",
+                "{} is missing; the group has no shared state yet, so this node will continue alone at the next request",
                 who.join(", ")
             );
         }
@@ -701,12 +702,12 @@ impl ConsensusGroup {
         } else {
             ""
         };
-        let two = if voters == 2 { "; two cannot decide alone: either may be the one that is cut off" } else { "" };
+        let two = if voters == 2 { "; a group of two needs both members for a majority" } else { "" };
         let here = self.own.address.for_this_machine();
         format!(
-            "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, and the group goes \
-             on. If they never come back: `node member recover --to {here}` lets this node go on without them, with its settings, leases and \
-             jobs{exercise}",
+            "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, and \
+             the group continues. If they never come back: `node member recover --to {here}` lets this node continue \
+             without them, with its settings, leases and jobs{exercise}",
             missing.len(),
             who.join(", "),
             needed.saturating_sub(reachable),

@@ -83,10 +83,10 @@ impl ConsensusGroup {
             (Some(active), _) if active.duplicate_until.is_some() => Some(self.duplicate_id_text()),
             (Some(_), Some(missing)) => Some(self.no_quorum_text(missing)),
             (Some(_), None) if leader.is_none() && voters.is_empty() => {
-                Some("waits for the leader to send the ledger".to_owned())
+                Some("waiting for the leader to send the cluster state".to_owned())
             }
             (Some(_), None) if !has_majority => {
-                Some("this node hears no majority of the voters at the moment".to_owned())
+                Some("this node cannot reach a majority of the voting masters".to_owned())
             }
             (Some(_), None) if leader.is_none() => Some("an election is under way".to_owned()),
             (Some(_), None) => None,
@@ -150,7 +150,7 @@ impl ConsensusGroup {
             None => None,
             Some((_, Some(name))) => Some(name),
             Some((name, None)) => {
-                let detail = format!("there is no setting `{name}`; there are {}", SettingName::known());
+                let detail = format!("there is no setting `{name}`; expected one of {}", SettingName::known());
                 return self.refuse(pending, ErrorCode::NotFound, &detail);
             }
         };
@@ -183,7 +183,7 @@ impl ConsensusGroup {
         match (&answer.leader, &answer.reason) {
             (_, Some(reason)) => reason.clone(),
             (Some(leader), None) => format!("{} leads at term {}; {} spare", leader.name, answer.term, answer.spare),
-            (None, None) => format!("nobody leads; peers are waited for {} s", Seconds(self.timeout)),
+            (None, None) => format!("no leader yet; waiting up to {} s for peers", Seconds(self.timeout)),
         }
     }
 }

@@ -198,7 +198,7 @@ impl ConsensusGroup {
         if active.was_removed(active.membership.raft_id) {
             self.leave_group("the group has removed this node", now);
         } else if active.refused {
-            self.leave_group("members say that the group has removed this node", now);
+            self.leave_group("other members report that the group has removed this node", now);
         }
     }
 }

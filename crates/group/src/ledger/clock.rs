@@ -48,7 +48,7 @@ struct LeaseTimer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub(crate) enum RenewError {
     /// This member is not the leader. The holder should retry at the leader while its lease lasts.
-    #[error("this node does not lead")]
+    #[error("this node is not the leader")]
     NotLeader,
     /// The grant has ended. The holder must stop.
     #[error("the lease has ended for this holder")]

@@ -69,8 +69,8 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
         Command::Move { raft_id, name, address } => format!("member {raft_id} is `{}` at {address} now", short(name)),
         Command::Remove { raft_id, reason } => format!("{} is removed: {}", member(*raft_id), short(reason)),
         Command::Settle { raft_ids } => match raft_ids.as_slice() {
-            [id] => format!("member {id} has left for good"),
-            ids => format!("members {} have left for good", join_ids(ids)),
+            [id] => format!("member {id} left permanently"),
+            ids => format!("members {} left permanently", join_ids(ids)),
         },
         // The value may contain secrets.
         Command::Set { name, .. } if super::is_reserved(name) => format!("the record `{}` changes", short(name)),
@@ -101,7 +101,7 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
         }
         Command::Release { name, fence } => format!("lease `{}`, granted by entry {fence}, is released", short(name)),
         Command::Expire { name, fence } => {
-            format!("lease `{}` expires unless its holder was heard after entry {fence}", short(name))
+            format!("lease `{}` expires unless it was renewed after entry {fence}", short(name))
         }
         Command::Tick { name, fence, tick, back } => {
             let back = if *back { ", although a wrong clock has claimed a later one" } else { "" };
@@ -117,7 +117,7 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
             match workers.as_slice() {
                 [it] => one(it),
                 [it, rest @ ..] => format!("{}; and {} more", one(it), rest.len()),
-                [] => "nobody is adopted".to_owned(),
+                [] => "no workers are adopted".to_owned(),
             }
         }
         Command::Lend(loan) => {

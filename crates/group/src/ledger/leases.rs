@@ -95,9 +95,9 @@ impl LeaseTable {
                 Err(LedgerRefusal::Held(state.to_lease(name)))
             }
             Some(_) => Ok(()),
-            None if self.0.len() >= MAX_LEASES && self.oldest_free().is_none() => {
-                Err(LedgerRefusal::Full(format!("the group has {MAX_LEASES} leases, and all are held")))
-            }
+            None if self.0.len() >= MAX_LEASES && self.oldest_free().is_none() => Err(LedgerRefusal::Full(format!(
+                "the group has reached its limit of {MAX_LEASES} leases, and all are held"
+            ))),
             None => Ok(()),
         }
     }

@@ -195,7 +195,7 @@ impl Ledger {
     /// final.
     pub(crate) fn check(&self, command: &Command) -> Result<(), LedgerRefusal> {
         if self.group.is_none() && !matches!(command, Command::Found { .. }) {
-            return Err(contradicts("the group is not founded yet"));
+            return Err(contradicts("the group has not been created yet"));
         }
         match command {
             Command::Found { .. } if self.group.is_some() => Err(contradicts("the group already exists")),
@@ -212,7 +212,7 @@ impl Ledger {
                 Err(contradicts(format!("member {raft_id} is the last member of the group")))
             }
             Command::Settle { raft_ids } => match raft_ids.iter().find(|id| self.members.contains_key(id)) {
-                Some(id) => Err(contradicts(format!("member {id} is not removed"))),
+                Some(id) => Err(contradicts(format!("member {id} has not been removed from the group"))),
                 None => Ok(()),
             },
             Command::Set { name, value } if is_reserved(name) => AppWrite::read(name, value).map(drop),
@@ -227,7 +227,7 @@ impl Ledger {
             Command::Recover { group_id, raft_id } => {
                 self.check_member(*raft_id)?;
                 if self.group_id() == Some(group_id) {
-                    return Err(contradicts("`GROUP_ID`: expected a new one"));
+                    return Err(contradicts("`GROUP_ID`: expected an id that differs from the current group's"));
                 }
                 Ok(())
             }
@@ -251,7 +251,7 @@ impl Ledger {
                 Err(refusal) => first = first.or(Some(refusal)),
             }
         }
-        Err(first.unwrap_or_else(|| contradicts("`WORKERS`: expected at least one")))
+        Err(first.unwrap_or_else(|| contradicts("`WORKERS`: expected at least one worker")))
     }
 
     fn check_member(&self, id: RaftId) -> Result<(), LedgerRefusal> {
@@ -263,7 +263,7 @@ impl Ledger {
         match self.member_by_state(&member.state_id) {
             Some((_, known)) if known.server_id == member.server_id => Ok(()),
             Some((id, _)) => Err(contradicts(format!(
-                "`STATE_ID`: the data directory of member {id}, which has another `SERVER_ID`"
+                "`STATE_ID`: this data directory belongs to member {id}, which has a different `SERVER_ID`"
             ))),
             // Never use the largest number, because `next_raft_id` must be larger than all used ones.
             None if self.members.len() >= MAX_MEMBERS || self.next_raft_id == u64::MAX => {
@@ -277,7 +277,7 @@ impl Ledger {
         let Some(setting) = SettingName::parse(name) else {
             let name = quote(name, MAX_QUOTE);
             let known = SettingName::known();
-            return Err(contradicts(format!("`NAME`: there is no setting `{name}`; there are {known}")));
+            return Err(contradicts(format!("`NAME`: there is no setting `{name}`; expected one of {known}")));
         };
         if value.as_str() == "null" {
             return Ok(());
@@ -409,13 +409,13 @@ impl Ledger {
     pub(crate) fn check_invariants(&self) -> Result<(), String> {
         let wrong = |what: &str| Err(what.to_owned());
         if self.group.is_none() && *self != (Ledger { index: self.index, ..Ledger::default() }) {
-            return wrong("`GROUP_ID`: expected one unless everything else is empty");
+            return wrong("`GROUP_ID`: required unless the cluster state is empty");
         }
         if self.group.as_ref().is_some_and(|(_, name)| !is_valid_name(name)) {
             return wrong("`GROUP`: expected 1 to 64 bytes without control characters");
         }
         if self.group.is_some() && (self.members.is_empty() || self.index == 0) {
-            return wrong("`MEMBERS`: expected at least one, by an entry");
+            return wrong("`MEMBERS`: expected at least one member, added by a log entry");
         }
         if self.members.len() > MAX_MEMBERS {
             return Err(format!("`MEMBERS`: expected at most {MAX_MEMBERS}"));

@@ -258,7 +258,7 @@ fn a_group_is_founded_once_and_first() {
     let mut log = TestLedger { ledger: Ledger::default(), index: 0 };
     assert_eq!(
         log.apply(acquire("a", "x", 5)),
-        ApplyResult::Refused(LedgerRefusal::Contradicts("the group is not founded yet".into()))
+        ApplyResult::Refused(LedgerRefusal::Contradicts("the group has not been created yet".into()))
     );
     let found = |group| Command::Found { group_id: id(group), group: "default".into(), member: member(1, 1) };
     assert_eq!(log.apply(found(1)), ApplyResult::Admitted(RaftId(1)));

@@ -41,7 +41,7 @@ impl Ledger {
     pub(crate) fn restored(text: &str) -> Result<Ledger, String> {
         let object = JsonReader::read(text)?;
         if object.positive("FORMAT")? > FORMAT {
-            return Err(format!("`FORMAT`: expected at most {FORMAT}; a newer version has written this ledger"));
+            return Err(format!("`FORMAT`: expected at most {FORMAT}; a newer version wrote this cluster state"));
         }
         let group = match object.value("GROUP_ID") {
             Some(_) => Some((group_id(&object, "GROUP_ID")?, object.text("GROUP")?)),
@@ -81,7 +81,7 @@ fn read_unique<K: Ord, V>(
         let (name, item) =
             JsonReader::read(text).and_then(|item| read(&item)).map_err(|error| format!("`{key}`: {error}"))?;
         if items.insert(name, item).is_some() {
-            return Err(format!("`{key}`: expected each once"));
+            return Err(format!("`{key}`: expected no duplicates"));
         }
     }
     Ok(items)

@@ -83,7 +83,7 @@ impl WorkerRecords {
             return Err(contradicts(format!("`OWNER`: {} is not a member of the group", loan.owner)));
         }
         if loan.owner == loan.borrower {
-            return Err(contradicts("`BORROWER`: expected another than the owner"));
+            return Err(contradicts("`BORROWER`: expected a master other than the owner"));
         }
         let (owner, generation) =
             self.adopted.get(&loan.worker).map_or((&loan.owner, 0), |it| (&it.owner, it.generation));
@@ -95,9 +95,9 @@ impl WorkerRecords {
         match self.loans.get(&loan.loan_id) {
             // The owner has issued a newer epoch, and does not know yet that the loan was recorded.
             Some(known) if LentWorker { epoch: known.epoch, ..loan.clone() } == *known => Ok(()),
-            Some(_) => Err(contradicts(format!("`LOAN_ID`: {} is another loan", loan.loan_id))),
+            Some(_) => Err(contradicts(format!("`LOAN_ID`: {} is already used by another loan", loan.loan_id))),
             None if self.ended.contains(&loan.loan_id) => {
-                Err(contradicts(format!("`LOAN_ID`: {} is over", loan.loan_id)))
+                Err(contradicts(format!("`LOAN_ID`: {} has already ended", loan.loan_id)))
             }
             None if self.loans.len() >= MAX_LOANS => {
                 Err(LedgerRefusal::Full(format!("the limit of {MAX_LOANS} open loans is reached")))
@@ -171,10 +171,10 @@ impl WorkerRecords {
             return Err(format!("`ENDED`: expected at most {MAX_ENDED}"));
         }
         if let Some(loan_id) = self.ended.iter().find(|loan_id| self.loans.contains_key(*loan_id)) {
-            return Err(format!("`ENDED`: `{loan_id}`: expected no open loan"));
+            return Err(format!("`ENDED`: `{loan_id}`: this loan is still active"));
         }
         if self.adopted.values().any(|it| it.generation == 0 || it.owner == it.from) {
-            return Err("`ADOPTED`: expected a `GENERATION` of 1 or more, and another `OWNER` than `FROM`".to_owned());
+            return Err("`ADOPTED`: expected a `GENERATION` of 1 or more, and an `OWNER` other than `FROM`".to_owned());
         }
         let mut workers = mutirao_sorted::SortedSet::new();
         for loan in self.loans.values() {

@@ -14,11 +14,11 @@ const CONTROLS = {
   Drain: { verb: 'member drain', worker: 'The worker finishes its jobs and gets no more.',
     master: 'The master refuses new jobs, finishes those that it has, and hands its workers and its leadership to the others.' },
   Resume: { verb: 'member resume', worker: 'The worker gets jobs again.', master: 'The master accepts jobs again, and its workers come back.' },
-  Release: { verb: 'loan end', worker: 'The loan ends. A lent worker goes home. Jobs on lent slots are stopped after the grace time.' },
+  Release: { verb: 'loan end', worker: 'The loan ends. A lent worker returns to its own master. Jobs on lent slots are stopped after the grace time.' },
 };
 // Waiting jobs are cancelled first, so that none of them starts in a slot that has just become free.
 const CHANGES = {
-  Retry: { TASK: 'KICK', statuses: ['NOK', 'BURIED'], done: 'Retried', help: 'A failed or buried job waits for a worker again, with the files that were sent before. After an edit, run its command with --update instead.' },
+  Retry: { TASK: 'KICK', statuses: ['NOK', 'BURIED'], done: 'Retried', help: 'A failed job is requeued, with the files that were sent before. After an edit, run its command with --update instead.' },
   Cancel: { TASK: 'CANCEL', statuses: ['DELAYED', 'QUEUED', 'RUNNING'], done: 'Cancelled', help: 'A running job is stopped. Only a retry with --cancelled runs it again.' },
 };
 
@@ -121,7 +121,7 @@ export function scaleApp(app) {
 }
 
 export function removeApp(NAME) {
-  open(`Remove ${NAME}`, 'All instances are stopped, and the group forgets the app. To keep it, scale it to 0 instead.',
+  open(`Remove ${NAME}`, 'All instances are stopped, and the app is removed. To keep it, scale it to 0 instead.',
     () => ({ master: cluster.viewer, message: { TASK: 'FLEET', ACTION: 'STOP', NAME }, words: ['app rm', NAME] }));
 }
 
@@ -146,7 +146,7 @@ export function setValue(entry) {
 }
 
 export function removeValue(KEY) {
-  open(`Remove ${KEY}`, 'All masters forget the value.',
+  open(`Remove ${KEY}`, 'The value is deleted on all masters.',
     () => ({ master: cluster.viewer, message: { TASK: 'PUBLISH', KEY, DELETE: true }, words: ['value rm', KEY] }));
 }
 

@@ -65,7 +65,7 @@ addAskingView('apps', async ({ subject }, memory) => {
       ['restarts', app => number(app.INSTANCES.reduce((/** @type {number} */ all, /** @type {Fields} */ it) => all + (it.RESTARTS ?? 0), 0)), 'figure'],
       ['workers', whereAndWhy, 'wide'],
       ['action', scaleButton, 'tools'],
-    ]) || hint('No app runs. This starts one on the workers that have --allow-exec:', 'app run', "clock --instances 2 -- sh -c 'while sleep 1; do date; done'"));
+    ]) || hint('No app is running. This starts one on the workers that have --allow-exec:', 'app run', "clock --instances 2 -- sh -c 'while sleep 1; do date; done'"));
 });
 
 /**

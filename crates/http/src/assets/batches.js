@@ -133,7 +133,7 @@ export async function queuesPanel() {
       ['waiting', queue => number(queue.waiting), 'figure'],
       ['running', queue => number(queue.running), 'figure'],
       ['action', queue => button(queue.LIMIT === 0 ? 'Resume' : 'Set', queue.NAME, () => setQueue(queue)), 'tools'],
-    ]) || h('p.empty', {}, 'No job waits or runs, and no queue has a weight or a limit.')));
+    ]) || h('p.empty', {}, 'No job is waiting or running, and no queue has a weight or a limit.')));
 }
 
 addAskingView('batches', async visit => {
@@ -152,7 +152,7 @@ addAskingView('batches', async visit => {
         'same name': batch.NAMESAKES?.flatMap((/** @type {string} */ name) => [h('a', { key: name, href: addressOf('batches', name) }, name), ' ']),
         size: count(batch.total, 'job'),
         submitted: ago(batch.AGE_MS),
-        'time of the ended jobs': span(batch.WORK_MS),
+        'time of finished jobs': span(batch.WORK_MS),
         master: batch.masters.flatMap((/** @type {import('./parts.js').Master} */ master) => [masterName(master), ' ']),
       })),
     // Somebody who has chosen a state is looking for those jobs.

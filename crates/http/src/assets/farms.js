@@ -92,7 +92,7 @@ function withheld(workers) {
 }
 
 function neighbour({ name, connected, reason, running, borrowed }) {
-  const facts = [running > 0 && `runs ${count(running, 'job')} here`, borrowed > 0 && `runs ${count(borrowed, 'job')} of this farm`, reason];
+  const facts = [running > 0 && `runs ${count(running, 'job')} here`, borrowed > 0 && `runs ${count(borrowed, 'job')} of this master`, reason];
   return h('p.reason.neighbour', {}, 'Neighbour ', h('b', {}, h('bdi', {}, name)), ' is ',
     h('span', { class: !connected && 'failed' }, connected ? 'connected' : 'not connected'), facts.filter(Boolean).map(fact => ` · ${fact}`));
 }
@@ -109,7 +109,7 @@ function condition({ alive, stale, saturated, address, cpu }) {
   }
   return h('p.condition', {},
     h('span', {}, address),
-    saturated && h('span.badge.warn', {}, '▲ saturated'),
+    saturated && h('span.badge.warn', {}, '▲ overloaded'),
     cpu !== undefined && h('span.end', {}, `CPU ${cpu}%`));
 }
 
@@ -131,7 +131,7 @@ function queue(master) {
     h('p.thresholds', {},
       h('span', {}, oldest !== undefined && `oldest ${duration((stale ?? cluster.now) - oldest)}`),
       h('span', {}, release !== undefined && `release <${number(release)}`),
-      h('span', {}, capacity !== undefined && `saturate >${number(capacity)}`)));
+      h('span', {}, capacity !== undefined && `overload >${number(capacity)}`)));
 }
 
 /** A worker as it appears in the farm of `master`: in person, or as the gap that it has left. */

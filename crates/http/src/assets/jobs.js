@@ -44,7 +44,7 @@ async function oneJob(id, memory) {
   const [job] = withoutCopies(entries);
   if (!job) {
     return panel('job', trail('Jobs', id), '', notes,
-      h('p.empty', {}, 'This job was not found. Ended jobs are kept for a limited time; the ', h('a', { href: '#/history' }, 'history'), ' may have it.'));
+      h('p.empty', {}, 'This job was not found. Finished jobs are kept for a limited time; the ', h('a', { href: '#/history' }, 'history'), ' may have it.'));
   }
   return [
     panel('job', [...trail('Jobs', id), ' ', state(stateWord(job.STATUS))], jobButton(job),

@@ -73,7 +73,7 @@ export async function gather(question, masters = nativeMasters()) {
   const entries = [];
   const notes = await Promise.all(masters.map(async master => {
     try {
-      if (!master.takesActions && !isViewer(master)) throw new Error('it is out of reach');
+      if (!master.takesActions && !isViewer(master)) throw new Error('the master is unreachable');
       entries.push(...(await question(master)).map(entry => ({ ...entry, master })));
       return undefined;
     } catch (error) {

@@ -16,7 +16,7 @@ export function drawQueue() {
   const missing = cluster.masters.length - masters.length;
   render($('oldest'), oldest < Infinity && `The oldest job has waited ${duration(cluster.now - oldest)}`);
   render($('queue'), throughput(), table(masters),
-    missing > 0 && h('p.muted', {}, `Without the jobs of ${count(missing, 'master')} out of reach.`));
+    missing > 0 && h('p.muted', {}, `Excludes the jobs of ${count(missing, 'unreachable master')}.`));
 }
 
 function table(masters) {

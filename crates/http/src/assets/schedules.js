@@ -46,9 +46,9 @@ function lastResult(lease) {
 function nextRun(lease) {
   // A few seconds are only the difference between two clocks.
   if (lease.TICK > cluster.now + 60) {
-    return h('p.error', {}, 'A clock was ahead. To go on now: ', h('code', {}, `node schedule reset ${quote(lease.NAME)}`));
+    return h('p.error', {}, 'A clock was ahead. To continue now: ', h('code', {}, `node schedule reset ${quote(lease.NAME)}`));
   }
-  if (!isCurrent(lease, lease.plan)) return h('span.error', {}, 'never: no process follows it');
+  if (!isCurrent(lease, lease.plan)) return h('span.error', {}, 'never: no process is running this schedule');
   const time = new Date(lease.plan?.NEXT_RUN * 1000).toLocaleString('en', { dateStyle: 'medium', timeStyle: 'medium', hourCycle: 'h23' });
   return h('span', { title: time }, lease.plan?.NEXT_RUN > cluster.now ? `in ${duration(lease.plan?.NEXT_RUN - cluster.now)}` : 'due');
 }

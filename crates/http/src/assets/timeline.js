@@ -61,7 +61,7 @@ async function fetchRound(signal) {
     feeds.set(master.identity, feed);
     feed.master.colour = master.colour;
     feed.master.neighbours = master.neighbours;
-    if (!master.id) return feed.fail('this node cannot ask it');
+    if (!master.id) return feed.fail('this node cannot query that master');
     if (!master.alive) return feed.fail('it does not answer');
     return master.native ? feed.round() : feed.fail('it runs another program');
   });
@@ -182,7 +182,7 @@ function describe() {
         state === 'lost' ? 'worker lost' : state, h('b', {}, number(states.get(state) ?? 0)))));
   render(element('notes'), [...feeds.values()].map(({ master, trouble, hasGaps }) => (trouble || hasGaps)
     && h('li', {}, trouble ? `Jobs of ${master.name} are missing: ${trouble}.`
-      : `Some jobs of ${master.name} are missing: they ended faster than this page fetched them.`)),
+      : `Some jobs of ${master.name} are missing: they finished faster than this page fetched them.`)),
   bars.horizon > -Infinity && h('li', {}, `Jobs before ${clockAt(bars.horizon)} are left out, because there are too many.`));
 }
 

@@ -118,7 +118,7 @@ fn publish_all(queue: &Receiver<PendingRecord>, own: (String, String)) {
         is_open = !matches!(first, Err(RecvTimeoutError::Disconnected));
         pending.extend(first.into_iter().chain(queue.try_iter()).map(|write| (write.key.clone(), write)));
         pending.retain(|_, write| {
-            let mut error = "no time was left".to_owned();
+            let mut error = "timed out".to_owned();
             for node in write.nodes.iter().take_while(|_| Instant::now() < write.until) {
                 match publish(node, write, &mut own) {
                     Ok(()) => return false,

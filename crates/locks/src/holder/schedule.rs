@@ -47,7 +47,7 @@ impl TickSchedule {
             let example = "expected minute, hour, day, month and weekday, such as '30 2 * * mon-fri'";
             let parsed = parse_cron(text).map_err(|why| wrong("--cron", text, format!("{why}; {example}")))?;
             if next(&parsed, &zone, unix).is_none() {
-                return Err(wrong("--cron", text, "no date matches it".to_owned()));
+                return Err(wrong("--cron", text, "no date matches this expression".to_owned()));
             }
             expressions.push(parsed);
         }

@@ -239,7 +239,8 @@ impl LockCandidate {
                 let fence = held.fence;
                 let lease = held.lease;
                 if now.at >= StopDeadlines::of(&lease, self.config.grace).term_at {
-                    let why = self.last_error.take().unwrap_or_else(|| "no renewal was answered in time".to_owned());
+                    let why =
+                        self.last_error.take().unwrap_or_else(|| "the lock could not be renewed in time".to_owned());
                     self.on_lease_lost(&why, false, now);
                 } else {
                     if now.at >= lease.renew_at() && !self.requests.is_active(Goal::Renew) {
@@ -307,15 +308,15 @@ impl LockCandidate {
             if let Some(ahead) = planner.ahead(now.unix.as_secs()).filter(|_| !held.waits_for_clock) {
                 held.waits_for_clock = true;
                 self.outputs.push_back(CandidateOutput::Print(format!(
-                    "the last tick was claimed by a clock that is {ahead} s ahead of this one; waiting until then, so that \
-                     nothing runs twice. This clock was set back, or that of an earlier holder was wrong. To go on at \
-                     once, run `node schedule reset {name}`"
+                    "the last run was started by a machine whose clock is {ahead} s ahead of this one; waiting until \
+                     then, so that nothing runs twice. This clock was set back, or that of an earlier holder was \
+                     wrong. To continue now, run `node schedule reset {name}`"
                 )));
             }
             return;
         };
         if std::mem::take(&mut held.waits_for_clock) {
-            self.outputs.push_back(CandidateOutput::Print(format!("the schedule of `{name}` goes on")));
+            self.outputs.push_back(CandidateOutput::Print(format!("the schedule of `{name}` has resumed")));
         }
         held.tick = Some(tick);
         let action = LeaseAction::Tick { holder, fence: held.fence, tick, back: false };
@@ -337,7 +338,7 @@ impl LockCandidate {
         if let Some(planner) = &mut held.planner {
             planner.on_claimed(tick, now.unix.as_secs());
         }
-        self.print(format!("tick {tick} was claimed by another holder; skipping it"));
+        self.print(format!("skipping the run at tick {tick}, which was claimed by another holder"));
     }
 
     fn start(&mut self, tick: Option<u64>, now: ClockPair) {
@@ -628,7 +629,7 @@ impl LockCandidate {
         match (end, tick) {
             (CommandEnd::Stopped, _) => {
                 self.print(format!(
-                    "lost `{name}` (fence {fence}): no renewal was answered in time; {what} was stopped"
+                    "lost `{name}` (fence {fence}): the lock could not be renewed in time; {what} was stopped"
                 ));
                 self.restart(Some(fence), now);
             }
@@ -640,7 +641,7 @@ impl LockCandidate {
             }
             (CommandEnd::Exited(how), None) => self.release(fence, how.code(), now),
             (CommandEnd::WatchdogLost, _) => {
-                self.print(format!("{what} was stopped because its guard process died"));
+                self.print(format!("{what} was stopped because its supervisor process died"));
                 if tick.is_some() { self.release_if_exiting(fence, now) } else { self.restart(Some(fence), now) }
             }
             (CommandEnd::NotStarted(why), _) => {

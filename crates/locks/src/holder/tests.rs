@@ -389,7 +389,7 @@ fn a_holder_whose_clock_is_set_back_says_once_why_it_waits_and_resumes_after_a_r
     let [CandidateOutput::Print(news), CandidateOutput::Ask(claim)] = &feed(CandidateInput::Wake, 6000)[..] else {
         panic!("it does not go on")
     };
-    assert!(news.contains("goes on"), "{news}");
+    assert!(news.contains("has resumed"), "{news}");
     assert!(matches!(&claim.body, Body::Lease(it) if matches!(it.action, LeaseAction::Tick { tick: 996_406, .. })));
 }
 

@@ -102,7 +102,7 @@ mod tests {
         let now = Time::ZERO + Duration::from_secs(60);
         let entry = registry.view(now).remove(0);
         assert_eq!(entry.status, Status::Alive);
-        assert_eq!(entry.reason, "it has answered no heartbeat, but it serves this worker");
+        assert_eq!(entry.reason, "the peer does not answer heartbeats, but it serves this worker");
         let link = *registry.by_link.keys().next().unwrap();
         registry.on_connect_failed(link, "connection refused".to_owned(), now);
         assert_eq!(registry.view(now)[0].status, Status::Unknown);

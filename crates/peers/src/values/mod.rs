@@ -208,9 +208,17 @@ impl SharedValues {
         }
         let times = if is_admin_key(key) { 2 } else { 1 };
         if self.waiting.writes.len() >= times * MAX_WRITES || self.waiting.bytes >= times * MAX_BYTES {
-            return Err((ErrorCode::Busy, "too many values wait for the disk; try again later".to_owned()));
+            return Err((
+                ErrorCode::Busy,
+                "too many values are waiting to be written to disk; try again later".to_owned(),
+            ));
         }
-        let exhausted = || (ErrorCode::WrongState, "a master has sent the highest possible version".to_owned());
+        let exhausted = || {
+            (
+                ErrorCode::WrongState,
+                "cannot update the value, because another master sent the highest possible version number".to_owned(),
+            )
+        };
         let wall = (self.wall.0 + now.since(self.wall.1)).as_millis().min(1 << 47) as u64;
         self.clock = self.clock.checked_add(1).ok_or_else(exhausted)?.max(wall << 16);
         let version = Version { clock: self.clock, node: self.own_id.clone() };

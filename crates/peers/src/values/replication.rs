@@ -251,7 +251,9 @@ impl SharedValues {
             Replicate::Fetch { hashes, offset } => self.fetch(link, hashes.as_chunks().0, *offset, now),
             Replicate::Compare { ranges } => match self.negentropy().and_then(|mut it| it.reconcile(ranges)) {
                 Ok(ranges) => Replicated::Compare { ranges, ready: self.is_ready() },
-                Err(error) => return Err((ErrorCode::BadField, format!("`RANGES` is no Negentropy message: {error}"))),
+                Err(error) => {
+                    return Err((ErrorCode::BadField, format!("`RANGES` is not a valid Negentropy message: {error}")));
+                }
             },
         };
         Ok(Body::ReplicateAnswer(Box::new(answer)))

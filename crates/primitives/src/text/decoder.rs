@@ -15,7 +15,7 @@ const CTRL_Z: u8 = 0x1a;
 /// Magic bytes of files that users pass by mistake, each with its error message.
 const UNSUPPORTED_FORMATS: [(&[u8], &str); 5] = [
     (b"PK\x03\x04", "this is a spreadsheet such as .xlsx or .ods, or a ZIP archive; save it as CSV or text in UTF-8"),
-    (b"\xd0\xcf\x11\xe0", "this is a file of Excel (.xls) or Word; save it as CSV or text in UTF-8"),
+    (b"\xd0\xcf\x11\xe0", "this is an Excel (.xls) or Word file; save it as CSV or text in UTF-8"),
     (b"\x1f\x8b\x08", "this is compressed with gzip; unpack it first"),
     (b"\xff\xfe\0\0", "this is UTF-32; save the file as UTF-8"),
     (b"\0\0\xfe\xff", "this is UTF-32; save the file as UTF-8"),

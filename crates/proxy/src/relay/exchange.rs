@@ -158,7 +158,7 @@ impl HttpExchange {
             let Some(head) = parsed else { return Ok(()) };
             *input = &input[head.bytes..];
             if head.status == 101 && !self.wants_websocket {
-                return Err("it switches protocols, but no WebSocket was requested");
+                return Err("the backend switched protocols, but no WebSocket was requested");
             }
             let is_interim = head.status < 200 && head.status != 101;
             if is_interim && self.is_http_10 {

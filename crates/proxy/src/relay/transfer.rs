@@ -248,7 +248,7 @@ impl ProxiedRequest {
     pub(super) fn on_request_eof(&mut self, now: Instant) -> Result<(), ProxyFailure> {
         self.record_progress(now);
         let is_complete = self.exchange.on_request_eof(&mut self.outgoing.bytes);
-        is_complete.then_some(()).ok_or_else(|| ProxyFailure::bad_request(400, "the request ended within its body"))
+        is_complete.then_some(()).ok_or_else(|| ProxyFailure::bad_request(400, "the request body is incomplete"))
     }
 
     /// Resets the inactivity timeout. The queue and connect timeouts are not extended.
@@ -390,7 +390,7 @@ impl ProxiedRequest {
             Err(ProxyFailure::new(408, "http_request_error", format!("the client stalled for {time}")))
         } else {
             self.retry(
-                ProxyFailure::new(504, "http_response_timeout", format!("the backend was silent for {time}")),
+                ProxyFailure::new(504, "http_response_timeout", format!("the backend sent nothing for {time}")),
                 cx,
             )
         }

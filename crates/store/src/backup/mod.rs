@@ -62,12 +62,11 @@ pub struct BackupLabel {
 fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<BackupLabel> {
     let first = entries.next().and_then(Result::ok).filter(|entry| *entry.path_bytes() == *LABEL.as_bytes());
     let label = first.and_then(|entry| serde_json::from_reader(entry.take(MAX_METADATA_BYTES)).ok());
-    let label: serde_json::Value =
-        label.ok_or_else(|| invalid("it is not a backup that `node admin backup` has written"))?;
+    let label: serde_json::Value = label.ok_or_else(|| invalid("the file is not a backup from `node admin backup`"))?;
     if label["format"] != FORMAT {
-        return Err(invalid(&format!("it has format {}; this version reads format {FORMAT}", label["format"])));
+        return Err(invalid(&format!("the backup has format {}; this version reads format {FORMAT}", label["format"])));
     }
-    serde_json::from_value(label).map_err(|error| invalid(&format!("its label is damaged: {error}")))
+    serde_json::from_value(label).map_err(|error| invalid(&format!("the backup's label is damaged: {error}")))
 }
 
 /// Passes each file to `each`. The files are valid only if the result is `Ok`, because the checksum comes last.
@@ -78,12 +77,12 @@ fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Resul
     let mut sum = Hasher::new();
     let mut is_in_lab = false;
     for entry in entries {
-        let entry = entry.map_err(|error| invalid(&format!("it is damaged or cut short: {error}")))?;
+        let entry = entry.map_err(|error| invalid(&format!("the backup is damaged or cut short: {error}")))?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         if name == CHECKSUM {
             let stated = io::read_to_string(entry.take(MAX_METADATA_BYTES)).unwrap_or_default();
             if stated != checksum(std::mem::take(&mut sum)) {
-                return Err(invalid("it is damaged: its checksum is wrong"));
+                return Err(invalid("the backup is damaged: its checksum is wrong"));
             }
             if is_in_lab || !label.has_credentials {
                 return Ok(label);
@@ -92,14 +91,14 @@ fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Resul
             continue;
         }
         if !is_allowed(Path::new(&name), is_in_lab) {
-            return Err(invalid(&format!("it holds `{}`, which is no part of a state", name.escape_debug())));
+            return Err(invalid(&format!("the backup contains an unexpected file, `{}`", name.escape_debug())));
         }
         sum.update(name.as_bytes());
         let mut content = ChecksumReader { from: entry, sum: &mut sum };
         each(Path::new(&name), &mut content)?;
         io::copy(&mut content, &mut io::sink())?;
     }
-    Err(invalid("it is cut short: its checksum is missing"))
+    Err(invalid("the backup is truncated: its checksum is missing"))
 }
 
 /// Whether a backup may contain a file with this path. An allowed path never escapes its directory.

@@ -90,7 +90,10 @@ impl ContentFile {
                 content.load(index)?;
             }
             if content.chunk.len() < kept || content.len < from {
-                return Err(io::Error::new(ErrorKind::InvalidInput, "fewer bytes have arrived; ask how many"));
+                return Err(io::Error::new(
+                    ErrorKind::InvalidInput,
+                    "cannot resume the upload beyond the bytes received so far",
+                ));
             }
             content.chunk.truncate(kept);
             return ContentFile { index, ..content }.truncate(STORED_HEADER + index * STORED_CHUNK);

@@ -121,7 +121,10 @@ impl fmt::Debug for Cipher {
 }
 
 fn authentication_error() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the key is right, but the data is damaged, changed or misplaced")
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the key is right, but the data is damaged, changed or in the wrong file",
+    )
 }
 
 fn data_key(bytes: &[u8; 32]) -> Prk {

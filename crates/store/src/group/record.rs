@@ -164,8 +164,8 @@ pub(super) fn read(text: &str) -> Result<GroupRecord, String> {
 /// Reads the lines of a frame.
 pub(super) fn read_all(body: &[u8]) -> impl Iterator<Item = Result<GroupRecord, String>> {
     body.split_inclusive(|byte| *byte == b'\n').map(|line| {
-        let line = line.strip_suffix(b"\n").ok_or("a line without its end")?;
-        read(std::str::from_utf8(line).map_err(|_| "a line that is not UTF-8")?)
+        let line = line.strip_suffix(b"\n").ok_or("a line is incomplete")?;
+        read(std::str::from_utf8(line).map_err(|_| "a line is not valid UTF-8")?)
     })
 }
 

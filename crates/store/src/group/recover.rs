@@ -45,13 +45,13 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, fresh: GroupId) -> R
 fn apply_first_frame(records: &[u8], file: u32, master: &ServerId, group: &mut StoredGroup) -> Result<(), String> {
     let mut lines = record::read_all(records);
     let Some(GroupRecord::File { number, master: found }) = lines.next().transpose()? else {
-        return Err("its first line is not FILE".to_owned());
+        return Err("the file does not start with a FILE line".to_owned());
     };
     if number != u64::from(file) {
-        return Err(format!("the file was renamed; it is file {number}"));
+        return Err(format!("the file was renamed; its header identifies it as file {number}"));
     }
     if found != *master {
-        return Err(format!("it holds the group of server {found}; this is server {master}"));
+        return Err(format!("this state belongs to master {found}, not {master}"));
     }
     lines.try_for_each(|line| apply_record(line?, group))
 }
@@ -59,7 +59,7 @@ fn apply_first_frame(records: &[u8], file: u32, master: &ServerId, group: &mut S
 fn apply_record(line: GroupRecord, group: &mut StoredGroup) -> Result<(), String> {
     match line {
         GroupRecord::Write(write) => group.apply(write).map_err(str::to_owned),
-        GroupRecord::File { .. } => Err("it has a FILE line after the first line".to_owned()),
+        GroupRecord::File { .. } => Err("unexpected FILE line after the first line".to_owned()),
     }
 }
 

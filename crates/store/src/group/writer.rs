@@ -75,7 +75,7 @@ impl<D: LogDisk, T: Fn(GroupNote)> LogBackend<LogTicket, GroupWrite> for GroupTh
         }
         self.last_buffered = None;
         if std::mem::take(&mut self.failing) && !self.is_poisoned {
-            log::info!("group: storing works again");
+            log::info!("group: writing to disk works again");
             (self.notify)(GroupNote::Well);
         }
         (self.notify)(GroupNote::Written { through });

@@ -89,7 +89,10 @@ pub(super) fn advance(
     let is_copy = before.is_some_and(|it| it.witness.is_some() && it.witness != file_identity(&witness_of(it.boot)));
     let boot = before.map_or(1, |before| before.boot.saturating_add(step(before, is_copy, now)));
     if boot >= BOOT_LIMIT {
-        return Err(StateError::Damaged { file: dir.join(BOOT), what: "no number of a start is left".to_owned() });
+        return Err(StateError::Damaged {
+            file: dir.join(BOOT),
+            what: "the restart counter has reached its limit".to_owned(),
+        });
     }
     let create = |path: &Path| File::create(path).map(drop).map_err(io_error("write", path));
     if is_copy {

@@ -84,7 +84,7 @@ impl SegmentHeader {
         let found = u32_at(bytes, 8);
         let expected = version(cipher);
         if found != expected {
-            let reader = if cipher.is_enabled() { "a sealed directory has" } else { "this version reads" };
+            let reader = if cipher.is_enabled() { "an encrypted directory needs" } else { "this version reads" };
             return Err(HeaderError::Unsupported(format!("format is {found}; {reader} format {expected}")));
         }
         let fields = cipher.decrypt(&SEGMENT_MAGIC, &bytes[12..CHECKSUM_OFFSET]);
@@ -96,7 +96,7 @@ impl SegmentHeader {
             first_batch: u64_at(bytes, 16),
             previous_end: u64_at(bytes, 24),
             oldest: u32_at(bytes, 32),
-            master: master.ok_or_else(|| HeaderError::Unsupported("the id of its master is none".to_owned()))?,
+            master: master.ok_or_else(|| HeaderError::Unsupported("the job log has no valid master id".to_owned()))?,
         })
     }
 }
@@ -167,7 +167,7 @@ impl LogFormat for JobsFormat {
     const MAGIC: &'static [u8] = &[0xff, b'J', 0xfe, b'F'];
     const FILL: u8 = 0;
     const RELEASES_SPACE: bool = false;
-    const PROOF_TEXT: &'static str = "says that it was synced";
+    const PROOF_TEXT: &'static str = "shows that it was fully written";
     const COST_TEXT: &'static str = "lose the jobs";
 
     fn authenticated_fields(head: &[u8]) -> &[u8] {

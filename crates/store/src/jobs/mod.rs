@@ -167,9 +167,10 @@ impl JobStore {
         let highest = scan.highest.map_or(0, |number| number.boot());
         let before = last.as_ref().map(|start| start.boot);
         if highest > before.unwrap_or(0) {
-            let counted =
-                before.map_or("no start is counted".to_owned(), |before| format!("{before} starts are counted"));
-            let what = format!("{counted}, and {} has jobs of start {highest}", dir.join(JOBS).display());
+            let counted = before.map_or("no master start is recorded".to_owned(), |before| {
+                format!("{before} master starts are recorded")
+            });
+            let what = format!("{counted}, but {} has jobs from start {highest}", dir.join(JOBS).display());
             return Err(StateError::Damaged { file: dir.join(BOOT), what });
         }
         let has_newer = scan.jobs.iter().any(|job| may_run(job) && boot::has_newer_option(&job.spec));
@@ -209,7 +210,7 @@ fn describe_unused_log(dir: &DataDir, master: &ServerId, now: u64) -> Option<Str
     match FileDisk::new(dir, JOBS).and_then(|disk| recover::scan(&disk, master, now)) {
         Ok(scan) if scan.jobs.is_empty() => None,
         Ok(scan) => Some(format!(
-            "{} jobs of earlier starts are kept in {} but not loaded",
+            "{} jobs from earlier runs are kept in {} but not loaded",
             scan.jobs.len(),
             jobs_dir.display()
         )),

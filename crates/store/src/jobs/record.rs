@@ -87,10 +87,10 @@ pub(super) fn split(records: &[u8]) -> impl Iterator<Item = Result<(usize, &[u8]
 
 /// The total length of the first record in `bytes`, including its length prefix.
 fn length(bytes: &[u8]) -> Result<usize, &'static str> {
-    let head: [u8; 4] = bytes.get(..4).and_then(|head| head.try_into().ok()).ok_or("a record without a length")?;
+    let head: [u8; 4] = bytes.get(..4).and_then(|head| head.try_into().ok()).ok_or("a job record has no length")?;
     let length = u32::from_le_bytes(head) as usize;
     if length > MAX_RECORD_BYTES || length > bytes.len() - 4 {
-        return Err("a record that is longer than its frame");
+        return Err("a job record is longer than its frame");
     }
     Ok(4 + length)
 }
@@ -105,7 +105,7 @@ pub(super) fn decode(record: &[u8]) -> Result<(JobWrite, Option<u64>), &'static 
         RecordKind::Remove => JobWrite::Remove { number },
     };
     if !content.rest.is_empty() {
-        return Err("a record with more in it than belongs there");
+        return Err("a job record has trailing data");
     }
     Ok((write, stamp))
 }
@@ -121,7 +121,7 @@ pub(super) fn read_head(record: &[u8]) -> Result<(JobNumber, RecordKind, Option<
         REMOVE => (number, RecordKind::Remove, None, reader),
         COPIED_PUT => (number, RecordKind::Put, Some(reader.int()?), reader),
         COPIED_STATE => (number, RecordKind::State, Some(reader.int()?), reader),
-        _ => return Err("a record of an unknown kind"),
+        _ => return Err("a job record has an unknown type"),
     })
 }
 
@@ -223,7 +223,7 @@ pub(super) struct RecordReader<'a> {
 
 impl<'a> RecordReader<'a> {
     fn byte(&mut self) -> Result<u8, &'static str> {
-        let (first, rest) = self.rest.split_first().ok_or("a record that is cut short")?;
+        let (first, rest) = self.rest.split_first().ok_or("a job record is truncated")?;
         self.rest = rest;
         Ok(*first)
     }
@@ -241,18 +241,18 @@ impl<'a> RecordReader<'a> {
                 return Ok(value);
             }
         }
-        Err("a number that is too large")
+        Err("a number in a job record is too large")
     }
 
     fn int_u32(&mut self) -> Result<u32, &'static str> {
-        u32::try_from(self.int()?).map_err(|_| "a number that is too large")
+        u32::try_from(self.int()?).map_err(|_| "a number in a job record is too large")
     }
 
     fn slice(&mut self, length: u64) -> Result<&'a str, &'static str> {
         let length = usize::try_from(length).ok().filter(|length| *length <= self.rest.len());
-        let (text, rest) = self.rest.split_at(length.ok_or("a text that is longer than its record")?);
+        let (text, rest) = self.rest.split_at(length.ok_or("a string is longer than its job record")?);
         self.rest = rest;
-        std::str::from_utf8(text).map_err(|_| "a text that is not UTF-8")
+        std::str::from_utf8(text).map_err(|_| "a string in a job record is not UTF-8")
     }
 
     fn text(&mut self) -> Result<&'a str, &'static str> {
@@ -271,13 +271,13 @@ impl<'a> RecordReader<'a> {
         let seconds = self.int()?;
         let nanos = self.int_u32()?;
         if nanos >= 1_000_000_000 {
-            return Err("a duration with too many nanoseconds");
+            return Err("a job record has an invalid duration");
         }
         Ok(Duration::new(seconds, nanos))
     }
 
     fn name(&mut self) -> Result<ServiceName, &'static str> {
-        ServiceName::new(self.text()?).ok_or("a name of a service that is none")
+        ServiceName::new(self.text()?).ok_or("a job record has an invalid service name")
     }
 
     fn spec(&mut self) -> Result<JobSpec, &'static str> {
@@ -305,13 +305,13 @@ impl<'a> RecordReader<'a> {
                 Ok(StoredState::Begun { attempt, spared, worker: self.text()?.into() })
             }
             ENDED => Ok(StoredState::Ended(Box::new(JobEnd {
-                status: *STATUSES.get(usize::from(self.byte()?)).ok_or("an unknown status of a job")?,
+                status: *STATUSES.get(usize::from(self.byte()?)).ok_or("a job record has an unknown status")?,
                 attempt: self.int_u32()?,
                 worker: self.option()?.map(Into::into),
                 result: self.option()?.map(Json::trusted),
                 reason: self.option()?.map(Into::into),
             }))),
-            _ => Err("an unknown state of a job"),
+            _ => Err("a job record has an unknown state"),
         }
     }
 }

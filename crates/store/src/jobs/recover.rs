@@ -51,11 +51,15 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
         let is_newest = headers.is_empty() && leftovers.is_empty();
         match SegmentHeader::decode(&bytes, disk.cipher()) {
             Ok(header) if header.master != *master => {
-                let what = format!("it holds jobs of server {}; this is server {master}", header.master);
+                let what = format!("these jobs belong to master {}, not {master}", header.master);
                 return Err(damaged(segment, 0, &what));
             }
             Ok(header) if header.segment != segment => {
-                return Err(damaged(segment, 0, &format!("the file was renamed; it is segment {}", header.segment)));
+                return Err(damaged(
+                    segment,
+                    0,
+                    &format!("the file was renamed; its header identifies it as segment {}", header.segment),
+                ));
             }
             Ok(header) => drop(headers.insert(segment, header)),
             // Release 0.1 wrote headers in place, so a crash may have left a torn header with no frames after it.
@@ -63,7 +67,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
                 leftovers.push(segment);
                 notes.push(format!("{} was incomplete after a crash and is removed", disk.path(segment).display()));
             }
-            Err(HeaderError::Torn) => return Err(damaged(segment, 0, "its header is damaged")),
+            Err(HeaderError::Torn) => return Err(damaged(segment, 0, "the file's header is damaged")),
             Err(HeaderError::Unsupported(what)) => return Err(damaged(segment, 0, &what)),
         }
     }
@@ -82,7 +86,11 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
     }
     notes.extend(tail.torn.clone());
     if oldest > newest {
-        return Err(damaged(newest, tail.end.end as usize, "its last batch refers to later segments"));
+        return Err(damaged(
+            newest,
+            tail.end.end as usize,
+            "the file's last batch of records refers to later segments",
+        ));
     }
     if let Some(missing) = (oldest..newest).find(|segment| !headers.contains_key(segment)) {
         return Err(damaged(missing, 0, "the file is missing, and the log cannot be read without it"));
@@ -98,7 +106,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
         let end = next.previous_end;
         let kept = usize::try_from(end).ok().filter(|end| *end >= HEADER_BYTES).and_then(|end| bytes.get(..end));
         let Some(kept) = kept else {
-            let what = format!("the file is cut short; the next segment says that it ends at byte {end}");
+            let what = format!("the file is truncated; it should end at byte {end}");
             return Err(damaged(segment, bytes.len(), &what));
         };
         let found = read_frames::<JobsFormat>(disk, segment, kept, first_boundary(header), |at, frame| {
@@ -110,7 +118,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
         if found.batch.checked_add(1) != Some(next.first_batch) {
             let last = found.batch;
             let first = next.first_batch;
-            let what = format!("it ends with batch {last}; the next segment begins with batch {first}");
+            let what = format!("the file ends with batch {last}, but the next segment begins with batch {first}");
             return Err(damaged(segment, kept.len(), &what));
         }
         older.insert(segment, end);
@@ -141,7 +149,7 @@ pub(crate) fn convert(from: &DataDir, to: &DataDir, master: &ServerId) -> Result
     for (segment, end) in older.into_iter().chain((newest.file != 0).then_some((newest.file, newest.end.end))) {
         let bytes = from.read(segment, 0, end as usize).map_err(from.error_context("read", segment))?;
         let header = SegmentHeader::decode(&bytes, from.cipher());
-        let header = header.map_err(|_| damaged::<JobsFormat>(&from, segment, 0, "its header is damaged"))?;
+        let header = header.map_err(|_| damaged::<JobsFormat>(&from, segment, 0, "the file's header is damaged"))?;
         let header = SegmentHeader { previous_end, ..header };
         let mut copy = header.encode(to.cipher());
         read_frames::<JobsFormat>(&from, segment, &bytes, first_boundary(&header), |_, it| {
@@ -225,7 +233,7 @@ impl ReplayedJobs {
                 JobWrite::Put { number, spec } => {
                     let put = &mut self.found.entry(number).or_default().put;
                     if put.is_some() && own_stamp.is_none() {
-                        return Err("a job is stored a second time".to_owned());
+                        return Err("the job log contains the same job twice".to_owned());
                     }
                     *put = Some((Box::new(spec), stamp, location));
                 }

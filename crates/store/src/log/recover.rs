@@ -55,7 +55,7 @@ pub(crate) fn read_newest<F: LogFormat>(
         torn = Some(format!("{}: at byte {at}: {what}", disk.path(file).display()));
     }
     if claimed > end.batch {
-        return Err(damaged::<F>(disk, file, at, "its last batch refers to later batches"));
+        return Err(damaged::<F>(disk, file, at, "the file's last batch refers to later batches"));
     }
     let unconfirmed = frames.iter().find(|(batch, _)| *batch > claimed).map_or(end.end, |(_, at)| *at);
     Ok(NewestFile { file, end, size: bytes.len() as u64, unconfirmed, torn })
@@ -94,7 +94,7 @@ pub(crate) fn read_first<'a, F: LogFormat>(
     file: u32,
     bytes: &'a [u8],
 ) -> Result<(Cow<'a, [u8]>, BatchBoundary), StateError> {
-    let first = F::parse(bytes).ok_or_else(|| damaged::<F>(disk, file, 0, "its first batch is damaged"))?;
+    let first = F::parse(bytes).ok_or_else(|| damaged::<F>(disk, file, 0, "the file's first batch is damaged"))?;
     let records = first.decrypt::<F>(disk.cipher(), file).map_err(|what| damaged::<F>(disk, file, 0, &what))?;
     Ok((records, BatchBoundary { batch: first.batch, end: first.size() as u64 }))
 }

@@ -146,7 +146,7 @@ impl<M> Drop for WriterThread<M> {
         if self.ended.recv_timeout(FLUSH_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             let name = self.name;
             let limit = FLUSH_TIMEOUT.as_millis();
-            log::warn!("{name}: the disk did not finish within {limit} ms; ending without waiting for it");
+            log::warn!("{name}: disk writes did not finish within {limit} ms; exiting without waiting for them");
         }
     }
 }

@@ -40,13 +40,13 @@ impl UdpState {
     #[doc(hidden)]
     pub fn explanation(self) -> &'static str {
         match self {
-            UdpState::On => "packets of full size arrive and are answered",
+            UdpState::On => "full-size UDP packets arrive and are answered",
             UdpState::Unanswered => "UDP works from here, but its peers answer its probes only over TCP",
             UdpState::Off => "TCP only, because of --no-udp",
             UdpState::Taken => "TCP only, because its UDP port could not be opened",
             UdpState::Discovery => "TCP only, because this UDP port is reserved for discovery",
             UdpState::NoSecret => "TCP only, because TLS does not protect UDP and there is no --secret-file",
-            UdpState::Worker => "a worker does not gossip",
+            UdpState::Worker => "workers do not use UDP gossip",
         }
     }
 }

@@ -121,7 +121,7 @@ codec! {
         read(parts, key) {
             let binary = parts.maybe_text("VALUE_BASE64", "Base64", |text| BASE64.decode(text.as_bytes()).ok())?;
             match (maybe::<String>(parts, key)?, binary) {
-                (Some(_), Some(_)) => Err(FieldError::bad(key, "VALUE_BASE64 is there too; expected one of them")),
+                (Some(_), Some(_)) => Err(FieldError::bad(key, "conflicts with VALUE_BASE64; expected only one of them")),
                 (text, binary) => Ok(text.map(String::into_bytes).or(binary).map(Arc::from)),
             }
         }
@@ -144,7 +144,7 @@ codec! {
         read(parts, key) {
             match (ValueContent::read(parts, key)?, parts.flag_or_false("DELETE")?) {
                 (None, false) => Err(parts.missing(key, "a string, or else VALUE_BASE64, or DELETE true")),
-                (Some(_), true) => Err(FieldError::bad("DELETE", "a value is there too; expected one of them")),
+                (Some(_), true) => Err(FieldError::bad("DELETE", "conflicts with the value; expected only one of them")),
                 (value, _) => Ok(value),
             }
         }

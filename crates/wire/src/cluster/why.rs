@@ -53,7 +53,7 @@ impl Declared for WhyQuery {
     fn read(parts: &JsonParts<'_>) -> Result<WhyQuery, FieldError> {
         let subjects = &WhyQuery::KEYS[..5];
         if let Some(second) = subjects.iter().filter(|key| parts.has_any(&[key])).nth(1) {
-            let why = format!("stands beside another; expected one of {}", subjects.join(", "));
+            let why = format!("conflicts with another field; expected one of {}", subjects.join(", "));
             return Err(FieldError::bad(second, why));
         }
         let word = |key: &str, expected: &str| {

@@ -96,7 +96,7 @@ impl LedgerEntry {
             (None, None) => LedgerItem::Empty,
             (Some(_), None) => LedgerItem::Command(Box::new(object.object("DO", Command::from_object)?)),
             (None, Some(_)) => LedgerItem::Change(object.object("CHANGE", JsonReader::all)?),
-            (Some(_), Some(_)) => return Err("`CHANGE`: expected none beside `DO`".to_owned()),
+            (Some(_), Some(_)) => return Err("`CHANGE`: cannot be combined with `DO`".to_owned()),
         };
         Ok(LedgerEntry { index, term, what })
     }
@@ -363,7 +363,7 @@ mod tests {
             error(r#"{"INDEX":1,"TERM":1,"CHANGE":{"ADD_VOTERS":[0]}}"#),
             "`CHANGE`: `ADD_VOTERS`: expected numbers of members, 1 or more"
         );
-        assert_eq!(error(r#"{"INDEX":1,"TERM":1,"DO":{},"CHANGE":{}}"#), "`CHANGE`: expected none beside `DO`");
+        assert_eq!(error(r#"{"INDEX":1,"TERM":1,"DO":{},"CHANGE":{}}"#), "`CHANGE`: cannot be combined with `DO`");
         let sets = VoterSets::from_json(r#"{"VOTERS":[3,1,3],"DATA":"x"}"#).unwrap();
         assert_eq!(sets.voters, [RaftId(1), RaftId(3)], "ascending, each once, other fields ignored");
     }

@@ -57,7 +57,7 @@ impl Envelope {
         let object = parsed.as_ref().ok();
         let read = match &parsed {
             Ok(object) => Envelope::read(object),
-            Err(error) => Err(invalid(format!("the line is no JSON object: {error}"))),
+            Err(error) => Err(invalid(format!("the line is not a JSON object: {error}"))),
         };
         read.unwrap_or_else(|(code, detail)| {
             let kind = object.and_then(|it| it.get("type")?.as_str()).unwrap_or_default();

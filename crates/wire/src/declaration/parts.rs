@@ -259,7 +259,7 @@ impl<'a> JsonParts<'a> {
         let mut found = self.parts.iter().rev().filter(|(name, _)| name == key);
         match (found.next(), found.next()) {
             (Some(_), Some(_)) if !self.has_mode(ParseMode::Stored) => {
-                Err(FieldError { code: ErrorCode::BadJson, detail: format!("`{key}` stands twice in the line") })
+                Err(FieldError { code: ErrorCode::BadJson, detail: format!("`{key}` appears twice in the line") })
             }
             (None, _) if self.is_any_case() => {
                 let mut others = self.parts.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key));
@@ -361,7 +361,10 @@ impl<'a> JsonParts<'a> {
         let expected = || if max == usize::MAX { "a list".to_owned() } else { format!("a list of at most {max}") };
         let items: Vec<&'a RawValue> = serde_json::from_str(json).map_err(|_| self.mismatch(key, json, &expected()))?;
         if items.len() > max {
-            return Err(FieldError::bad(key, format_args!("it has {} items; expected at most {max}", items.len())));
+            return Err(FieldError::bad(
+                key,
+                format_args!("the list has {} items; expected at most {max}", items.len()),
+            ));
         }
         Ok(Some(items.into_iter().map(RawValue::get).collect()))
     }
@@ -482,7 +485,7 @@ mod tests {
         );
         assert_eq!(detail(parts.flag_or_false("C").unwrap_err()), "`C` is 7; expected true or false");
         assert_eq!(parts.flag_or_false("B"), Ok(false));
-        assert_eq!(detail(parts.maybe_list("D", 1).unwrap_err()), "`D`: it has 2 items; expected at most 1");
+        assert_eq!(detail(parts.maybe_list("D", 1).unwrap_err()), "`D`: the list has 2 items; expected at most 1");
         let nested = parts.maybe_objects("H", 3, |parts| parts.number::<u64>("I", 0..=1));
         assert_eq!(detail(nested.unwrap_err()), "`H`: `I` is -1; expected a whole number from 0 to 1");
         assert_eq!(parts.raw("a").unwrap(), Some("\"x\""), "in any letter case");

@@ -252,7 +252,7 @@ pub(super) fn native_error(fields: &LineFields) -> Option<FieldError> {
         }
         <PlainCodec as Codec<JobId>>::read(line, "JOB_ID")?;
         line.maybe_number::<u32>("ATTEMPT", 0..=u64::from(u32::MAX))?.ok_or_else(|| {
-            FieldError::bad("ATTEMPT", "it is missing beside `JOB_ID`; expected the number that came with the job")
+            FieldError::bad("ATTEMPT", "required with `JOB_ID`; expected the number that came with the job")
         })?;
         <OpaqueJson as Codec<Option<Json>>>::read(line, "RESULT").map(drop)
     };

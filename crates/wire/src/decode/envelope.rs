@@ -54,7 +54,7 @@ pub(super) fn read(kind: EnvelopeKind, text: &str, fields: &LineFields) -> Resul
     if fields.duplicate().is_some() {
         return Err(lenient::DUPLICATE_FIELD);
     }
-    let mut reader = LenientReader::read(text).ok_or("it is no JSON object")?;
+    let mut reader = LenientReader::read(text).ok_or("the message is not a JSON object")?;
     let payload = reader.find(&["payload"], |raw| JsonParts::read(raw).ok())?;
     let id = request_id(&reader, fields)?;
     let shape = shape(&reader, fields);
@@ -62,7 +62,7 @@ pub(super) fn read(kind: EnvelopeKind, text: &str, fields: &LineFields) -> Resul
     if let Some(payload) = payload {
         reader.0.insert(0, payload);
     }
-    let line = reader.0.last().ok_or("it is no JSON object")?;
+    let line = reader.0.last().ok_or("the message is not a JSON object")?;
     let body = match kind {
         EnvelopeKind::RequestHelp => Body::LoanRequest(Box::new(request_help(&reader, line)?)),
         EnvelopeKind::Accepted => Body::LoanAnswer(Box::new(accepted(&reader, line)?)),
@@ -111,7 +111,7 @@ const MASTER_KEYS: &[&str] = &["master_id", "master_uuid", "server_uuid"];
 const WORKER_KEYS: &[&str] = &["worker_id", "worker_uuid"];
 
 const BAD_MASTER_ID: IgnoreReason =
-    "a request_help whose `master_id` is no string of 1 to 128 bytes without control characters";
+    "a request_help whose `master_id` is not a string of 1 to 128 bytes without control characters";
 
 fn request_help(reader: &LenientReader, line: &JsonParts) -> Result<LoanRequest, IgnoreReason> {
     let number = |keys: &[&str]| reader.find(keys, lenient::integer);
@@ -154,9 +154,9 @@ fn native_request(line: &JsonParts) -> Result<Option<NativeLoanRequest>, IgnoreR
         return Ok(None);
     }
     let group = NodeName::read(line, "GROUP");
-    let group = group.map_err(|_| "a request_help whose `GROUP` is no name of 1 to 64 bytes")?;
+    let group = group.map_err(|_| "a request_help whose `GROUP` is not a name of 1 to 64 bytes")?;
     let items = line.maybe_list("SERVICES", MAX_SERVICES);
-    let items = items.map_err(|_| "a request_help whose `SERVICES` is no list of at most 256 names")?;
+    let items = items.map_err(|_| "a request_help whose `SERVICES` is not a list of at most 256 names")?;
     let service = |raw: &str| ServiceName::new(lenient::text(raw)?);
     Ok(Some(NativeLoanRequest { services: items.unwrap_or_default().into_iter().filter_map(service).collect(), group }))
 }
@@ -200,7 +200,7 @@ fn terms(line: &JsonParts) -> Result<Vec<(ServerId, OfferTerms)>, IgnoreReason> 
     let term = |loan: &JsonParts| Ok((PlainCodec::read(loan, "WORKER_UUID")?, OfferTerms::read(loan)?));
     let read = line.maybe_objects("LOANS", max, term).map(Option::unwrap_or_default);
     read.map_err(|_| {
-        "a response_accepted whose `LOANS` is no list of WORKER_UUID, LOAN_ID, EPOCH, LEASE_MS of at most a day, and AGREED"
+        "a response_accepted whose `LOANS` is not a list of WORKER_UUID, LOAN_ID, EPOCH, LEASE_MS of at most a day, and AGREED"
     })
 }
 
@@ -215,7 +215,7 @@ fn redirect(reader: &LenientReader, line: &JsonParts) -> Result<WorkerMove, Igno
     let host_port_keys = [("new_master_host", "new_master_port"), ("new_master_ip", "new_master_port")];
     let target = reader.address(&["new_master_address"], &host_port_keys)?;
     let native = native_move(line)?;
-    let why = "an order to move whose `REGISTER` is neither true nor false";
+    let why = "a redirect or release whose `REGISTER` is neither true nor false";
     let registers = native.is_none() || line.flag_or_false("REGISTER").map_err(|_| why)?;
     Ok(WorkerMove {
         kind: MoveKind::Redirect,
@@ -228,7 +228,7 @@ fn redirect(reader: &LenientReader, line: &JsonParts) -> Result<WorkerMove, Igno
     })
 }
 
-const BAD_HOME_ADDRESS: IgnoreReason = "a command_release whose `original_master_address` is no string host:port";
+const BAD_HOME_ADDRESS: IgnoreReason = "a command_release whose `original_master_address` is not a string host:port";
 
 fn release(reader: &LenientReader, line: &JsonParts) -> Result<WorkerMove, IgnoreReason> {
     let whole = ["original_master_address", "return_to_master_address"];
@@ -261,14 +261,14 @@ fn native_move(line: &JsonParts) -> Result<Option<NativeMove>, IgnoreReason> {
         return Ok(None);
     }
     NativeMove::read(line).map(Some).map_err(|error| match error.detail.split('`').nth(1) {
-        Some("OWNER" | "EPOCH") => "an order to move whose `OWNER` is no id, or whose `EPOCH` is no list of two whole numbers",
-        Some("LOAN_ID") => "an order to move whose `LOAN_ID` is no 1 to 64 printable characters without blanks",
-        _ => "an order to move whose `LEASE_MS`, `STAY_MS` or `GRACE_MS` is no whole number of milliseconds of at most a day",
+        Some("OWNER" | "EPOCH") => "a redirect or release whose `OWNER` is not an id, or whose `EPOCH` is not a list of two whole numbers",
+        Some("LOAN_ID") => "a redirect or release whose `LOAN_ID` is not 1 to 64 printable characters without blanks",
+        _ => "a redirect or release whose `LEASE_MS`, `STAY_MS` or `GRACE_MS` is not a whole number of milliseconds of at most a day",
     })
 }
 
 const BAD_WORKER_ID: IgnoreReason =
-    "a register_temporary_worker whose `worker_id` is no string of 1 to 128 bytes without control characters";
+    "a register_temporary_worker whose `worker_id` is not a string of 1 to 128 bytes without control characters";
 
 fn register(reader: &LenientReader) -> Result<Registration, IgnoreReason> {
     let home = [("original_master_host", "original_master_port"), ("original_master_ip", "original_master_port")];
@@ -288,9 +288,9 @@ fn register(reader: &LenientReader) -> Result<Registration, IgnoreReason> {
 }
 
 fn returned(reader: &LenientReader, line: &JsonParts) -> Result<Returned, IgnoreReason> {
-    let why = "a notify_worker_returned whose `worker_id` is no string of 1 to 128 bytes without control characters";
+    let why = "a notify_worker_returned whose `worker_id` is not a string of 1 to 128 bytes without control characters";
     let worker = reader.require(WORKER_KEYS, lenient::id, why)?;
-    let why = "a notify_worker_returned whose `LOAN_ID` is no 1 to 64 printable characters without blanks";
+    let why = "a notify_worker_returned whose `LOAN_ID` is not 1 to 64 printable characters without blanks";
     let loan_id = if line.has_any(&["LOAN_ID"]) { maybe(line, "LOAN_ID").map_err(|_| why)? } else { None };
     Ok(Returned { worker, loan_id })
 }

@@ -91,7 +91,7 @@ fn shape(shape: LineShape, fields: &LineFields) -> LineShape {
 
 /// Reads a 2025/2 loan message. `fields` must have been parsed from `text`.
 pub(super) fn read(kind: LoanLineKind, text: &str, fields: &LineFields) -> Result<(Body, LineShape), IgnoreReason> {
-    let line = LenientReader::read(text).ok_or("it is no JSON object")?;
+    let line = LenientReader::read(text).ok_or("the message is not a JSON object")?;
     let body = match kind {
         LoanLineKind::WorkerRequest => return worker_request(&line).map(|(body, found)| (body, shape(found, fields))),
         LoanLineKind::WorkerResponse => return Ok((worker_response(&line)?, shape(LineShape::Draft, fields))),
@@ -154,7 +154,7 @@ fn worker_response(line: &LenientReader) -> Result<Body, IgnoreReason> {
 }
 
 fn available(line: &LenientReader) -> Result<LoanAnswer, IgnoreReason> {
-    let why = "an offer of workers whose `WORKERS_UUID` is no list of their ids";
+    let why = "an offer of workers whose `WORKERS_UUID` is not a list of their ids";
     let workers = line.require(WORKER_LIST_KEYS, |raw| lenient::ids(raw, MAX_WORKERS_NEEDED as usize), why)?;
     let offered = u32::try_from(workers.len()).unwrap_or(MAX_WORKERS_NEEDED);
     let workers = workers.into_iter().map(|worker| OfferedWorker { worker, address: None, terms: None }).collect();

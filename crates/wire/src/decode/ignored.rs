@@ -10,12 +10,12 @@ const _: () = assert!(MAX_JSON_BYTES == 60 * 1024, "the words of this file say s
 /// Explains why [`super::read`] ignores a line.
 pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
     let Some((text, fields)) = fields_of(line) else {
-        return json_mistake(line).unwrap_or("it is no JSON object");
+        return json_mistake(line).unwrap_or("the message is not a JSON object");
     };
     // `envelope::read` and `gen2025::read` also report duplicate fields.
     if let Some(kind) = envelope::kind(&fields) {
         let read = envelope::read(kind, text, &fields);
-        return read.err().unwrap_or("it answers nothing that this node has asked");
+        return read.err().unwrap_or("the reply does not match any request from this node");
     }
     if let Some(kind) = gen2025::kind(&fields)
         && let Err(why) = gen2025::read(kind, text, &fields)
@@ -25,20 +25,20 @@ pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
     let absent = |keys: [&str; 2]| keys.iter().all(|key| fields.is_absent(key));
     let nameless = cycle::worker(&fields).is_none();
     if is_answer(&fields) {
-        "it answers nothing that this node has asked"
+        "the reply does not match any request from this node"
     } else if fields.duplicate().is_some() {
-        "a field stands twice in it"
+        "a field appears twice in the message"
     } else if cycle::is_status(&fields) {
         "a STATUS with a RESULT of more than 60 KiB"
     } else if cycle::is_alive(&fields) {
         match (nameless, absent(["WORKER_UUID", "worker_uuid"])) {
             (true, true) => "WORKER ALIVE without WORKER_UUID; expected the id of the worker",
-            _ => "WORKER ALIVE whose WORKER_UUID is no string of 1 to 128 bytes without control characters",
+            _ => "WORKER ALIVE whose WORKER_UUID is not a string of 1 to 128 bytes without control characters",
         }
     } else if !absent(["type", "TYPE"]) {
-        "a `type` that is not known here"
+        "the message has an unknown `type`"
     } else {
-        "it belongs to a conversation between workers and masters that is not known here"
+        "the message belongs to an unknown worker protocol"
     }
 }
 
@@ -85,13 +85,13 @@ mod tests {
             (r#"{"WORKER":"ALIVE"}"#, "without WORKER_UUID"),
             (r#"{"worker":"alive"}"#, "without WORKER_UUID"),
             (r#"{"WORKER":"Alive","SERVER_UUID":"Master_B"}"#, "without WORKER_UUID"),
-            (r#"{"WORKER":"ALIVE","WORKER_UUID":""}"#, "WORKER_UUID is no string"),
-            (r#"{"WORKER":"ALIVE","WORKER_UUID":["W"]}"#, "WORKER_UUID is no string"),
-            (r#"{"type":"request_kitchen","payload":{}}"#, "a `type` that is not known"),
-            (r#"{"type":"a","type":"b"}"#, "stands twice"),
+            (r#"{"WORKER":"ALIVE","WORKER_UUID":""}"#, "WORKER_UUID is not a string"),
+            (r#"{"WORKER":"ALIVE","WORKER_UUID":["W"]}"#, "WORKER_UUID is not a string"),
+            (r#"{"type":"request_kitchen","payload":{}}"#, "an unknown `type`"),
+            (r#"{"type":"a","type":"b"}"#, "appears twice"),
             (r#"{"TASK":"REDIRECT","SERVER_REDIRECT":{"ip":"127.0.0.1","port":0}}"#, "SERVER_REDIRECT"),
-            (r#"{"TASK":"LOAD","RESPONSE":"PERHAPS"}"#, "answers nothing"),
-            (r#"{"WORKER":"SLEEPS"}"#, "conversation"),
+            (r#"{"TASK":"LOAD","RESPONSE":"PERHAPS"}"#, "does not match any request"),
+            (r#"{"WORKER":"SLEEPS"}"#, "unknown worker protocol"),
         ] {
             assert!(matches!(read(line.as_bytes()), Err(Undecoded::Ignored)), "{line}");
             assert!(why_ignored(line.as_bytes()).contains(reason), "{line}: {}", why_ignored(line.as_bytes()));

@@ -17,7 +17,7 @@ use crate::{Address, Host, ServerId};
 pub(crate) type IgnoreReason = &'static str;
 
 /// The reason for a line with a duplicate field.
-pub(super) const DUPLICATE_FIELD: IgnoreReason = "a field stands twice in it";
+pub(super) const DUPLICATE_FIELD: IgnoreReason = "a field appears twice in the message";
 
 /// The objects in which to search for a field, in order: the payload comes before the enclosing object.
 pub(super) struct LenientReader<'a>(pub(super) Vec<JsonParts<'a>>);

@@ -167,7 +167,7 @@ fn read_fields(text: &str, fields: &LineFields, worker: Option<&ServerId>) -> Re
 /// Explains why a line is not JSON: a recognised mistake, or else the parser's message.
 fn invalid_json_detail(text: &str, error: &serde_json::Error) -> String {
     match json_mistake(text.as_bytes()) {
-        Some(cause) if text.contains('\n') => format!("this is not JSON at line {} of it: {cause}", error.line()),
+        Some(cause) if text.contains('\n') => format!("the message is not JSON at line {}: {cause}", error.line()),
         Some(cause) => format!("the line is not JSON at column {}: {cause}", error.column()),
         None if text.starts_with(char::is_alphabetic) => format!("the line is not JSON; {}", guess::ADVICE),
         None => format!("the line is not JSON: {error}"),

@@ -117,7 +117,7 @@ impl ExactKeyReader<'_, '_> {
         let found = match (self.fields.duplicate(), name) {
             (Some(_), _) if self.is_envelope() && self.fields.is_absent("TASK") => Err(None),
             (Some(key), _) => {
-                Err(Some(FieldError { code: ErrorCode::BadJson, detail: format!("`{key}` stands twice in the line") }))
+                Err(Some(FieldError { code: ErrorCode::BadJson, detail: format!("`{key}` appears twice in the line") }))
             }
             // Answer every heartbeat, whatever other fields it has.
             (None, Some("HEARTBEAT")) => {

@@ -222,7 +222,7 @@ fn invalid_json_non_objects_and_invalid_utf8_get_specific_errors() {
 fn a_duplicate_known_key_is_an_error_that_names_it() {
     let (id, error) = error(r#"{"TASK":"LOAD","ID":"7","TASK":"HELLO"}"#);
     assert_eq!((id.as_deref(), error.code), (Some("7"), ErrorCode::BadJson));
-    assert!(error.detail.contains("`TASK` stands twice"), "{}", error.detail);
+    assert!(error.detail.contains("`TASK` appears twice"), "{}", error.detail);
     assert_eq!(body(r#"{"TASK":"LOAD","x":1,"x":2}"#), Body::Load);
 }
 
@@ -496,7 +496,7 @@ fn a_native_worker_is_told_what_is_wrong_with_its_line() {
             r#"{"WORKER":"ALIVE","WORKER_UUID":["W"],"SLOTS":2}"#.to_owned(),
             r#"`WORKER_UUID` is an array, ["W"]; expected"#,
         ),
-        (status(r#""JOB_ID":"j""#), "`ATTEMPT`: it is missing beside `JOB_ID`; expected"),
+        (status(r#""JOB_ID":"j""#), "`ATTEMPT`: required with `JOB_ID`; expected"),
         (status(r#""JOB_ID":"j","ATTEMPT":"1""#), r#"`ATTEMPT` is "1"; expected a whole number"#),
         (status(r#""JOB_ID":"a b","ATTEMPT":1"#), r#"`JOB_ID` is "a b"; expected the id of a job"#),
         (status(&long), "`RESULT`: it has 61442 bytes; expected at most 61440"),

@@ -398,7 +398,7 @@ impl Edge {
                     return Some(self.close(CloseReason::Http));
                 }
                 SniffedProtocol::Tls => {
-                    let detail = "this port speaks lines of plain text and no TLS; connect without TLS".to_owned();
+                    let detail = "this port uses plain text; connect without TLS".to_owned();
                     return Some(self.refuse(ErrorCode::BadJson, detail, CloseReason::Tls, out));
                 }
             }
@@ -558,7 +558,7 @@ impl Edge {
             },
             // Native programs never answer an error.
             Err(_) if self.peer_dialect == Some(Dialect::Native) || self.form == Some(CycleForm::Native) => false,
-            Err(_) if guess::is_error(line) => return Some("it is an error, and errors get no answer"),
+            Err(_) if guess::is_error(line) => return Some("error messages are never answered"),
             // A client may pipeline many invalid requests, and expects an error for each.
             Err(Undecoded::Refused(answer)) => {
                 answer.id.is_none() && !matches!(&answer.body, Body::Error(error) if guess::is_task(&error.task))
@@ -566,7 +566,7 @@ impl Edge {
             Err(Undecoded::Ignored) => refusal(line).is_none(),
         };
         self.unusable = if is_unusable { self.unusable.saturating_add(1) } else { 0 };
-        (self.unusable > MAX_UNUSABLE).then_some("too many unusable lines have come in a row")
+        (self.unusable > MAX_UNUSABLE).then_some("too many invalid lines in a row")
     }
 
     fn count_error(&mut self, answer: &Message) {
@@ -745,7 +745,7 @@ fn quoted(line: &[u8]) -> String {
 
 /// The error for a command that does not come from this node's master.
 fn refuse_command(task: &str, id: Option<RequestId>) -> Message {
-    let detail = format!("`{task}` is what a master says to its worker, on the link that the worker opened");
+    let detail = format!("only a worker's master may send `{task}`, on the connection that the worker opened");
     Message { id, body: Body::Error(Box::new(ErrorAnswer::new(task, ErrorCode::NotNative, detail))) }
 }
 

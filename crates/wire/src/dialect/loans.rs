@@ -581,8 +581,8 @@ mod tests {
             (r#"{"type":"response_rejected","payload":{"reason":7.5,"reason":1}}"#, "twice"),
             (r#"{"RESPONSE":"AVAILABLE"}"#, "WORKERS_UUID"),
             (r#"{"response":"available","workers_uuid":7}"#, "WORKERS_UUID"),
-            ("sorry", "no JSON object"),
-            ("[]", "no JSON object"),
+            ("sorry", "not a JSON object"),
+            ("[]", "not a JSON object"),
         ] {
             assert!(wrong(line).is_some_and(|found| found.contains(why)), "{line}: {:?}", wrong(line));
         }

@@ -7,25 +7,25 @@ use crate::JobTask;
 fn usage(task: JobTask) -> (&'static str, &'static str) {
     match task {
         JobTask::Submit => (
-            "SUBMIT gives a job to this master: SERVICE and METHOD say what, PARAMS with what; PRIORITY, DELAY_MS, \
+            "SUBMIT queues a job on this master, which runs METHOD of SERVICE with PARAMS; PRIORITY, DELAY_MS, \
              TIMEOUT_MS, ATTEMPTS, KEY, WAIT_MS, OUTPUT and FOLLOW may be added.",
             r#"{"TASK":"SUBMIT","SERVICE":"sleep.run","PARAMS":{"ms":100},"WAIT_MS":5000}"#,
         ),
         JobTask::Result => (
-            "RESULT tells what became of the job with a JOB_ID or a KEY; WAIT_MS makes it wait for the end, and OUTPUT \
-             shows what the work prints until then.",
+            "RESULT returns the state of the job with this JOB_ID or KEY; WAIT_MS waits for it to finish, and OUTPUT \
+             shows what it prints meanwhile.",
             r#"{"TASK":"RESULT","JOB_ID":"3fa9c1d2-7-42","WAIT_MS":5000}"#,
         ),
         JobTask::Cancel => (
-            "CANCEL ends the job with a JOB_ID or a KEY, and stops it where it runs.",
+            "CANCEL cancels the job with this JOB_ID or KEY, and stops it if it is running.",
             r#"{"TASK":"CANCEL","JOB_ID":"3fa9c1d2-7-42"}"#,
         ),
         JobTask::Bury => (
-            "BURY puts the job with a JOB_ID or a KEY, which waits, aside until it is retried.",
+            "BURY sets aside the waiting job with this JOB_ID or KEY until it is retried.",
             r#"{"TASK":"BURY","JOB_ID":"3fa9c1d2-7-42"}"#,
         ),
         JobTask::Kick => (
-            "KICK queues the BURIED or NOK job with a JOB_ID or a KEY again.",
+            "KICK retries the failed (NOK or BURIED) job with this JOB_ID or KEY.",
             r#"{"TASK":"KICK","JOB_ID":"3fa9c1d2-7-42"}"#,
         ),
     }

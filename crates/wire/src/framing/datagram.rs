@@ -17,7 +17,7 @@ pub const DISCOVERY_PORT: u16 = 5000;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Undecodable {
     /// The datagram is unrelated to discovery, and is not worth logging.
-    #[error("it is no datagram of discovery")]
+    #[error("not a discovery datagram")]
     Noise,
     /// A malformed discovery datagram, with the warning to log.
     #[error("{0}")]
@@ -77,7 +77,9 @@ pub fn decode_datagram(bytes: &[u8], from: SocketAddr) -> Result<Datagram, Undec
         "DISCOVERY" => {
             let worker = fields.worker_uuid.as_ref().and_then(text).and_then(ServerId::new);
             let worker = worker.ok_or_else(|| {
-                Undecodable::Bad(format!("DISCOVERY from {from}: `WORKER_UUID` is missing or no id; it is ignored"))
+                Undecodable::Bad(format!(
+                    "DISCOVERY from {from}: `WORKER_UUID` is missing or invalid; the datagram is ignored"
+                ))
             })?;
             Ok(Datagram::Discovery { worker })
         }
@@ -99,7 +101,7 @@ fn invalid_json_error(line: &[u8], from: SocketAddr) -> Undecodable {
         .into_iter()
         .find(|word| memchr::memmem::find(&text, word.as_bytes()).is_some());
     let Some(word) = word else { return Undecodable::Noise };
-    let cause = json_mistake(line).unwrap_or("it is no JSON object");
+    let cause = json_mistake(line).unwrap_or("the message is not a JSON object");
     Undecodable::Bad(format!("{word} from {from}: {cause}; the datagram is dropped"))
 }
 
@@ -122,7 +124,7 @@ fn offer(fields: &DatagramFields, from: SocketAddr, kind: &str) -> Result<Master
     }
 
     let name = fields.master_name.as_ref().and_then(text).and_then(ServerId::new);
-    let name = name.ok_or_else(|| bad("`MASTER_NAME` is missing or no name"))?;
+    let name = name.ok_or_else(|| bad("`MASTER_NAME` is missing or invalid"))?;
     if let Some(status) = &fields.status
         && !text(status).is_some_and(|status| status.eq_ignore_ascii_case("AVAILABLE"))
     {
@@ -223,7 +225,7 @@ mod tests {
             (r#""MASTER_NAME":"M","MASTER_PORT":[]"#, "`MASTER_PORT` is []"),
             (r#""MASTER_NAME":"M","MASTER_PORT":1,"MASTER_IP":"no where""#, "`MASTER_IP` is \"no where\""),
             (r#""MASTER_PORT":1"#, "`MASTER_NAME` is missing"),
-            (r#""MASTER_NAME":"\u001b[2J","MASTER_PORT":1"#, "`MASTER_NAME` is missing or no name"),
+            (r#""MASTER_NAME":"\u001b[2J","MASTER_PORT":1"#, "`MASTER_NAME` is missing or invalid"),
             (r#""MASTER_NAME":"M","MASTER_PORT":1,"STATUS":"FULL""#, "`STATUS` is \"FULL\""),
         ] {
             let Err(Undecodable::Bad(warning)) = read(&format!(r#"{{"TYPE":"DISCOVERY_REPLY",{fields}}}"#)) else {
@@ -245,7 +247,7 @@ mod tests {
         for (bytes, cause) in [
             (
                 b"{'TYPE': 'DISCOVERY', 'WORKER_UUID': 'W'}".to_vec(),
-                "DISCOVERY from 192.0.2.7:5000: strings stand in single quotes",
+                "DISCOVERY from 192.0.2.7:5000: strings are in single quotes",
             ),
             (utf16, "FIND_MASTER from 192.0.2.7:5000: this is UTF-16"),
         ] {

@@ -119,7 +119,7 @@ codec! {
         ), field(
             "TAKE",
             Schema::Optional(&Vec::<String>::SCHEMA),
-            "At most 32 patterns. With `AFTER`, the job gets only the files of its predecessors that they match.",
+            "At most 32 patterns. With `AFTER`, the job gets only the files of its dependencies that they match.",
         )]))
         read(parts, key) {
             let names = parts.read_value(key, After::FORM, After::read_names)?.unwrap_or_default();

@@ -256,8 +256,8 @@ impl Gaps {
             let count = mark.jobs.map(|count| format!("{count} ")).unwrap_or_default();
             lines.push(match mark.is_stopped {
                 true => format!(
-                    "batch `{batch}` lacks jobs: its command stopped before it had submitted all its {count}inputs; \
-                     continue that command, run it with --update, {or_close}"
+                    "batch `{batch}` is missing jobs: its command stopped before it had submitted all its \
+                     {count}inputs; continue that command, run it with --update, {or_close}"
                 ),
                 false => format!(
                     "batch `{batch}` is still being submitted; if that was interrupted, continue its command, run it \
@@ -267,7 +267,7 @@ impl Gaps {
         }
         if self.expired > 0 {
             lines.push(format!(
-                "the results of {} jobs of batch `{batch}` have expired ({} were OK); run its command with --update, {or_close}",
+                "the results of {} jobs of batch `{batch}` have expired ({} succeeded); run its command with --update, {or_close}",
                 self.expired, self.expired_ok
             ));
         }
@@ -280,13 +280,13 @@ impl Gaps {
         // While an update is running, a mix of old and new results is expected.
         if self.is_mixed && !self.is_growing() {
             lines.push(format!(
-                "batch `{batch}` mixes results from two versions of its predecessors; run its command with --update, \
+                "batch `{batch}` mixes results from two versions of its dependencies; run its command with --update, \
                  {or_close}"
             ));
         }
         for part in &self.elsewhere {
             lines.push(format!(
-                "batch `{batch}` lacks its jobs at master {}; if that master is lost for good: node batch close {batch}",
+                "batch `{batch}` is missing the jobs stored on master {}; if that master will not return, run: node batch close {batch}",
                 quote(&part.master, 16)
             ));
         }

@@ -45,7 +45,7 @@ impl<const MOST: usize> NamedAmounts<MOST> {
         let name = ServiceName::new(name.to_ascii_lowercase())
             .ok_or_else(|| wrong("is not NAME or NAME=COUNT; expected a name of 1 to 64 letters, digits, _ and -"))?;
         if matches!(name.as_str(), "slots" | "memory") {
-            return Err(wrong(&format!("has a reserved name; expected the option for {name} instead")));
+            return Err(wrong(&format!("has a reserved name; use --{name} instead")));
         }
         let parse = |count: &str| count.parse().ok().filter(|count| (1..=MAX_COUNT).contains(count));
         let count = count.map(|count| parse(count).ok_or_else(|| wrong("has a bad count; expected 1 to 1024")));

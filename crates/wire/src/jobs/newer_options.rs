@@ -25,7 +25,7 @@ impl JobOptions {
             return Some(super::checkpoint::OPTIONS);
         }
         if needs.is_large() {
-            return Some("a need for slots, memory or named amounts");
+            return Some("a request for slots, memory or other resources");
         }
         if timeout.is_some_and(|timeout| timeout > MAX_WAIT) {
             return Some("a time limit above 24 h");

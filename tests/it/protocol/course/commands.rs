@@ -97,7 +97,7 @@ fn a_manifest_keeps_its_ids_and_all_its_problems_are_named() {
     file["nodes"][3]["node_label"] = json!("w3");
     file["telemetry_destination"]["node_label"] = json!("teacher");
     fs::write(site.path("odd.json"), file.to_string()).unwrap();
-    let problems = ["as text", "no UUID4", "w3: wrong labels", "not the collector", "cannot reach 127.0.0.1"];
+    let problems = ["as text", "not a UUID4", "w3: wrong labels", "not the collector", "cannot reach 127.0.0.1"];
     finds(&site, "import odd.json", &problems);
     site.ok("manifest check --local");
     site.ok("manifest import --force odd.json");
@@ -106,7 +106,7 @@ fn a_manifest_keeps_its_ids_and_all_its_problems_are_named() {
     file["nodes"][0]["host"] = json!("0.0.0.0");
     file["nodes"][4]["node_id"] = json!("four");
     fs::write(site.path("bad.json"), file.to_string()).unwrap();
-    finds(&site, "import --force bad.json", &["cannot be called", "nodes[4]: node_id", "no UUID4"]);
+    finds(&site, "import --force bad.json", &["has no usable address", "nodes[4]: node_id", "not a UUID4"]);
 }
 
 #[test]

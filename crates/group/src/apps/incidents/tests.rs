@@ -86,8 +86,8 @@ fn all_crashes_of_a_loop_are_counted_and_few_are_reported() {
     }
     let reported = leader.reported();
     assert_eq!(reported.len(), 5);
-    assert_eq!(reported[0], "web.0 has failed on ana: exit code 3");
-    assert!(reported[4].ends_with("further failures are told every 5 minutes"));
+    assert_eq!(reported[0], "web.0 failed on ana: exit code 3");
+    assert!(reported[4].ends_with("further failures are reported every 5 minutes"));
     leader.now = leader.now + CRASH_REPORT_INTERVAL;
     leader.report(fence, r#""RESTARTS":21"#);
     assert!(leader.reported()[0].contains("has had 16 failures since"));
@@ -118,13 +118,13 @@ fn a_move_is_a_new_lease_on_another_worker_and_only_the_leader_reports_it() {
     member.lead(2);
     assert!(member.reported().is_empty());
     let third = member.instance('a', "9/c");
-    assert_eq!(member.reported(), ["web.0 moves from b to c: its lease there has ended"]);
+    assert_eq!(member.reported(), ["web.0 moves from b to c: the lease on the old worker ended"]);
     // A new lease on the same worker after its restart is not a move.
     member.release('a', third);
     member.instance('a', "10/c");
     let replacement = member.instance('b', "7/a");
     member.release('b', replacement);
-    assert_eq!(member.reported(), ["web.0 moves from c to a: the instance there is replaced"]);
+    assert_eq!(member.reported(), ["web.0 moves from c to a: the old instance is being replaced"]);
     assert_eq!(member.counts().moves, 2);
 }
 

@@ -80,7 +80,7 @@ fn only_members_adopt_and_only_the_workers_of_members_are_adopted() {
         "`FROM`: server-9 is not a member of the group, so its workers cannot be adopted"
     );
     assert_eq!(why(log.apply(adopt(&[adoption(1, 2, 2, 1)]))), "`OWNER`: server-2 owns the worker worker-1 already");
-    assert_eq!(why(log.apply(adopt(&[]))), "`WORKERS`: expected at least one");
+    assert_eq!(why(log.apply(adopt(&[]))), "`WORKERS`: expected at least one worker");
     let many: Vec<Adoption> = (0..=MAX_ADOPTED as u64).map(|nth| adoption(nth, 1, 2, 1)).collect();
     assert_eq!(why(log.apply(adopt(&many))), format!("`WORKERS`: expected at most {MAX_ADOPTED}"));
 }
@@ -118,12 +118,12 @@ fn a_worker_has_one_loan_and_loan_ids_are_unique() {
     assert_eq!(log.apply(Command::Lend(first.clone())), ApplyResult::Done);
     assert_eq!(log.apply(Command::Lend(first.clone())), ApplyResult::Done, "said twice, it is the same");
     let other = LentWorker { borrower: server(2), ..first.clone() };
-    assert_eq!(why(log.apply(Command::Lend(other))), "`LOAN_ID`: server-1-7 is another loan");
+    assert_eq!(why(log.apply(Command::Lend(other))), "`LOAN_ID`: server-1-7 is already used by another loan");
     let next = LentWorker { loan_id: LoanId::new("server-1-8").unwrap(), borrower: server(2), ..first };
     assert_eq!(log.apply(Command::Lend(next.clone())), ApplyResult::Done);
     assert_eq!(log.ledger.loans().collect::<Vec<_>>(), [&next], "the next loan of a worker ends the one before");
     assert_eq!(why(log.apply(Command::Lend(loan(1, 9, 1, 0)))), "`OWNER`: server-9 is not a member of the group");
-    assert_eq!(why(log.apply(Command::Lend(loan(1, 1, 1, 0)))), "`BORROWER`: expected another than the owner");
+    assert_eq!(why(log.apply(Command::Lend(loan(1, 1, 1, 0)))), "`BORROWER`: expected a master other than the owner");
 }
 
 #[test]
@@ -131,13 +131,13 @@ fn a_loan_recorded_after_its_end_is_ignored() {
     let mut log = three_members();
     let late = loan(7, 1, 3, 0);
     assert_eq!(log.apply(end(&late)), ApplyResult::Done, "an end may come first");
-    assert_eq!(why(log.apply(Command::Lend(late.clone()))), "`LOAN_ID`: server-1-7 is over");
+    assert_eq!(why(log.apply(Command::Lend(late.clone()))), "`LOAN_ID`: server-1-7 has already ended");
     assert_eq!(log.ledger.loans().count(), 0);
     // The owner's next loan of the same worker is a different one.
     let next = LentWorker { loan_id: LoanId::new("server-1-8").unwrap(), ..late.clone() };
     assert_eq!(log.apply(Command::Lend(next.clone())), ApplyResult::Done);
     log.apply(end(&next));
-    assert_eq!(why(log.apply(Command::Lend(next))), "`LOAN_ID`: server-1-8 is over");
+    assert_eq!(why(log.apply(Command::Lend(next))), "`LOAN_ID`: server-1-8 has already ended");
     // The end of the loan is remembered in snapshots, too, and for long enough.
     let copy = Ledger::restored(&log.ledger.text()).unwrap();
     assert_eq!(copy, log.ledger);
@@ -146,7 +146,7 @@ fn a_loan_recorded_after_its_end_is_ignored() {
     }
     assert_eq!(
         why(log.apply(Command::Lend(LentWorker { loan_id: LoanId::new("server-1-8").unwrap(), ..late.clone() }))),
-        "`LOAN_ID`: server-1-8 is over"
+        "`LOAN_ID`: server-1-8 has already ended"
     );
     log.ledger.check_invariants().unwrap();
 }

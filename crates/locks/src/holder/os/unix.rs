@@ -78,7 +78,7 @@ pub(in crate::holder) fn is_executable(path: &Path) -> bool {
 }
 
 pub(in crate::holder) fn why_not_executable(path: &Path) -> String {
-    format!("`chmod +x` sets the missing bit of {}", path.display())
+    format!("make the file executable with `chmod +x {}`", path.display())
 }
 
 /// The file that a program path refers to. On Unix, no extension is added.

@@ -87,7 +87,7 @@ fn truncation_at_any_offset_recovers_a_prefix_of_the_writes() {
         let disk = disk.truncated(file, cut as usize);
         if cut < base {
             let error = scan(&disk).unwrap_err().to_string();
-            assert!(error.contains("at byte 0: its first batch is damaged"), "{cut}: {error}");
+            assert!(error.contains("at byte 0: the file's first batch is damaged"), "{cut}: {error}");
             continue;
         }
         let found = scan(&disk).unwrap();
@@ -243,11 +243,11 @@ fn mismatched_files_are_refused_with_the_reason() {
     let (disk, _, _) = run_to_end();
     let file = disk.clone().list().unwrap()[0];
     let renamed = scan(&disk.renamed(file, Some(file + 1))).unwrap_err().to_string();
-    assert!(renamed.contains(&format!("the file was renamed; it is file {file}")), "{renamed}");
+    assert!(renamed.contains(&format!("the file was renamed; its header identifies it as file {file}")), "{renamed}");
     let other = ServerId::new("other").unwrap();
     let of_other_master = recover::scan(&disk, &other, id(0)).unwrap_err().to_string();
     assert!(
-        of_other_master.contains(&format!("holds the group of server {}; this is server other", master())),
+        of_other_master.contains(&format!("this state belongs to master {}, not other", master())),
         "{of_other_master}"
     );
     assert!(of_other_master.contains("move dir away") && of_other_master.contains("--fresh"), "{of_other_master}");
@@ -373,7 +373,7 @@ fn an_encrypted_file_does_not_open_under_another_number() {
         let (disk, _, _) = run_to_end();
         let file = disk.list().unwrap()[0];
         let error = scan(&disk.renamed(file, Some(file + 1))).unwrap_err().to_string();
-        assert!(error.contains("misplaced"), "{error}");
+        assert!(error.contains("in the wrong file"), "{error}");
     });
 }
 

@@ -222,11 +222,14 @@ fn mismatched_files_are_refused_with_the_reason() {
         message(&disk.renamed(first, None))
     );
     let renamed = message(&disk.renamed(last, Some(last + 1)));
-    assert!(renamed.contains(&format!("the file was renamed; it is segment {last}")), "{renamed}");
+    assert!(
+        renamed.contains(&format!("the file was renamed; its header identifies it as segment {last}")),
+        "{renamed}"
+    );
     let other = ServerId::new("other").unwrap();
     let of_other_master = recover::scan(&disk, &other, 0).unwrap_err().to_string();
     assert!(
-        of_other_master.contains(&format!("holds jobs of server {}; this is server other", master())),
+        of_other_master.contains(&format!("these jobs belong to master {}, not other", master())),
         "{of_other_master}"
     );
     assert!(of_other_master.contains("move dir away") && of_other_master.contains("--fresh"), "{of_other_master}");

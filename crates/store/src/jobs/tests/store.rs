@@ -135,7 +135,7 @@ fn memory_durability_counts_boots_and_leaves_the_log_untouched() {
 
     let (_, recovered) = open_store(dir.path(), Durability::Memory);
     let left = recovered.left_alone.unwrap();
-    assert!(recovered.jobs.is_empty() && left.contains("1 jobs of earlier starts"), "{left}");
+    assert!(recovered.jobs.is_empty() && left.contains("1 jobs from earlier runs"), "{left}");
     let (_, recovered) = open_store(dir.path(), Durability::Fsync);
     assert_eq!((recovered.boot, recovered.jobs.len()), (4, 1));
 }
@@ -159,7 +159,10 @@ fn a_boot_number_is_never_reused() {
     // Startup also fails if the boot number was lost.
     fs::remove_file(dir.path().join(BOOT)).unwrap();
     let error = JobStore::open(dir.path(), Durability::Fsync, &master()).unwrap_err().to_string();
-    assert!(error.contains(BOOT) && error.contains("no start is counted") && error.contains("start 1"), "{error}");
+    assert!(
+        error.contains(BOOT) && error.contains("no master start is recorded") && error.contains("start 1"),
+        "{error}"
+    );
     assert!(!dir.path().join(BOOT).exists());
     // Deleting the jobs does not reset the boot number.
     fs::write(dir.path().join(BOOT), "{\"format\":1,\"boot\":9}").unwrap();
@@ -167,7 +170,7 @@ fn a_boot_number_is_never_reused() {
     assert!(open_store(dir.path(), Durability::Fsync).1.boot > 9);
     fs::write(dir.path().join(BOOT), format!("{{\"format\":1,\"boot\":{}}}", u32::MAX)).unwrap();
     let error = JobStore::open(dir.path(), Durability::Memory, &master()).unwrap_err().to_string();
-    assert!(error.contains("no number of a start is left"), "{error}");
+    assert!(error.contains("the restart counter has reached its limit"), "{error}");
 }
 
 #[test]

@@ -207,7 +207,7 @@ impl Codec<Vec<LedgerEntry>> for AppendEntries {
                 return Err(bad(format!("an entry has `INDEX` {index}; expected {}, without gaps", last + 1)));
             }
             if !(min..=max).contains(&term) {
-                let expected = format!("expected {min}, as that before it, to {max}, the leader's");
+                let expected = format!("expected {min} (the previous term) to {max} (the leader's term)");
                 return Err(bad(format!("the entry of `INDEX` {index} has `TERM` {term}; {expected}")));
             }
             last = index;
@@ -251,13 +251,13 @@ codec! {
             let VoterSets { voters, learners, voters_outgoing, learners_next, auto_leave } = &sets;
             let overlap = |some: &[RaftId], others: &[RaftId]| some.iter().any(|id| others.contains(id));
             if voters.is_empty() {
-                return Err(FieldError::bad("VOTERS", "it is empty; expected one voter or more"));
+                return Err(FieldError::bad("VOTERS", "the list is empty; expected at least one voter"));
             }
             if overlap(learners, voters) || overlap(learners, voters_outgoing) {
-                return Err(FieldError::bad("LEARNERS", "one of them votes; expected members that do not"));
+                return Err(FieldError::bad("LEARNERS", "the list includes a voter; expected only non-voting members"));
             }
             if overlap(learners_next, voters) || learners_next.iter().any(|id| !voters_outgoing.contains(id)) {
-                let why = "expected only members of `VOTERS_OUTGOING` that are not of `VOTERS`";
+                let why = "expected only members of `VOTERS_OUTGOING` that are not in `VOTERS`";
                 return Err(FieldError::bad("LEARNERS_NEXT", why));
             }
             if *auto_leave && voters_outgoing.is_empty() {

@@ -49,7 +49,7 @@ fn errors_name_the_field_of_the_group_and_what_was_expected() {
         (entry("5"), &bad, "`ENTRIES`: expected a JSON object"),
         (entry(r#"{"INDEX":13,"TERM":3}"#), &bad, "`ENTRIES`: an entry has `INDEX` 13; expected 12"),
         (entry(r#"{"INDEX":12,"TERM":3},{"INDEX":12,"TERM":3}"#), &bad, "`INDEX` 12; expected 13"),
-        (entry(r#"{"INDEX":12,"TERM":5}"#), &bad, "`INDEX` 12 has `TERM` 5; expected 3, as that before it, to 4"),
+        (entry(r#"{"INDEX":12,"TERM":5}"#), &bad, "`INDEX` 12 has `TERM` 5; expected 3 (the previous term) to 4"),
         (entry(r#"{"INDEX":12,"TERM":2}"#), &bad, "`INDEX` 12 has `TERM` 2"),
         (entry(r#"{"INDEX":12,"TERM":4},{"INDEX":13,"TERM":3}"#), &bad, "`INDEX` 13 has `TERM` 3"),
         (entry(r#"{"INDEX":12,"TERM":4,"DO":"DANCE"}"#), &bad, "`ENTRIES`"),
@@ -63,14 +63,14 @@ fn errors_name_the_field_of_the_group_and_what_was_expected() {
             &bad,
             "`CONTEXT` is \"xxx",
         ),
-        (sets(r#""X":1"#), &bad, "`VOTERS`: it is empty"),
+        (sets(r#""X":1"#), &bad, "`VOTERS`: the list is empty"),
         (sets(r#""VOTERS":[2,1]"#), &bad, "`VOTERS`: expected numbers of members, 1 or more, ascending"),
         (sets(r#""VOTERS":[1,1]"#), &bad, "`VOTERS`: expected numbers"),
         (sets(r#""VOTERS":[0]"#), &bad, "`VOTERS`: expected numbers"),
         (sets(r#""VOTERS":["1"]"#), &bad, "`VOTERS`: expected numbers"),
-        (sets(&format!(r#""VOTERS":[{}1]"#, "1,".repeat(MAX_MEMBERS))), &bad, "`VOTERS`: it has 257 items"),
-        (sets(r#""VOTERS":[1],"LEARNERS":[1]"#), &bad, "`LEARNERS`: one of them votes"),
-        (sets(r#""VOTERS":[1],"LEARNERS":[2],"VOTERS_OUTGOING":[2]"#), &bad, "`LEARNERS`: one of them votes"),
+        (sets(&format!(r#""VOTERS":[{}1]"#, "1,".repeat(MAX_MEMBERS))), &bad, "`VOTERS`: the list has 257 items"),
+        (sets(r#""VOTERS":[1],"LEARNERS":[1]"#), &bad, "`LEARNERS`: the list includes a voter"),
+        (sets(r#""VOTERS":[1],"LEARNERS":[2],"VOTERS_OUTGOING":[2]"#), &bad, "`LEARNERS`: the list includes a voter"),
         (sets(r#""VOTERS":[1],"LEARNERS_NEXT":[2]"#), &bad, "`LEARNERS_NEXT`"),
         (sets(r#""VOTERS":[1],"AUTO_LEAVE":true"#), &bad, "`AUTO_LEAVE`"),
         (
@@ -133,7 +133,7 @@ fn a_duplicate_group_field_is_refused() {
     ] {
         let (_, found) = error(&line);
         assert_eq!(found.code, ErrorCode::BadJson, "{line}");
-        assert!(found.detail.contains("stands twice"), "{line}: {}", found.detail);
+        assert!(found.detail.contains("appears twice"), "{line}: {}", found.detail);
     }
 }
 

@@ -622,7 +622,7 @@ fn errors_of_loans_name_the_field_and_what_was_expected() {
         (
             format!(r#""ACTION":"RENEW","LOANS":[{}]"#, vec!["\"l\""; 65].join(",")),
             &bad,
-            "`LOANS`: it has 65 items; expected at most 64",
+            "`LOANS`: the list has 65 items; expected at most 64",
         ),
         (without(recall, r#""LOAN_ID":"l","#), &missing, "`LOAN_ID` is missing; expected the id of a loan, 1 to 64"),
         (recall.replace("\"l\"", "\"l m\""), &bad, "`LOAN_ID` is \"l m\"; expected the id of a loan"),

@@ -446,7 +446,7 @@ fn only_a_native_peer_is_told_its_errors_on_a_link_that_we_opened() {
     let mut link = EdgeHarness::new(Edge::outbound(None));
     assert_eq!((link.feed(wrong).take_output(), link.edge.take_ignored()), (String::new(), 3));
     let shown = |(line, wrong): (&str, _)| Decoded::Stray { line: line.to_owned(), wrong };
-    let why = [Some("it is no JSON object"), None, None];
+    let why = [Some("the message is not a JSON object"), None, None];
     let shown: Vec<Decoded> = wrong.lines().zip(why).map(shown).collect();
     assert_eq!(link.decoded, shown, "but the core is, for people to see");
     link.feed(format!("{{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",{NATIVE}}}\n")).feed(wrong);

@@ -64,7 +64,7 @@ impl CommandSpec {
         };
         match (members.get("command"), members.get("line")) {
             (Some(_), None) if self.command.first().is_some_and(|program| !program.is_empty()) => {}
-            (Some(_), None) => return wrong("command", "a list of texts, the program first"),
+            (Some(_), None) => return wrong("command", "a list of strings, the program first"),
             (None, Some(Value::String(_))) => {}
             (None, Some(_)) => return wrong("line", "a text"),
             (Some(_), Some(_)) => return Err("PARAMS has both `command` and `line`; expected one of them".to_owned()),
@@ -73,7 +73,7 @@ impl CommandSpec {
         match &self.source["env"] {
             Value::Null => {}
             Value::Object(variables) => variables.iter().try_for_each(|(name, value)| check_variable(name, value))?,
-            _ => return wrong("env", "an object of texts"),
+            _ => return wrong("env", "an object of strings"),
         }
         match ["dir", "stdin"].into_iter().find(|key| self.specifies(key) && !self.source[key].is_string()) {
             Some(key) => wrong(key, "a text"),
@@ -87,7 +87,7 @@ impl CommandSpec {
         let parsed =
             [("setup", self.setup.is_some()), ("resident", self.resident.is_some()), ("python", self.python.is_some())];
         if parsed.iter().any(|(key, is_parsed)| self.specifies(key) && !is_parsed) {
-            SetupMembers::deserialize(&self.source).map_err(|error| format!("PARAMS is wrong: {error}"))?;
+            SetupMembers::deserialize(&self.source).map_err(|error| format!("PARAMS is invalid: {error}"))?;
         }
         self.setup.as_ref().ok_or_else(|| "PARAMS has `resident` without `setup`; expected both".to_owned())
     }
@@ -105,7 +105,7 @@ fn check_variable(name: &str, value: &Value) -> Result<(), String> {
     if is_name && value.as_str().is_some_and(|text| !text.contains('\0')) {
         return Ok(());
     }
-    Err(format!("PARAMS `env` has {name:?} = {value}; expected a name and a text"))
+    Err(format!("PARAMS `env` has {name:?} = {value}; expected a name and a string"))
 }
 
 /// The type of a JSON value, for error messages.

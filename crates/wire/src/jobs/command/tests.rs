@@ -70,9 +70,9 @@ fn the_error_names_the_invalid_member() {
 fn the_error_names_an_invalid_setup_or_resident() {
     let setup = json!({"command": ["make"]});
     for (params, expected) in [
-        (json!({"setup": {}}), "PARAMS is wrong: missing field `command`"),
-        (json!({"setup": setup, "resident": {"key": "k"}}), "PARAMS is wrong: missing field `request`"),
-        (json!({"setup": setup, "python": 3}), "PARAMS is wrong: invalid type: integer `3`, expected a string"),
+        (json!({"setup": {}}), "PARAMS is invalid: missing field `command`"),
+        (json!({"setup": setup, "resident": {"key": "k"}}), "PARAMS is invalid: missing field `request`"),
+        (json!({"setup": setup, "python": 3}), "PARAMS is invalid: invalid type: integer `3`, expected a string"),
         (json!({"resident": {"key": "k", "request": ""}}), "PARAMS has `resident` without `setup`; expected both"),
     ] {
         let spec = CommandSpec::from(params);
