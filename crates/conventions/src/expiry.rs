@@ -32,10 +32,10 @@ pub fn urgency(lifetime: &CredentialLifetime, now: u64) -> ExpiryUrgency {
 pub fn remedy(lifetime: &CredentialLifetime) -> &'static str {
     match lifetime.kind {
         CredentialKind::Token => {
-            "write a new token from `node admin token` to its token file; only workers of older versions need a restart"
+            "write a new token from `mutirao admin token` to its token file; only workers of older versions need a restart"
         }
         CredentialKind::Certificate => {
-            "replace its certificate and key, for example by removing them and running `node admin cert`; it needs no restart"
+            "replace its certificate and key, for example by removing them and running `mutirao admin cert`; it needs no restart"
         }
         CredentialKind::Authority => {
             "add a new certificate authority to every node's CA file, then replace the certificates"

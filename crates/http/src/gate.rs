@@ -37,7 +37,7 @@ impl ProxyGate {
             return admit_local(head, peer);
         }
         let missing =
-            || unauthorized("this proxy is protected; send a token from `node admin token` as a bearer token");
+            || unauthorized("this proxy is protected; send a token from `mutirao admin token` as a bearer token");
         let token = head.field("authorization").and_then(parse_authorization).ok_or_else(missing);
         token.and_then(|token| self.0.check(&token, wall.as_secs())?.require(needs)).map_err(|it| refuse(head, it))
     }

@@ -69,7 +69,10 @@ fn credentials<'a>(context: &RequestContext<'a>) -> Result<(&'a Secret, &'a Clai
     let secret =
         context.view.authority.secret.as_ref().ok_or_else(|| Response::error(ErrorCode::WrongState, detail))?;
     let claims = context.caller.rights.claims();
-    Ok((secret, claims.ok_or_else(|| unauthorized("this request needs a token; create one with `node admin token`"))?))
+    Ok((
+        secret,
+        claims.ok_or_else(|| unauthorized("this request needs a token; create one with `mutirao admin token`"))?,
+    ))
 }
 
 fn bad_field(error: TokenError) -> Response {
@@ -127,7 +130,7 @@ pub(super) fn join(context: &mut RequestContext<'_>) -> HandlerResult {
     if !context.caller.encrypted {
         return Err(Response::error(
             ErrorCode::WrongState,
-            "joining needs TLS, and a master that `node up` has started",
+            "joining needs TLS, and a master that `mutirao up` has started",
         ));
     }
     Ok(RouteAction::Wait(PendingAction::Lab(body), AnswerFormat::Done))

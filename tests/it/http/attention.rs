@@ -83,7 +83,7 @@ fn the_page_keeps_a_lost_worker_tells_of_a_lost_majority_and_offers_a_living_mas
     browser.wait_for_text("#connection", &format!("Live from m{}", 3 - other));
     masters.kill(other);
     browser.wait_for_text("#attention li.urgent:first-child", "No majority without");
-    browser.wait_for_text("#attention code", "node member recover --to");
+    browser.wait_for_text("#attention code", "mutirao member recover --to");
     browser.assert_accessible();
 }
 

@@ -52,7 +52,7 @@ fn prepare_jobs(browser: &Browser, times: &str, service: &str, params: &str) {
 
 /// Runs a command shown in the dialog, with `nc` stubbed to print what it would send.
 pub(super) fn run_shown(browser: &Browser, selector: &str) -> String {
-    let script = format!("node() {{ \"$0\" \"$@\"; }}; nc() {{ cat; }}; {}", browser.text(selector));
+    let script = format!("mutirao() {{ \"$0\" \"$@\"; }}; nc() {{ cat; }}; {}", browser.text(selector));
     succeeds(Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_mutirao")]))
 }
 

@@ -38,7 +38,7 @@ fn the_batches_of_another_master_are_shown_retried_paused_and_cancelled() {
     let _worker = worker(&far, "w", &["--allow-exec"]);
     open(&browser, &near.address());
     press(&browser, "#jobs-tab");
-    browser.wait_for_text("#batches", "node each");
+    browser.wait_for_text("#batches", "mutirao each");
 
     let good = submit_in_batch(&far, "photos", "true");
     let bad = [(); 2].map(|()| submit_in_batch(&far, "photos", r#"echo "read $1"; echo "bad $1" >&2; exit 2"#));
@@ -65,7 +65,7 @@ fn the_batches_of_another_master_are_shown_retried_paused_and_cancelled() {
     far.ask(&json!({"TASK": "PUBLISH", "KEY": "mutirao.queue:photos", "VALUE": r#"{"LIMIT":0}"#}));
     browser.post("/back", json!({}));
     press(&browser, "#batch [name='Retry all']");
-    browser.wait_for_text("#command", "node batch retry");
+    browser.wait_for_text("#command", "mutirao batch retry");
     send(&browser, "Retried 2 jobs");
     browser.wait_for_text("#batch", "1 done2 waiting");
     press(&browser, "#batch [name=Cancel]");
@@ -86,7 +86,7 @@ fn the_batches_of_another_master_are_shown_retried_paused_and_cancelled() {
     press(&browser, "[data-name=far] .name");
     for action in ["Drain", "Resume"] {
         press(&browser, &format!("#selection [name={action}]"));
-        browser.wait_for_text("#command", &format!("node member {}", action.to_lowercase()));
+        browser.wait_for_text("#command", &format!("mutirao member {}", action.to_lowercase()));
         send(&browser, "OK");
     }
     browser.wait_for_text("#selection", "Drain");
@@ -100,7 +100,9 @@ fn apps_schedules_locks_and_values_are_shown_as_text_and_changed() {
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     open(&browser, &master.address());
-    for (view, advice) in [("apps", "node app run"), ("schedules", "node lock run"), ("values", "node value set")] {
+    for (view, advice) in
+        [("apps", "mutirao app run"), ("schedules", "mutirao lock run"), ("values", "mutirao value set")]
+    {
         press(&browser, &format!("#{view}-tab"));
         browser.wait_for_text(&format!("#{view}-view"), advice);
     }
@@ -132,7 +134,7 @@ fn apps_schedules_locks_and_values_are_shown_as_text_and_changed() {
     browser.wait_for_text("#logs", &format!("web.0 {HOSTILE}"));
     press(&browser, "#app [name=Scale]");
     browser.fill("#action [name=instances]", "2");
-    browser.wait_for_text("#command", "node app scale");
+    browser.wait_for_text("#command", "mutirao app scale");
     send(&browser, "OK");
     browser.wait_for_text("#app", "2 of 2 instances");
     browser.wait_for_absence("main img");
@@ -151,7 +153,7 @@ fn apps_schedules_locks_and_values_are_shown_as_text_and_changed() {
 
     // The schedule's internal records are not listed among the user's values.
     press(&browser, "#values-tab");
-    browser.wait_for_text("#values", "node value set");
+    browser.wait_for_text("#values", "mutirao value set");
     visit(&browser, "#/no/such/%");
     browser.wait_for_text("#farms", "1 worker");
     browser.assert_quiet(&master.address(), &[NO_LEADER]);

@@ -41,7 +41,7 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
     });
     let detail = refused["DETAIL"].as_str().unwrap();
     assert!(detail.contains("m1") && detail.contains("a group of two needs both members"), "{detail}");
-    let ways_out = ["Start them again", "`node member recover --to 127.0.0.1:"];
+    let ways_out = ["Start them again", "`mutirao member recover --to 127.0.0.1:"];
     assert!(ways_out.iter().all(|way| detail.contains(way)), "{detail}");
     let reported =
         || masters.node(0).process.stderr.lines().into_iter().filter(|line| line.contains("member recover")).count();

@@ -17,7 +17,7 @@ const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(30);
 type AppChangeError = (ErrorCode, String);
 
 pub(crate) fn not_found(name: &AppName) -> AppChangeError {
-    (ErrorCode::NotFound, format!("there is no app `{name}`; `node app ls` lists them"))
+    (ErrorCode::NotFound, format!("there is no app `{name}`; `mutirao app ls` lists them"))
 }
 
 /// Returns the app's record with the change applied. It may be unchanged.
@@ -56,7 +56,7 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
         None if stored.is_none() && apps.records.len() >= MAX_APPS => {
             return Err((
                 ErrorCode::WrongState,
-                format!("the group has {MAX_APPS} apps; remove one first with `node app rm`"),
+                format!("the group has {MAX_APPS} apps; remove one first with `mutirao app rm`"),
             ));
         }
         None => None,

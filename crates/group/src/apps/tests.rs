@@ -274,8 +274,7 @@ fn an_app_that_keeps_running_can_be_stopped_while_a_worker_is_cut_off() {
 #[test]
 fn a_machine_has_one_instance_with_a_fixed_port_and_an_update_stops_it_first() {
     let mut cluster = AppTestCluster::new(&["a1", "a2", "b"], r#""COPIES":3,"PORT":8080"#);
-    let placements =
-        ["a1", "b", "no worker can run the instance: b is on a machine where another instance uses the port"];
+    let placements = ["a1", "b", "no worker takes it: b is on a machine where another instance uses the port"];
     assert_eq!(cluster.placements(), placements);
     for (program, expected) in [("two", "two"), ("broken", "two")] {
         cluster.change(&format!(r#""ACTION":"UPDATE","COMMAND":["{program}"]"#));

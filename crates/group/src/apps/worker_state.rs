@@ -51,7 +51,7 @@ impl ReportingWorker {
         }
         let is_too_small = spec.instance_needs().is_some_and(|needs| !self.total_resources().fits(&needs));
         self.reason_to_leave(spec)
-            .or(is_too_small.then_some("is missing a required resource; `node member ls` shows what it has"))
+            .or(is_too_small.then_some("is missing a required resource; `mutirao member ls` shows what it has"))
     }
 }
 

@@ -24,7 +24,7 @@ const ADMIT_ID: &str = "admit";
 impl ConsensusGroup {
     pub(super) fn search(&mut self, now: Time) {
         if self.stays_out {
-            self.wait_reason = "this node has left its group; use `node member join` to join one".to_owned();
+            self.wait_reason = "this node has left its group; use `mutirao member join` to join one".to_owned();
             return;
         }
         let filtered = self.review.as_ref().map(|review| review.filtered(&self.view));

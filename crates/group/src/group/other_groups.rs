@@ -44,13 +44,15 @@ impl ConsensusGroup {
         let MasterView { name, address, .. } = peer;
         let here = format!(" --to {}", self.own.address.for_this_machine());
         let advice = if can_admit {
-            format!("To give up this node's settings and locks for those of {name}: `node member join {address}{here}`")
+            format!(
+                "To give up this node's settings and locks for those of {name}: `mutirao member join {address}{here}`"
+            )
         } else if active.raft_status.leader.is_some() {
             format!("That group has no leader, so {name} must join this one; its log has the command")
         } else {
             format!(
                 "Neither has a leader. If the missing members never come back, begin on one of the two nodes, here \
-                 with `node member recover --confirm {own}{here}`; the other then shows how to join it"
+                 with `mutirao member recover --confirm {own}{here}`; the other then shows how to join it"
             )
         };
         let detail = format!(
@@ -74,7 +76,7 @@ impl ConsensusGroup {
             if peer.presence.group_id.is_some() && !can_admit(&self.view, peer) {
                 let detail = format!(
                     "the group of {target} has no leader, so it cannot admit this node; nothing was changed. Start its \
-                     missing members or see `node member recover --to {target}`, and try again"
+                     missing members or see `mutirao member recover --to {target}`, and try again"
                 );
                 return Err((ErrorCode::NoLeader, detail));
             }

@@ -53,7 +53,7 @@ impl ConsensusGroup {
             return self.refuse(
                 &pending,
                 ErrorCode::BadField,
-                "NAME is reserved for apps; use the task FLEET to change an app",
+                "NAME is reserved for apps; the task FLEET changes them",
             );
         }
         if self.requests.len() >= max_pending(&pending) {
@@ -291,8 +291,10 @@ impl ConsensusGroup {
         let found = numbers.iter().find(|(id, _)| !alive(*id)).or(numbers.first());
         let (raft_id, member) = found.ok_or_else(|| (ErrorCode::NotFound, no_such_member(server_id)))?;
         if alive(*raft_id) && !force {
-            let detail =
-                format!("member `{}` is ALIVE; run `node member leave` on it, or set FORCE to true", member.name);
+            let detail = format!(
+                "member `{}` is ALIVE; run `mutirao member leave` on it, or remove it with FORCE true",
+                member.name
+            );
             return Err((ErrorCode::WrongState, detail));
         }
         if active.ledger.members().count() == 1 {

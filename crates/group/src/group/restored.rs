@@ -78,7 +78,7 @@ impl ConsensusGroup {
         Some(format!(
             "this master was restored from a backup, and is waiting for {who}, whose cluster state may be newer. \
              Restore and start them, or start them once with --fresh. A majority continues without them after {} s \
-             (--forget), and `node member recover` lets this master continue alone",
+             (--forget), and `mutirao member recover` lets this master continue alone",
             Seconds(self.forget)
         ))
     }

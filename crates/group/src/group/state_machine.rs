@@ -706,7 +706,7 @@ impl ConsensusGroup {
         let here = self.own.address.for_this_machine();
         format!(
             "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, and \
-             the group continues. If they never come back: `node member recover --to {here}` lets this node continue \
+             the group continues. If they never come back: `mutirao member recover --to {here}` lets this node continue \
              without them, with its settings, leases and jobs{exercise}",
             missing.len(),
             who.join(", "),

@@ -186,13 +186,13 @@ fn separate_groups_are_reported_late_with_a_command_that_can_work() {
     assert!(!effects_after_poll(&mut group, &leaderless, 0).contains("separate"), "the other one may still yield");
     assert!(
         effects_after_poll(&mut group, &leaderless, 12_000)
-            .contains("`node member recover --confirm aaaaaaaa --to 10.0.0.2:9101`")
+            .contains("`mutirao member recover --confirm aaaaaaaa --to 10.0.0.2:9101`")
     );
     assert_eq!(group.join_other(target, at(12_000)).unwrap_err().0, ErrorCode::NoLeader);
     effects_after_poll(&mut group, &view("aaaaaaaa", 2), 13_000);
     assert!(group.join_other(target, at(13_000)).is_ok() && group.view_as_member().is_some());
     assert!(
-        effects_after_poll(&mut group, &led, 14_000).contains("`node member join 10.0.0.3:9101 --to 10.0.0.2:9101`")
+        effects_after_poll(&mut group, &led, 14_000).contains("`mutirao member join 10.0.0.3:9101 --to 10.0.0.2:9101`")
     );
     assert!(group.join_other(target, at(14_000)).is_ok() && group.view_as_member().is_none());
 }

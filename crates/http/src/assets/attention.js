@@ -88,7 +88,7 @@ function row(concern) {
     h('span.sign', { role: 'img', 'aria-label': urgent ? 'Urgent' : 'Warning' }, '!'),
     h('p.what', {}, link?.startsWith('#/') ? h('a', { href: link }, text) : text),
     h('p.remedy', {}, `${remedy}: `,
-      h('code', {}, `node ${command}`, !command.endsWith('--help') && [' ', h('span.muted', {}, target)])),
+      h('code', {}, `mutirao ${command}`, !command.endsWith('--help') && [' ', h('span.muted', {}, target)])),
     occasion && h('button.link', { name: 'Dismiss', 'aria-label': `Dismiss: ${text}`, onclick: () => dismiss(concern) }, 'Dismiss'));
 }
 

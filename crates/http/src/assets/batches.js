@@ -116,7 +116,7 @@ export async function batchesPanel({ query }) {
       ['progress', progress, 'wide'],
       ['actions', batchButtons, 'tools'],
     ]) || hint('A batch is a set of jobs with a name. This starts one:', 'each', "--batch demo 'echo {}' ::: 1 2 3"),
-    isCut && h('p.muted', {}, `Each master shows its first ${MOST} by name. `, h('code', {}, 'node batch ls'), ' lists all.'));
+    isCut && h('p.muted', {}, `Each master shows its first ${MOST} by name. `, h('code', {}, 'mutirao batch ls'), ' lists all.'));
 }
 
 export async function queuesPanel() {

@@ -31,7 +31,7 @@ export async function guestsPanel(id) {
       ['memory', guest => bytes(guest.PEAK_MEMORY), 'short'],
       ['command', guest => h('code', {}, guest.COMMAND), 'wide'],
     ]),
-    more > 0 && h('p.muted', {}, `And ${count(more, 'other')}. `, h('code', {}, 'node job ls'), ' lists all.'));
+    more > 0 && h('p.muted', {}, `And ${count(more, 'other')}. `, h('code', {}, 'mutirao job ls'), ' lists all.'));
 }
 
 /** Draws the panel in the overview. */

@@ -81,7 +81,7 @@ function propose(verb, url) {
   const address = `${location.hostname}:${location.port || (location.protocol === 'https:' ? 443 : 80)}`;
   render($('action-title'), `${verb} ${url}`);
   render($('action-help'), help);
-  render($('command'), `node proxy ${action} ${quote(url)} --to ${quote(address)}${credentials(status.protected)}`);
+  render($('command'), `mutirao proxy ${action} ${quote(url)} --to ${quote(address)}${credentials(status.protected)}`);
   render($('outcome'));
   $('token-field').hidden = !status.protected;
   $('action-form').onsubmit = event => {

@@ -166,5 +166,5 @@ export async function jobsPanel({ name, subject: batch, query }, empty, masters)
     ]) || (chosen || scope ? h('p.empty', {}, `There are no ${chosen} jobs${scope}.`) : empty),
     jobs.length > rows && h('p.muted', {}, `These are the newest ${count(rows, 'job')}. `, rows < MOST_ROWS
       ? h('a', { href: address({ rows: String(2 * rows) }) }, 'Show more')
-      : [h('code', {}, 'node job ls'), ' lists all.']));
+      : [h('code', {}, 'mutirao job ls'), ' lists all.']));
 }

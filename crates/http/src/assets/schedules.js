@@ -46,7 +46,7 @@ function lastResult(lease) {
 function nextRun(lease) {
   // A few seconds are only the difference between two clocks.
   if (lease.TICK > cluster.now + 60) {
-    return h('p.error', {}, 'A clock was ahead. To continue now: ', h('code', {}, `node schedule reset ${quote(lease.NAME)}`));
+    return h('p.error', {}, 'A clock was ahead. To continue now: ', h('code', {}, `mutirao schedule reset ${quote(lease.NAME)}`));
   }
   if (!isCurrent(lease, lease.plan)) return h('span.error', {}, 'never: no process is running this schedule');
   const time = new Date(lease.plan?.NEXT_RUN * 1000).toLocaleString('en', { dateStyle: 'medium', timeStyle: 'medium', hourCycle: 'h23' });
@@ -81,6 +81,6 @@ addAskingView('schedules', async (_, memory) => {
         ['fence', lease => lease.FENCE, 'short'],
       ]) || hint('No lock is held. This holds one for a minute:', 'lock run', 'deploy -- sleep 60')),
     found.length >= MOST && h('p.muted', {}, `These are the first ${MOST} by name. `,
-      h('code', {}, 'node schedule ls'), ' and ', h('code', {}, 'node lock ls'), ' list all.'),
+      h('code', {}, 'mutirao schedule ls'), ' and ', h('code', {}, 'mutirao lock ls'), ' list all.'),
   ];
 });

@@ -27,7 +27,7 @@ export const credentials = needsToken => (needsToken ? ' --token-file my.token' 
 
 /** The beginning of a command that asks this master. `verb` is not quoted. */
 export function commandLine(verb, master = cluster.viewer) {
-  return `node ${verb} --to ${quote(addressOf(master))}${credentials(cluster.protected)}`;
+  return `mutirao ${verb} --to ${quote(addressOf(master))}${credentials(cluster.protected)}`;
 }
 
 export function command({ master, message: { TASK, ...job }, times, words: [verb, ...rest] }) {

@@ -310,7 +310,7 @@ impl LockCandidate {
                 self.outputs.push_back(CandidateOutput::Print(format!(
                     "the last run was started by a machine whose clock is {ahead} s ahead of this one; waiting until \
                      then, so that nothing runs twice. This clock was set back, or that of an earlier holder was \
-                     wrong. To continue now, run `node schedule reset {name}`"
+                     wrong. To continue now, run `mutirao schedule reset {name}`"
                 )));
             }
             return;

@@ -383,7 +383,7 @@ fn a_holder_whose_clock_is_set_back_says_once_why_it_waits_and_resumes_after_a_r
     let [CandidateOutput::Print(why)] = &feed(CandidateInput::Wake, 1000)[..] else {
         panic!("it does not say why it waits")
     };
-    assert!(why.contains("3599 s ahead") && why.contains("`node schedule reset job`"), "{why}");
+    assert!(why.contains("3599 s ahead") && why.contains("`mutirao schedule reset job`"), "{why}");
     let [CandidateOutput::Ask(renewal)] = &feed(CandidateInput::Wake, 4000)[..] else { panic!("it only renews") };
     feed(CandidateInput::Answered { request_id: renewal.id, answer: lease("me-0", 7, 996_404) }, 4010);
     let [CandidateOutput::Print(news), CandidateOutput::Ask(claim)] = &feed(CandidateInput::Wake, 6000)[..] else {

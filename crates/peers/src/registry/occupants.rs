@@ -116,7 +116,7 @@ impl Registry {
             let text = format!(
                 "refused {who} at {address}: a member of this cluster had that address, but this node belongs to another \
                  cluster: {why}. Nothing is shared with it. To merge the two clusters, give one master a new --peer in the \
-                 other cluster, or run `node member join`"
+                 other cluster, or run `mutirao member join`"
             );
             self.out.log(LogLevel::Warn, text);
         }

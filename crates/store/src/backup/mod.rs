@@ -62,7 +62,8 @@ pub struct BackupLabel {
 fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<BackupLabel> {
     let first = entries.next().and_then(Result::ok).filter(|entry| *entry.path_bytes() == *LABEL.as_bytes());
     let label = first.and_then(|entry| serde_json::from_reader(entry.take(MAX_METADATA_BYTES)).ok());
-    let label: serde_json::Value = label.ok_or_else(|| invalid("the file is not a backup from `node admin backup`"))?;
+    let label: serde_json::Value =
+        label.ok_or_else(|| invalid("the file is not a backup from `mutirao admin backup`"))?;
     if label["format"] != FORMAT {
         return Err(invalid(&format!("the backup has format {}; this version reads format {FORMAT}", label["format"])));
     }

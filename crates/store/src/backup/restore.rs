@@ -118,7 +118,7 @@ pub(crate) fn check_complete(dir: &Path, fresh: bool) -> Result<(), StateError> 
     if !file.exists() || (fresh && remove(&file).is_ok()) {
         return Ok(());
     }
-    Err(StateError::Damaged { file, what: "a restore was interrupted; run `node admin restore` again".to_owned() })
+    Err(StateError::Damaged { file, what: "a restore was interrupted; run `mutirao admin restore` again".to_owned() })
 }
 
 /// Imports the revoked tokens of states that a restore has replaced. Unreadable states are retried at the next start.

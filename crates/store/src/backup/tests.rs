@@ -179,7 +179,7 @@ fn no_master_starts_on_an_interrupted_restore_until_it_is_repeated() {
     fs::create_dir(path.join("restoring")).unwrap();
     fs::remove_dir_all(path.join("jobs")).unwrap();
     let error = lock(base.path()).unlock(None, false).unwrap_err();
-    assert!(error.to_string().contains("run `node admin restore` again"), "{error}");
+    assert!(error.to_string().contains("run `mutirao admin restore` again"), "{error}");
     restore(&lock(base.path()), &backup[..], None).unwrap();
     assert_eq!(BackupFixture::start(base.path(), None).recovered.jobs.len(), 1);
 }

@@ -250,7 +250,7 @@ impl Gaps {
     /// One message for each kind of missing jobs, with advice for the user. `cut` is not covered.
     #[doc(hidden)]
     pub fn describe(&self, batch: &str) -> Vec<String> {
-        let or_close = format!("or declare it complete with `node batch close {batch}`");
+        let or_close = format!("or declare it complete with `mutirao batch close {batch}`");
         let mut lines = Vec::new();
         if let Some(mark) = self.open.iter().min_by_key(|mark| mark.is_stopped) {
             let count = mark.jobs.map(|count| format!("{count} ")).unwrap_or_default();
@@ -286,7 +286,7 @@ impl Gaps {
         }
         for part in &self.elsewhere {
             lines.push(format!(
-                "batch `{batch}` is missing the jobs stored on master {}; if that master will not return, run: node batch close {batch}",
+                "batch `{batch}` is missing the jobs stored on master {}; if that master will not return, run: mutirao batch close {batch}",
                 quote(&part.master, 16)
             ));
         }

@@ -66,7 +66,7 @@ impl CommandSpec {
             (Some(_), None) if self.command.first().is_some_and(|program| !program.is_empty()) => {}
             (Some(_), None) => return wrong("command", "a list of strings, the program first"),
             (None, Some(Value::String(_))) => {}
-            (None, Some(_)) => return wrong("line", "a text"),
+            (None, Some(_)) => return wrong("line", "a string"),
             (Some(_), Some(_)) => return Err("PARAMS has both `command` and `line`; expected one of them".to_owned()),
             (None, None) => return Err("PARAMS has neither `command` nor `line`; expected one of them".to_owned()),
         }
@@ -76,7 +76,7 @@ impl CommandSpec {
             _ => return wrong("env", "an object of strings"),
         }
         match ["dir", "stdin"].into_iter().find(|key| self.specifies(key) && !self.source[key].is_string()) {
-            Some(key) => wrong(key, "a text"),
+            Some(key) => wrong(key, "a string"),
             None => Ok(()),
         }
     }
@@ -114,7 +114,7 @@ fn type_name(value: &Value) -> &'static str {
         Value::Null => "null",
         Value::Bool(_) => "true or false",
         Value::Number(_) => "a number",
-        Value::String(_) => "a text",
+        Value::String(_) => "a string",
         Value::Array(_) => "a list",
         Value::Object(_) => "an object",
     }

@@ -44,11 +44,11 @@ fn a_change_keeps_unknown_keys_and_stated_defaults() {
 #[test]
 fn the_error_names_the_invalid_member() {
     for (params, part) in [
-        (json!("ls"), "PARAMS is a text; expected an object"),
+        (json!("ls"), "PARAMS is a string; expected an object"),
         (json!({}), "neither `command` nor `line`"),
         (json!({"command": ["ls"], "line": "ls"}), "both `command` and `line`"),
         (json!({"command": null, "line": "ls"}), "both `command` and `line`"),
-        (json!({"command": "ls"}), "`command` is a text"),
+        (json!({"command": "ls"}), "`command` is a string"),
         (json!({"command": []}), "`command` is a list"),
         (json!({"command": [""]}), "`command` is a list"),
         (json!({"command": ["ls", 1]}), "`command` is a list"),
