@@ -55,8 +55,8 @@ Examples:
 This command never repeats a call whose answer was lost, because the call may
 have been executed. It follows up to three redirects of busy nodes.
 
-A result has at most 60 KiB. If shell.run prints more, the result has the end of
-the output, standard error says how much is missing, and the exit code is 1. To
+A result is limited to 60 KiB. If shell.run prints more, only the end is kept,
+standard error reports how much is missing, and the exit code is 1. To
 get all output:
   node submit --wait shell.run -- COMMAND";
 

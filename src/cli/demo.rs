@@ -36,7 +36,7 @@ pub(super) struct DemoArgs {
 #[derive(Args, Clone, Debug, PartialEq)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct ClusterArgs {
-    /// Number of masters, which know each other
+    /// Number of connected masters
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=9))]
     masters: u32,
 
@@ -105,7 +105,7 @@ The command exits when all jobs have finished and no loans remain. The exit
 code is 0 if all jobs succeeded, otherwise 1. All nodes stop with this command,
 even if it is killed.
 
-Web servers run until Ctrl-C, and are replaced if they end or freeze. SIGHUP
+Web servers run until Ctrl-C, and are replaced if they exit or hang. SIGHUP
 restarts them one by one without losing a request.";
 
 /// Any of these options chooses a cluster of web servers.
@@ -159,7 +159,7 @@ struct WebArgs {
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_duration_arg)]
     start_timeout: DurationArg,
 
-    /// Time for running requests to finish, and then for a server to end
+    /// Time for running requests to finish, and then for a server to exit
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_duration_arg)]
     grace: DurationArg,
 }
@@ -181,7 +181,7 @@ Examples:
 #[derive(Args, Debug)]
 #[command(after_long_help = SERVER_EXAMPLES)]
 pub(super) struct DemoServer {
-    /// Address to listen at
+    /// Address to listen on
     #[arg(long, env = "MUTIRAO_HOST", value_name = "IP", default_value = "127.0.0.1")]
     host: std::net::IpAddr,
 

@@ -11,7 +11,7 @@ use crate::cli::node_args::RequestArgs;
 pub(crate) enum SettingsCommand {
     /// Change a setting for all masters of the group
     Set {
-        /// Name of the setting; `node setting ls` lists them
+        /// Name of the setting; `mutirao setting ls` lists them
         #[arg(value_name = "NAME")]
         name: String,
 
@@ -34,7 +34,7 @@ pub(crate) enum SettingsCommand {
         #[arg(id = "setting", value_name = "NAME")]
         name: Option<String>,
 
-        /// Read this node's own copy, which may be out of date, instead of asking the majority
+        /// Read this node's own copy, which may be out of date, without consulting the others
         #[arg(long)]
         local: bool,
 

@@ -13,13 +13,13 @@ use crate::cli::output::command_output::OutputStyle;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashCommand {
-    /// List the old versions, with where they were and where they are
+    /// List old file versions with their original and current paths
     Ls {
         /// Print the list as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Delete all old versions; what has replaced them can then not be undone
+    /// Delete all old file versions; undo can no longer restore them
     Empty,
 }
 

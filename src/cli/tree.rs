@@ -17,7 +17,7 @@ use super::{
 
 #[derive(Debug, Subcommand)]
 pub(super) enum RootCommand {
-    /// Start a lab in the background, or change this machine's options
+    /// Start or reconfigure a lab: a secured background master and worker
     Up(lab::up::UpArgs),
     /// Stop this machine's master and worker, keeping their data
     Down(lab::leave::LeaveArgs),
@@ -25,9 +25,9 @@ pub(super) enum RootCommand {
     Invite(lab::invite::InviteArgs),
     /// Join a lab with an invitation
     Join(lab::join::JoinArgs),
-    /// Start a master, which accepts jobs and assigns them to its workers
+    /// Run only a master, in the foreground; to start a lab, use `up`
     Master(Box<node::options::RunArgs>),
-    /// Start a worker, which runs a master's jobs
+    /// Run only a worker, in the foreground; to join a lab, use `join`
     Worker(Box<node::worker::WorkerArgs>),
     /// Show heartbeats, an election and lending on this machine
     Demo(demo::DemoArgs),
@@ -35,11 +35,11 @@ pub(super) enum RootCommand {
     Status(status::StatusArgs),
     /// Monitor the whole cluster in the terminal
     Top(top::TopArgs),
-    /// Explain the state of a job, worker or peer, or list recent decisions
+    /// Explain why a job or batch waits or failed, or a worker is idle
     Why(why::WhyArgs),
     /// Search finished jobs, loans, elections and failures on all masters
     History(history::HistoryArgs),
-    /// Diagnose network, clock and secret problems of a node and its peers
+    /// Check connections, credentials, clocks, disks, the sandbox and Slurm
     Doctor(doctor::DoctorArgs),
     /// Submit a job, or a file of jobs
     Submit(submit::SubmitArgs),
@@ -110,7 +110,7 @@ pub(super) enum JobCommand {
     Show(job::show::ResultArgs),
     #[command(flatten)]
     Change(job::change::ChangeCommand),
-    /// Restore the local files that saving a job has changed
+    /// Restore the local files that a job's outputs replaced
     Undo(undo::JobUndoArgs),
 }
 
@@ -140,7 +140,7 @@ pub(super) enum ScheduleCommand {
     #[command(mut_group("schedule", |times| times.required(true)), mut_arg("wait", |wait| wait.hide(true)))]
     #[command(after_long_help = lock::run::SCHEDULE_HELP)]
     Run(lock::run::HolderArgs),
-    /// Resume a schedule after a clock that was ahead has claimed a run in the future
+    /// Unblock a schedule after a wrong clock recorded a run in the future
     Reset(lock::lease::ResetArgs),
 }
 
@@ -189,7 +189,7 @@ pub(super) struct Proxy {
 enum ProxyCommand {
     #[command(flatten)]
     Backend(proxy::backend::BackendCommand),
-    /// Write the registered backends as a section for nginx or HAProxy
+    /// Export the registered backends as nginx or HAProxy configuration
     Export(proxy::export::ExportArgs),
 }
 
@@ -221,16 +221,16 @@ pub(super) enum ClassCommand {
     Check(class::check::ClassCheckArgs),
     /// Act as a master or worker to develop your own program against
     Partner(class::partner::PartnerArgs),
-    /// Manage the team manifests of 2026/2
+    /// Manage the 2026/2 course's manifests
     #[command(subcommand)]
     Manifest(class::course::manifest::ManifestCommand),
-    /// Send tasks at a fixed rate to any master of 2026/2
+    /// Send tasks at a fixed rate to a 2026/2 course master
     Generate(class::course::generate::GenerateArgs),
     /// Time the same tasks locally, with and without a borrowed worker
     Compare(class::course::generate::CompareArgs),
     /// Show the reports of a class's masters on one dashboard
     Supervisor(class::supervisor::SupervisorArgs),
-    /// Receive, check and show the reports of a class of 2026/2
+    /// Receive, check and show a 2026/2 class's reports
     #[command(mut_arg("port", |port| port.default_value("9100")))]
     #[command(after_long_help = "Examples:\n  node class collector --host 0.0.0.0 --insecure --output-dir reports")]
     Collector(class::supervisor::SupervisorArgs),
@@ -242,7 +242,7 @@ pub(super) enum ClassCommand {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ToolCommand {
-    /// Send lines to a node and print its responses
+    /// Send JSON lines to a node and print its responses
     Send(tool::send::SendArgs),
     /// Connect a program to a master through standard input and output
     Bridge(tool::bridge::BridgeArgs),

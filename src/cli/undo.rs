@@ -36,7 +36,7 @@ pub(crate) struct BatchUndoArgs {
 /// Options of `node job undo`.
 #[derive(Args, Debug)]
 pub(crate) struct JobUndoArgs {
-    /// Id of the job, as printed by `node submit`
+    /// Id of the job, as printed by `submit`
     #[arg(value_name = "JOB_ID", value_parser = parse_job_id)]
     job_id: JobId,
 

@@ -34,7 +34,7 @@ pub(crate) enum ValuesCommand {
     /// Set a value that all masters share
     #[command(name = "set")]
     Publish {
-        /// 1 to 128 bytes, such as app/colour
+        /// Key of 1 to 128 bytes, such as app/colour
         #[arg(value_parser = parse_key)]
         key: String,
 
@@ -56,7 +56,7 @@ pub(crate) enum ValuesCommand {
     /// Print a shared value; a pipe or file gets its exact bytes
     #[command(name = "show")]
     Read {
-        /// The key; `node value ls` lists them
+        /// The key; `mutirao value ls` lists them
         #[arg(value_parser = parse_key)]
         key: String,
 
@@ -65,7 +65,7 @@ pub(crate) enum ValuesCommand {
     },
     /// Delete a shared value
     Rm {
-        /// The key; `node value ls` lists them
+        /// The key; `mutirao value ls` lists them
         #[arg(value_parser = parse_key)]
         key: String,
 

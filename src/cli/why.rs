@@ -35,8 +35,8 @@ pub(crate) struct WhyArgs {
     #[command(flatten)]
     to: ToArgs,
 
-    /// A job, batch, worker, peer, member, neighbour, loan, lock or app, by any name or id that another command
-    /// prints. Without it the latest decisions are listed
+    /// A job, batch, worker, peer, member, neighbour, loan, lock or app, by any name or id that another command prints.
+    /// If omitted, list the master's latest decisions
     #[arg(value_name = "JOB|WORKER|PEER|LOAN")]
     what: Option<String>,
 

@@ -21,16 +21,16 @@ const MIN_SHARE: f64 = 0.01;
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
 pub enum Algorithm {
-    /// Each in turn, whatever its weight
+    /// Each backend in turn, ignoring weights
     #[default]
     RoundRobin,
     /// The one with the fewest running requests
     LeastConnections,
     /// Always the same one for a client's address
     IpHash,
-    /// Each in turn, as often as its weight says
+    /// Each backend in turn, in proportion to its weight
     Weighted,
-    /// Mostly those with a low score in the registry, or else with a low latency
+    /// Prefer backends with a low reported load, or else with a low latency
     LeastScore,
     /// The less busy of two random ones
     P2c,

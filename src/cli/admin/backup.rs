@@ -28,7 +28,7 @@ use crate::cli::{exit, lab, path};
     after_long_help = "Examples:\n  node admin backup ana.tar\n  node admin backup rui.tar --to 192.168.0.12:9101"
 )]
 pub(crate) struct BackupArgs {
-    /// The backup, which only you can read. An existing file is replaced when the new one is complete
+    /// File to write, readable only by you. An existing file is replaced when the new one is complete
     #[arg(value_name = "FILE", value_parser = path::parser())]
     file: PathBuf,
 
@@ -53,7 +53,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, env = "NODE_PORT", value_name = "PORT")]
     port: Option<u16>,
 
-    /// The --data-dir with which the master will be started, or that of `node up` for a lab
+    /// The --data-dir with which the master will be started, or that of `mutirao up` for a lab
     #[arg(long, env = "NODE_DATA_DIR", value_name = "DIR", value_parser = path::parser())]
     data_dir: Option<PathBuf>,
 

@@ -22,7 +22,7 @@ pub(crate) struct CertArgs {
     #[arg(value_name = "HOST[,HOST]", default_value = "localhost", value_parser = parse_hosts)]
     masters: Vec<Hosts>,
 
-    /// Directory of the files. If it has a CA already, that one signs the new certificates
+    /// Output directory. If it already contains a CA, that CA signs the new certificates
     #[arg(long, value_name = "DIR", default_value = "certs", value_parser = path::parser())]
     dir: PathBuf,
 

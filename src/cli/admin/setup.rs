@@ -49,8 +49,9 @@ Examples:
   node admin setup cluster --worker 10.0.0.7   adds a machine later
   node admin setup cluster --renew             before the tokens expire
 
-It contacts no machine, and prints three commands for each. They need Linux with
-systemd. Keep DIR private, and keep a copy: it has the secret and the CA's key.";
+This only writes DIR and prints three installation commands for each machine.
+The machines need Linux with systemd. Keep DIR private and back it up, because
+it contains the secret and the CA's key.";
 
 /// Options of `node admin setup`.
 #[derive(Args, Debug)]

@@ -91,11 +91,11 @@ pub(crate) struct TokenArgs {
 /// Options of `node admin revoke`.
 #[derive(Args, Debug)]
 pub(crate) struct RevokeArgs {
-    /// A name from `node invite --list`; or the file with the token to revoke, or - for standard input
+    /// A name from `mutirao invite --list`; or the file with the token to revoke, or - for standard input
     #[arg(value_name = "NAME|FILE", required_unless_present = "id", value_parser = path::parser())]
     file: Option<PathBuf>,
 
-    /// Id of the token (its claim jti), instead of FILE
+    /// Id of the token (its jti claim), instead of FILE
     #[arg(long, value_name = "ID", conflicts_with = "file")]
     id: Option<String>,
 

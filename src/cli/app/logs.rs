@@ -42,7 +42,7 @@ pub(crate) struct LogsArgs {
     #[arg(long, value_name = "INDEX")]
     index: Option<u32>,
 
-    /// Begin with the last lines only
+    /// Start with only this many recent lines
     #[arg(long, value_name = "COUNT")]
     tail: Option<usize>,
 

@@ -38,7 +38,7 @@ const FIXED_PORT_HINT: &str = "a program that always listens on the same port ne
 #[derive(Args, Debug)]
 #[command(mut_arg("json", |arg| arg.help("Print a line of JSON with the state of each app")))]
 pub(crate) struct AppChangeArgs {
-    /// Return as soon as the group has stored the change
+    /// Exit as soon as the change is stored
     #[arg(long, short)]
     detach: bool,
 
@@ -93,7 +93,7 @@ pub(crate) enum AppCommand {
     /// Make the running apps match a file, and show the changes
     #[command(after_long_help = APPLY_HELP)]
     Apply {
-        /// The apps (TOML)
+        /// TOML file that defines the apps
         #[arg(value_parser = path::parser())]
         file: PathBuf,
 
@@ -136,7 +136,7 @@ with --input. It must stay in the foreground. Each instance gets PORT,
 MUTIRAO_INDEX and MUTIRAO_FENCE in its environment.
 
 The command waits until all instances are ready. The exit code is 1 if one fails
-or an update is rolled back, and 6 if no worker takes them. The group keeps
+or an update is rolled back, and 6 if no worker can run them. The cluster keeps
 trying until `node app rm`.";
 
 const APPLY_HELP: &str = "\

@@ -47,7 +47,7 @@ pub(crate) struct AppSettingsArgs {
     #[serde(deserialize_with = "path::toml_list")]
     input: Option<Vec<PathBuf>>,
 
-    /// Working directory on the workers [default: that with the inputs, or else that of each worker]
+    /// Working directory on the workers [default: the directory with the inputs, or else the worker's own]
     #[arg(long, value_name = "DIR")]
     dir: Option<String>,
 

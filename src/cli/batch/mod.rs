@@ -94,7 +94,7 @@ pub(crate) enum BatchCommand {
         /// Save each job's results in DIR/JOB_ID; the files are stdout, stderr, exit, status and command
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
-        /// Download the --output files of `node each` here. This is the default in the directory from which the jobs
+        /// Download the --output files of `mutirao each` here. This is the default in the directory from which the jobs
         /// were submitted with --detach
         #[arg(long, conflicts_with = "table")]
         save: bool,

@@ -35,17 +35,16 @@ pub(crate) struct ClassCheckArgs {
     /// Cases such as S2-CT01, or groups such as S2 and R [default: all of the role and generation]
     #[arg(value_name = "CASE")]
     cases: Vec<String>,
-    /// Role of the checked program: a master towards its workers, a worker, or a master towards its peers [default:
-    /// master and peer]
+    /// Role to check: master (serving workers), worker, or peer (talking to other masters) [default: master and peer]
     #[arg(long = "as", value_name = "ROLE")]
     role: Option<CheckedRole>,
-    /// Generation of the protocol
+    /// Course protocol version
     #[arg(long, value_name = "NAME", default_value = "auto")]
     generation: CheckedGeneration,
     /// List the cases instead of running them
     #[arg(long)]
     list: bool,
-    /// Print the manifest of 2026/2 by which a master knows the checker as its --neighbour
+    /// Print a 2026/2 manifest that introduces the checker's --neighbour to a master
     #[arg(long, requires = "neighbour")]
     print_manifest: bool,
     /// Listen here as a neighbour that the checked master is configured with; can be repeated
@@ -54,7 +53,7 @@ pub(crate) struct ClassCheckArgs {
     /// Listen here as the supervisor or collector that the checked master reports to
     #[arg(long, alias = "collector", value_name = "HOST:PORT", value_parser = parse_socket_address)]
     supervisor: Option<SocketAddr>,
-    /// UDP port on which the checked master answers searches, or the checked worker searches
+    /// UDP port on which the checked master or worker does discovery
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     discovery: Option<u16>,
     /// Port on which the checked master serves workers, if that is not the port of HOST:PORT
@@ -63,16 +62,16 @@ pub(crate) struct ClassCheckArgs {
     /// Time limit for an answer
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_timeout)]
     timeout: Duration,
-    /// Time limit for what the program does by itself, such as to connect, report or release a worker
+    /// How long to wait for the program to connect, report or release a worker on its own
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_timeout)]
     wait: Duration,
     /// Time limit for the whole check [default: 3m, or six times a longer --within or --timeout]
     #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
     time_limit: Option<Duration>,
-    /// The same number gives the same ids [default: random]
+    /// Random seed for the generated ids [default: random]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
-    /// Form of the report
+    /// Report format
     #[arg(long, alias = "output", value_name = "FORM", default_value = "text")]
     format: CheckReportFormat,
     /// Language of the report

@@ -17,7 +17,7 @@ use crate::cli::exit;
 #[command(after_long_help = "Examples:\n  node class partner --generation 2026-1 --port 5000 --rude\n  \
                              node class partner --generation 2026-1 --master 127.0.0.1:5000")]
 pub(crate) struct PartnerArgs {
-    /// Generation of the protocol: seed, 2025-2, 2026-1 or 2026-2
+    /// Course protocol version: seed, 2025-2, 2026-1 or 2026-2
     #[arg(long, value_name = "NAME", hide_possible_values = true)]
     generation: CheckedGeneration,
     /// Be a worker of this master [default: be a master]
@@ -32,7 +32,7 @@ pub(crate) struct PartnerArgs {
     /// A master that gets heartbeats and requests for help; can be repeated
     #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse_user_input)]
     peer: Vec<Address>,
-    /// Tasks at the start, at most 10000. The master borrows above 10 and lends at 3 or fewer
+    /// Initial tasks, at most 10000. The master borrows above 10 and lends at 3 or fewer
     #[arg(long, value_name = "COUNT", default_value = "10", value_parser = value_parser!(u32).range(..=10_000))]
     tasks: u32,
     /// Name in messages [default: the address of a master, a random id for a worker]
@@ -44,11 +44,11 @@ pub(crate) struct PartnerArgs {
     /// Wait this long before each message
     #[arg(long, value_name = "SECONDS", default_value = "0")]
     slow: DurationArg,
-    /// Misbehave now and then, in these ways or in all
+    /// Inject occasional protocol faults of these kinds, or of all kinds
     #[arg(long, value_name = "WAYS", num_args = 0..=1, value_delimiter = ',')]
     #[arg(default_missing_value = "split,join,duplicate,fields,drop")]
     rude: Vec<Misbehaviour>,
-    /// Chooses the messages that --rude affects
+    /// Random seed that selects the messages for --rude
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     seed: u64,
     /// Exit abruptly after sending this many messages

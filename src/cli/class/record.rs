@@ -23,7 +23,7 @@ const MAX_KEPT_BYTES: usize = 32 << 20;
   node class record --port 9102 --to 127.0.0.1:9101 --output talk.ndjson
   node class record --read talk.ndjson --diagram svg > talk.svg")]
 pub(crate) struct ListenArgs {
-    /// The server to which connections are passed on
+    /// Server to forward connections to
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "read", value_parser = Address::parse_user_input)]
     to: Option<Address>,
     /// TCP port that clients call instead of the server; 0 picks a free port
@@ -44,7 +44,7 @@ pub(crate) struct ListenArgs {
     /// Format of the sequence diagram
     #[arg(long, value_name = "FORM", default_value = "text")]
     diagram: DiagramFormat,
-    /// Do not fold repeats, and draw who closes each connection
+    /// Also draw repeated messages and closed connections
     #[arg(long)]
     all: bool,
 }

@@ -20,7 +20,7 @@ use crate::cli::{exit, path};
   node class replay talk.ndjson --to 127.0.0.1:9101
   node class replay talk.ndjson --port 9101 --client W-1")]
 pub(crate) struct ReplayArgs {
-    /// A file that `node class record` has written
+    /// A recording from `class record`
     #[arg(value_parser = path::parser())]
     file: PathBuf,
     /// Play the client, against this server
@@ -38,17 +38,17 @@ pub(crate) struct ReplayArgs {
     /// The recorded server [default: the first of that client]
     #[arg(long, value_name = "NAME")]
     server: Option<String>,
-    /// Play only this connection of the two; can be repeated
+    /// Replay only this connection; can be repeated
     #[arg(long, value_name = "NUMBER")]
     conn: Vec<u64>,
-    /// How much longer than in the recording the program may take for a line
+    /// Time allowed for each line, in addition to the recorded delay
     #[arg(long, value_name = "SECONDS", default_value = "5")]
     #[arg(value_parser = DurationArg::within(Duration::from_millis(1), Duration::from_secs(3600), "1ms to 1h"))]
     timeout: DurationArg,
     /// Keep the recorded pauses, up to a minute each
     #[arg(long)]
     pace: bool,
-    /// Also count other values, further keys and further lines as differences
+    /// Also report changed values, extra keys and extra lines
     #[arg(long)]
     strict: bool,
 }

@@ -67,7 +67,7 @@ pub(crate) struct EachArgs {
     #[arg(long, value_parser = super::submit::work::shell_parser())]
     shell: Option<Shell>,
 
-    /// Submit the jobs, print the batch name and exit; `node batch results` downloads the --output files later
+    /// Submit the jobs, print the batch name and exit; `mutirao batch results` downloads the --output files later
     #[arg(long, conflicts_with_all = ["results", "keep_order", "jobs", "halt"])]
     detach: bool,
 
@@ -131,7 +131,7 @@ if any job failed; with --halt it follows GNU parallel.
 
 After Ctrl-C the accepted jobs keep running. To resume, run the same command
 within 20 hours (or later, with --batch and --input): it submits the remaining
-jobs and prints all outputs. To stop the jobs, use node batch cancel.";
+jobs and prints all outputs. To stop the jobs, use `node batch cancel`.";
 
 /// An iterator over the inputs, in order. It ends after the first error.
 type InputIter = Box<dyn Iterator<Item = Result<EachInput, String>> + Send>;

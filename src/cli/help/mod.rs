@@ -84,7 +84,7 @@ fn options(name: ProgramName) -> Command {
         .override_usage(format!("{name} [OPTIONS]"))
         .after_help(format!(
             "Each option can also be set by an environment variable (NODE_PORT for --port), or\n\
-             by a key in the file from --config. {name} master --help says more."
+             by a key in the file from --config. See {name} master --help for details."
         ))
 }
 
@@ -97,10 +97,10 @@ pub(super) fn visible_subcommands(command: &Command) -> Vec<&Command> {
 
 /// Part of the man page before the options.
 pub(super) fn long_about() -> &'static str {
-    "A master of mutirão: it accepts jobs, distributes them to its workers, and monitors its peers. It keeps a registry \
-     of the state, round-trip time and load of each peer. It listens on one TCP port, and clients can query it with lines \
-     of JSON.\n\n\
-     Without a subcommand, a master runs until Ctrl-C or SIGTERM, and tells its peers that it is leaving. A second Ctrl-C stops \
+    "mutirão runs jobs across your machines, and borrows idle workers from neighbouring labs. The subcommand `up` \
+     starts a lab in the background. Its master accepts jobs, assigns them to workers, and monitors its peers. A master \
+     listens on one TCP port, and clients can query it with lines of JSON.\n\n\
+     Without a subcommand, a standalone master runs until Ctrl-C or SIGTERM, and then notifies its peers. A second Ctrl-C stops \
      it immediately."
 }
 
@@ -210,9 +210,10 @@ pub(super) fn describe(name: ProgramName, path: &str, command: &mut Command) {
     let subcommand_examples =
         || format!("Examples:{}", visible_subcommands(command).into_iter().filter_map(first_of).collect::<String>());
     let own = command.get_after_long_help().map(ToString::to_string);
-    let text = own.or_else(|| examples(path)).unwrap_or_else(subcommand_examples);
-    let mut text =
-        text.replace("  node ", &format!("  {} ", name.as_str())).replace("| node ", &format!("| {} ", name.as_str()));
+    let mut text = own.or_else(|| examples(path)).unwrap_or_else(subcommand_examples);
+    for before in ["  ", "| ", "`"] {
+        text = text.replace(&format!("{before}node "), &format!("{before}{} ", name.as_str()));
+    }
     if path == "master" {
         text += &format!("\n\n{}", reference(name));
     }

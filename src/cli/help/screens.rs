@@ -83,7 +83,7 @@ fn overview(tree: &Command, detail: HelpDetail) -> String {
         "\
 Run jobs across your machines, and borrow idle workers from neighbouring labs
 
-{usage} {name} <COMMAND>, or {name} [OPTIONS] to start a master
+{usage} {name} <COMMAND>, or {name} [OPTIONS] to run a standalone master
 
 {examples}
   {name} up                        start a lab on this machine
@@ -94,7 +94,7 @@ Run jobs across your machines, and borrow idle workers from neighbouring labs
 ",
         usage = heading("Usage"),
         examples = heading("Examples"),
-        options = table("Common options of a master", &options),
+        options = table("Common options of a standalone master", &options),
     )
 }
 
@@ -221,6 +221,29 @@ mod tests {
             !fits || !screen.contains("\nExamples:\n  mutirao ")
         });
         assert!(screens.is_empty(), "{}", screens.join("\n=====\n"));
+    }
+
+    #[test]
+    fn no_help_screen_or_man_page_of_mutirao_shows_a_node_command() {
+        let mut texts = Vec::new();
+        for detail in [HelpDetail::Short, HelpDetail::Long] {
+            let mut tree = install(crate::cli::command(ProgramName::Mutirao), detail);
+            let mut render = |_: &str, command: &mut Command| {
+                let mut page = Vec::new();
+                clap_mangen::Man::new(command.clone()).render(&mut page).unwrap();
+                texts.push(String::from_utf8(page).unwrap().replace("\\-", "-"));
+                texts.extend([command.render_help().to_string(), command.render_long_help().to_string()]);
+            };
+            render("", &mut tree);
+            visit_commands("", &mut tree, CommandScope::All, &mut render);
+        }
+        assert!(texts.len() > 500, "{}", texts.len());
+        let commands = GROUPS.map(|(_, _, words)| words).concat();
+        for text in texts {
+            let words: Vec<&str> = text.split_whitespace().map(|word| word.trim_matches(['`', '\''])).collect();
+            let is_command = |pair: &[&str]| pair[0] == "node" && commands.contains(&pair[1]);
+            assert!(!words.windows(2).any(is_command) && !text.contains("node --"), "{text}");
+        }
     }
 
     #[test]

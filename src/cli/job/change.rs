@@ -39,12 +39,12 @@ pub(crate) struct JobChangeArgs {
 pub(crate) enum ChangeCommand {
     /// Cancel a job
     Cancel(JobChangeArgs),
-    /// Put a waiting job aside until it is retried
+    /// Hold a waiting job until it is retried
     Bury(JobChangeArgs),
     /// Retry a failed or buried job, optionally with new limits or inputs
     #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only this master's jobs")))]
     Kick {
-        /// Id of the job, as printed by `node submit`
+        /// Id of the job, as printed by `submit`
         #[arg(value_name = "JOB_ID", required_unless_present_any = ["key", "all"], value_parser = parse_job_id)]
         job_id: Option<JobId>,
 

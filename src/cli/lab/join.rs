@@ -30,8 +30,8 @@ use super::usage;
 /// Options of `node join`.
 #[derive(Args, Debug)]
 pub(crate) struct JoinArgs {
-    /// The invitation printed by `node invite`; use - to read it from standard input. An address alone means
-    /// `member join`
+    /// The invitation printed by `mutirao invite`; use - to read it from standard input. An address alone means `member
+    /// join`
     #[arg(value_name = "HOST:PORT/CODE")]
     invitation: String,
 

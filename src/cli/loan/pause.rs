@@ -32,7 +32,7 @@ const GUEST_STOP_TIMEOUT: Duration = Duration::from_secs(70);
 /// Options of `node loan pause`.
 #[derive(Args, Debug)]
 pub(crate) struct PauseArgs {
-    /// How long, in seconds or as 30m, 2h, 7d [default: until `node loan resume`]
+    /// How long, in seconds or as 30m, 2h, 7d [default: until `mutirao loan resume`]
     #[arg(value_name = "TIME", value_parser = parse_end)]
     end: Option<Timestamp>,
 }

@@ -24,7 +24,7 @@ use crate::cli::output::table::{self, TableColumns};
 /// Options of `node lock ls` and `node schedule ls`.
 #[derive(Args, Debug)]
 pub(crate) struct LeaseListArgs {
-    /// Read this node's own copy, which may be out of date, instead of asking the majority
+    /// Read this node's own copy, which may be out of date, without consulting the others
     #[arg(long)]
     local: bool,
 
@@ -35,7 +35,7 @@ pub(crate) struct LeaseListArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Print the node's answers, with SCHEDULE, NEXT_RUN and LAST_RUN added to each schedule
+    /// Print the JSON responses, with SCHEDULE, NEXT_RUN and LAST_RUN added to each schedule
     #[arg(long)]
     json: bool,
 }

@@ -19,7 +19,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(366 * 86_400);
 #[command(group = ArgGroup::new("schedule").args(["every", "at", "cron"]).multiple(true))]
 #[command(group = ArgGroup::new("calendar").args(["at", "cron"]).multiple(true).conflicts_with("every"))]
 pub(crate) struct HolderArgs {
-    /// Name of the lock or schedule, 1 to 64 bytes. Only one of all processes that use the same name runs its command
+    /// Name of the lock or schedule, 1 to 64 bytes. Processes that use the same name run their commands one at a time
     #[arg(value_name = "NAME")]
     name: NameArg,
 
@@ -90,7 +90,7 @@ The command inherits the environment and the standard streams of this process,
 and gets its signals (INT, TERM, HUP, QUIT, USR1, USR2). The exit code is that
 of the command, or 128 plus the number of the signal that killed it. 127 means
 that the command does not exist, 126 that it cannot be run. When the command
-ends, its remaining child processes are stopped and the lock is released. The
+exits, its remaining child processes are stopped and the lock is released. The
 next waiting process then runs its command.
   MUTIRAO_LEASE    name of the lock
   MUTIRAO_FENCE    fencing token, which increases with each grant
@@ -105,7 +105,7 @@ killed or stopped. An election among the masters does not restart the command,
 unless it is slow and the TTL is below 3 s.
 
 Unless this process is root, it cannot stop a command that changes its user
-(sudo, su). In this case it warns, holds the lock until the command has ended,
+(sudo, su). In this case it warns, holds the lock until the command has exited,
 and starts no second one. Start this process as that user instead. Work that the
 command starts elsewhere (docker run, ssh, systemd-run) must end with the
 command.
@@ -140,7 +140,7 @@ end of the gap. A repeated time runs only the first time. Expressions whose
 minute or hour begins with * follow real time instead. Give --zone if the
 machines are in different zones, since each holder would use its own.
 
-Runs are due by the clock of the holder. If that clock is ahead, runs
+The lock holder's clock decides when a run is due. If that clock is ahead, runs
 start early, and the next holder waits until its own clock has caught up. The
 leading master rejects runs that are more than an hour ahead of its own clock,
 and drops such runs if they were recorded before.";

@@ -28,7 +28,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 pub(crate) struct ControlArgs {
-    /// Name or id, as printed by `node member ls`
+    /// Name or id, as printed by `member ls`
     #[arg(value_parser = |text: &str| ServerId::new(text).ok_or("expected the name or id of a worker or master"))]
     worker: ServerId,
 
@@ -52,7 +52,7 @@ pub(crate) enum ControlCommand {
               default_missing_value = WaitLimit::FOR_EVER)]
         wait: Option<WaitLimit>,
     },
-    /// Return a drained member, or a worker whose jobs failed, to service
+    /// Let a drained member or a quarantined worker accept jobs again
     #[command(mut_arg("worker", |arg| arg.value_name("WORKER|MASTER")))]
     Resume(ControlArgs),
     /// `loan end`.

@@ -44,11 +44,11 @@ pub(crate) struct MemberListArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Only the workers that offer this service, and the masters that offer it themselves or through their workers
+    /// List only members that offer this service, including masters whose workers offer it
     #[arg(long, value_name = "NAME", value_parser = parse_service)]
     service: Option<ServiceName>,
 
-    /// Print status, place and name of each member, and a line for each change until Ctrl-C
+    /// Print status, location and name of each member, and a line for each change until Ctrl-C
     #[arg(long, conflicts_with = "json")]
     follow: bool,
 

@@ -38,14 +38,14 @@ pub(crate) struct NodesArgs {
     #[arg(long, conflicts_with = "json")]
     watch: bool,
 
-    /// Print the answers to NODES unchanged; they leave out the asked node
+    /// Print the raw NODES responses; they omit the queried node
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct ResolveArgs {
-    /// A service of web servers, else a service of masters, else the name of a master
+    /// Name of a web service, a job service or a master, tried in that order
     name: String,
 
     #[command(flatten)]

@@ -66,7 +66,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     pub(crate) insecure: Option<bool>,
 
-    /// Gossip over TCP only, which is slower. Otherwise a master also uses the UDP port with the number of --port
+    /// Exchange peer status over TCP only, which is slower. By default, a master also uses UDP on --port
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     pub(crate) no_udp: Option<bool>,
 
@@ -104,7 +104,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_enum, value_name = "WHO", help_heading = "Loans")]
     pub(crate) lend: Option<LendTo>,
 
-    /// Number of workers that are never lent [default: 1]. The default applies only to whole workers
+    /// Number of workers that are never lent [default: 1]. Unless set explicitly, it does not apply to lending single
+    /// slots
     #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = option_types::parse_count)]
     pub(crate) keep: Option<u32>,
 
@@ -112,8 +113,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = option_types::parse_count)]
     pub(crate) cap: Option<u32>,
 
-    /// Delay between loans to the same borrower; also applies after workers are returned [default: 5]. The default
-    /// applies only to whole workers
+    /// Delay between loans to the same borrower; also applies after workers are returned [default: 5]. Unless set
+    /// explicitly, it does not apply to lending single slots
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) cooldown: Option<DurationArg>,
 
@@ -139,8 +140,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
     pub(crate) group: Option<NameArg>,
 
-    /// Number of masters needed to form a group; 1 to 5, and they must see each other [default: none; without peers at
-    /// once, otherwise after --timeout]
+    /// Number of masters needed to form a group; 1 to 5, and they must see each other [default: none; a group forms
+    /// after --timeout, or immediately without peers]
     #[arg(long, value_name = "COUNT", help_heading = "Identity and state", value_parser = option_types::parse_count)]
     pub(crate) expect: Option<u32>,
 
@@ -163,20 +164,20 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "BOOL", help_heading = "Identity and state")]
     pub(crate) ephemeral: Option<bool>,
 
-    /// Queue length above which the node is saturated [default: 100]
+    /// Queue length above which the master is overloaded (saturated) [default: 100]
     #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = option_types::parse_jobs)]
     pub(crate) capacity: Option<u64>,
 
-    /// Queue length below which saturation ends [default: 60 % of --capacity]
+    /// Queue length below which the master is no longer overloaded [default: 60 % of --capacity]
     #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = option_types::parse_jobs)]
     pub(crate) release: Option<u64>,
 
-    /// Delay before saturation starts or ends; the queue must stay above --capacity, or below --release, for this long
-    /// [default: 2]
+    /// Delay before the overloaded state changes; the queue must stay above --capacity, or below --release, for this
+    /// long [default: 2]
     #[arg(long, value_name = "SECONDS", help_heading = "Load")]
     pub(crate) hold: Option<DurationArg>,
 
-    /// CPU load above which the node counts as hot; 0 turns the check off [default: 70]
+    /// CPU use, in percent, above which the node reports high CPU load; 0 turns the check off [default: 70]
     #[arg(long, value_name = "PERCENT", help_heading = "Load")]
     pub(crate) cpu_threshold: Option<Percent>,
 
@@ -222,7 +223,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = option_types::parse_jobs)]
     pub(crate) keep_results: Option<u64>,
 
-    /// How long results are kept; those of batches and buried jobs ten times as long [default: 24h]
+    /// How long results are kept; ten times as long for batches and for jobs that ran out of attempts [default: 24h]
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
     pub(crate) keep_for: Option<DurationArg>,
 
@@ -231,16 +232,16 @@ pub(crate) struct RunArgs {
     #[serde(deserialize_with = "path::toml")]
     pub(crate) services: Option<PathBuf>,
 
-    /// Enable shell.run for `node call`; any client can then run any command here. Jobs never run on a master: they
+    /// Enable shell.run for `mutirao call`; any client can then run any command here. Jobs never run on a master: they
     /// need a worker with --allow-exec
     #[arg(long, value_name = "BOOL", help_heading = "Services")]
     pub(crate) allow_exec: Option<bool>,
 
-    /// Answer workers that search for a master by UDP, on this port [default without a number: 5000]
+    /// Let workers discover this master on this UDP port [default without a number: 5000]
     #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) discovery: Option<DiscoveryArg>,
 
-    /// Supervisor to report to every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http:// a POST
+    /// Class supervisor to report to every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http:// a POST
     #[arg(long, value_name = "[tcp://|tls://]HOST:PORT", help_heading = "Supervisor")]
     pub(crate) supervisor: Option<SupervisorArg>,
 
@@ -267,7 +268,7 @@ pub(crate) struct RunArgs {
     #[serde(deserialize_with = "path::toml")]
     pub(crate) mqtt_ca: Option<PathBuf>,
 
-    /// Certificate (PEM) to show to the broker
+    /// Certificate (PEM) to present to the broker
     #[arg(long, value_name = "FILE", help_heading = "MQTT", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     pub(crate) mqtt_cert: Option<PathBuf>,
@@ -296,7 +297,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "BOOL", help_heading = "MQTT")]
     pub(crate) mqtt_switches: Option<bool>,
 
-    /// A worker that is gone and not drained is removed from Home Assistant after this time [default: 24h]
+    /// Remove a disconnected worker from Home Assistant after this time, unless it is drained [default: 24h]
     #[arg(long, value_name = "SECONDS", help_heading = "MQTT")]
     pub(crate) mqtt_forget: Option<DurationArg>,
 
@@ -304,7 +305,7 @@ pub(crate) struct RunArgs {
     #[serde(skip)]
     pub(crate) shared: SharedArgs,
 
-    /// Collector to report to every 10 s, or none [default: that of the manifests]
+    /// Class collector to report to every 10 s, or none [default: that of the manifests]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Class of 2026/2")]
     pub(crate) collector: Option<option_types::CollectorArg>,
 
@@ -312,7 +313,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]
     pub(crate) log_level: Option<LogLevelArg>,
 
-    /// Format of the registry on standard output; auto is a table on a terminal, otherwise text [default: auto]
+    /// Format of the peer table on standard output; auto is a table on a terminal, otherwise text [default: auto]
     #[arg(long, value_name = "FORM", help_heading = "Output")]
     pub(crate) output: Option<OutputArg>,
 
@@ -360,7 +361,7 @@ pub(crate) enum LendTo {
 pub(crate) enum LendingRuleArg {
     /// Free slots are lent as soon as a job waits.
     Slots,
-    /// Whole workers are lent to a master that is saturated.
+    /// Whole workers are lent to an overloaded master.
     Threshold,
 }
 
@@ -372,7 +373,7 @@ pub(crate) enum OutputArg {
     Auto,
     /// A live table, with detailed events and protocol messages.
     Table,
-    /// One line of text for each registry.
+    /// One line of text for each update of the peer table.
     Text,
     /// JSON lines, for programs.
     Json,

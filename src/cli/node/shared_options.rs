@@ -98,7 +98,7 @@ pub(crate) struct SharedArgs {
     #[serde(deserialize_with = "path::toml")]
     redis_ca: Option<PathBuf>,
 
-    /// Certificate chain (PEM) that the node shows to Redis
+    /// Certificate chain (PEM) to present to Redis
     #[arg(long, value_name = "FILE", help_heading = "Cache", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     redis_cert: Option<PathBuf>,

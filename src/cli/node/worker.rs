@@ -74,8 +74,8 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "DURATION", help_heading = "Work")]
     end_when_idle: Option<DurationArg>,
 
-    /// Walltime of the worker, such as 2h. It accepts only jobs whose time limit fits, and hands back running jobs
-    /// before it exits [default: the rest of a Slurm allocation, or never]
+    /// Walltime of the worker, such as 2h. It accepts only jobs whose time limit fits, and requeues running jobs before
+    /// it exits [default: the rest of a Slurm allocation, or never]
     #[arg(long, value_name = "DURATION", help_heading = "Work")]
     end_after: Option<DurationArg>,
 
@@ -88,7 +88,7 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "FROM-TO", help_heading = "Work")]
     lend_hours: Option<LendHours>,
 
-    /// When guest jobs may start [default: always]
+    /// When other labs' jobs (guests) may start on this machine [default: always]
     #[arg(long, value_name = "WHEN", ignore_case = true, help_heading = "Work")]
     lend_when: Option<LendWhen>,
 
@@ -97,18 +97,18 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "COUNT", help_heading = "Work")]
     lend_slots: Option<u32>,
 
-    /// Give this machine's owner priority; everyone else's jobs obey --lend-hours, --lend-when and `node loan pause`,
-    /// and their commands run at the lowest priority [default: true with --owner]
+    /// Give this machine's owner priority; everyone else's jobs obey --lend-hours, --lend-when and `mutirao loan
+    /// pause`, and their commands run at the lowest priority [default: true with --owner]
     #[arg(long, value_name = "BOOL", help_heading = "Work")]
     desktop: Option<bool>,
 
-    /// Owner of this desktop, as shown by `node job ls`; can be repeated. In a lab, jobs submitted from this machine
+    /// Owner of this desktop, as shown by `mutirao job ls`; can be repeated. In a lab, jobs submitted from this machine
     /// always count as the owner's
     #[arg(long, value_name = "NAME", help_heading = "Work")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     owner: Option<Vec<String>>,
 
-    /// Sandbox the commands of all jobs and calls; otherwise only those of confined neighbours are sandboxed
+    /// Sandbox the commands of all jobs and calls; by default, only untrusted neighbours' commands are sandboxed
     #[arg(long, value_name = "BOOL", help_heading = "Sandbox")]
     confine: Option<bool>,
 
@@ -127,8 +127,7 @@ pub(crate) struct WorkerArgs {
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     guest_limit: Option<Vec<String>>,
 
-    /// Lend even if no sandbox is available; commands from confined neighbours then run with this account's full
-    /// permissions
+    /// Lend even if no sandbox is available; neighbours' commands then run with this account's full permissions
     #[arg(long, value_name = "BOOL", help_heading = "Sandbox")]
     lend_unconfined: Option<bool>,
 
@@ -161,7 +160,7 @@ pub(crate) struct WorkerArgs {
     discovery: Option<DiscoveryArg>,
 
     /// Exchange large inputs directly between workers; uses a port that serves only requests signed by their common
-    /// master [default: true after `node join` and with --forward-port]
+    /// master [default: true after `mutirao join` and with --forward-port]
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     forward: Option<bool>,
 
@@ -208,7 +207,7 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]
     log_level: Option<LogLevelArg>,
 
-    /// Format of the registry on standard output; auto is a table on a terminal, otherwise nothing [default: auto]
+    /// Format of the peer table on standard output; auto is a table on a terminal, otherwise nothing [default: auto]
     #[arg(long, value_name = "FORM", help_heading = "Output")]
     output: Option<OutputArg>,
 

@@ -34,12 +34,12 @@ const TABLE: TableColumns = TableColumns {
 pub(crate) enum BackendCommand {
     /// Show the backends with their state and traffic
     Ls(ProxyClientArgs),
-    /// Add a backend, change its weight, or end its drain
+    /// Add a backend, change its weight, or stop draining it
     Add {
         #[command(flatten)]
         backend: BackendArgs,
 
-        /// Its share of the requests, relative to the others [default: 1, or the weight that it has]
+        /// Its share of the requests, relative to the others [default: 1, or its current weight]
         #[arg(long, value_name = "N")]
         weight: Option<u32>,
 
@@ -63,7 +63,7 @@ pub(crate) enum BackendCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct ProxyClientArgs {
-    /// The proxy to ask
+    /// Proxy to connect to
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8000", value_parser = Address::parse_user_input)]
     to: Address,
 

@@ -26,7 +26,7 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
 pub(crate) struct ExportArgs {
-    /// The program that reads the section
+    /// The load balancer to configure
     program: ExportFormat,
 
     /// The service under which the servers have registered; also the name of the section
@@ -41,7 +41,7 @@ pub(crate) struct ExportArgs {
     #[arg(long, requires = "output")]
     watch: bool,
 
-    /// How often --follow asks the registry, and retries what has failed
+    /// How often --follow checks for changes and retries after a failure
     #[arg(long, value_name = "SECONDS", default_value = "2", requires = "watch")]
     interval: DurationArg,
 

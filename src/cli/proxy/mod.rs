@@ -96,7 +96,7 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     backend_ca: Option<PathBuf>,
 
-    /// Ask the registry with TLS, and trust the certificate authorities in this file (PEM)
+    /// Connect to --registry with TLS, and trust the certificate authorities in this file (PEM)
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     tls_ca: Option<PathBuf>,
 

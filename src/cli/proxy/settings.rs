@@ -60,11 +60,11 @@ pub(super) struct RouteArgs {
     #[arg(long, action = clap::ArgAction::SetTrue)]
     rewrite_host: Option<bool>,
 
-    /// Host that health checks ask for [default: that of the route, or else the backend's own]
+    /// Host header of health checks [default: that of the route, or else the backend's own]
     #[arg(long, value_name = "HOST")]
     health_host: Option<String>,
 
-    /// Path that health checks ask for, or none [default: /health]
+    /// Path for health checks, or none [default: /health]
     #[arg(long, value_name = "PATH")]
     health_path: Option<String>,
 
@@ -76,11 +76,11 @@ pub(super) struct RouteArgs {
     #[arg(short = 't', long, value_name = "SECONDS")]
     health_timeout: Option<DurationArg>,
 
-    /// Passed checks in a row that bring a backend back [default: 2]
+    /// Consecutive passed checks that mark a backend healthy [default: 2]
     #[arg(long, value_name = "N")]
     health_rise: Option<NonZeroU32>,
 
-    /// Failed checks in a row that take a backend out [default: 2]
+    /// Consecutive failed checks that mark a backend unhealthy [default: 2]
     #[arg(long, value_name = "N")]
     health_fall: Option<NonZeroU32>,
 

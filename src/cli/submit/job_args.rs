@@ -54,7 +54,7 @@ pub(crate) struct JobSettings {
     pub(crate) retry_on_exit: bool,
 
     /// File or directory to checkpoint; saved when an attempt is stopped and at least every ten minutes, and restored
-    /// for the next attempt. The command then runs in its own directory. `node each` fills in placeholders; can be
+    /// for the next attempt. The command then runs in its own directory. `mutirao each` fills in placeholders; can be
     /// repeated
     #[arg(long, value_name = "PATH", value_parser = parse_checkpoint_template)]
     pub(crate) checkpoint: Vec<String>,
@@ -64,7 +64,7 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "SECONDS", value_parser = DurationArg::within(Duration::from_millis(100), Duration::from_secs(3600), "100 ms to 1 h"))]
     stop_within: Option<DurationArg>,
 
-    /// Add the jobs to this batch; you can then follow, retry and collect them with `node batch`
+    /// Add the jobs to this batch; you can then follow, retry and collect them with `mutirao batch`
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
     batch: Option<BatchName>,
 
@@ -116,8 +116,8 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     queue: Option<QueueName>,
 
-    /// Number of replicas, 1 or 2; a job is accepted once this many masters have stored it [default: as the master is
-    /// set]
+    /// Number of replicas, 1 or 2; a job is accepted once this many masters have stored it [default: the master's
+    /// --copies]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=2))]
     copies: Option<u32>,
 

@@ -51,7 +51,7 @@ use work::{ServiceMethod, WaitLimit, parse_json};
 #[command(after_long_help = EXAMPLES)]
 #[command(group = clap::ArgGroup::new("repeatable").args(["file", "update", "setup"]).multiple(true))]
 pub(crate) struct SubmitArgs {
-    /// Service and method to run; a service alone means its method run. A command after -- needs none
+    /// Service and method to run; the method defaults to `run`. Omit it to run a command after --
     #[arg(value_name = "SERVICE.METHOD", required_unless_present_any = ["file", "command"])]
     pub(crate) target: Option<ServiceMethod>,
 
@@ -67,7 +67,7 @@ pub(crate) struct SubmitArgs {
     #[arg(long, value_parser = work::shell_parser(), requires = "command", conflicts_with_all = ["params", "params_file", "file"])]
     shell: Option<Shell>,
 
-    /// Working directory on the worker; workers that lack it are skipped [default: ., the worker's own]
+    /// Working directory on the worker; workers without it are skipped [default: ., the worker's own]
     #[arg(long, value_name = "DIR", requires = "command",
           conflicts_with_all = ["input", "output", "output_dir", "dataset", "checkpoint", "setup_input", "params", "file"])]
     workdir: Option<String>,
@@ -111,7 +111,7 @@ pub(crate) struct SubmitArgs {
     #[arg(long, requires = "wait", conflicts_with_all = ["file", "follow"])]
     cancel_on_interrupt: bool,
 
-    /// The command is a line of a recipe of `node make`.
+    /// The command is a line of a recipe of `mutirao make`.
     #[arg(long, hide = true, requires = "workdir")]
     for_make: bool,
 

@@ -14,7 +14,7 @@ pub(crate) use mutirao_wire::{ServiceMethod, is_shell};
 /// A job, by id or key.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct JobArgs {
-    /// Id of the job, as printed by `node submit`
+    /// Id of the job, as printed by `submit`
     #[arg(value_name = "JOB_ID", required_unless_present = "key", value_parser = parse_job_id)]
     job_id: Option<JobId>,
 

@@ -29,7 +29,7 @@ const MAX_UNREAD: usize = 1024;
 #[command(after_long_help = EXAMPLES)]
 #[command(mut_arg("json", |arg| arg.help("Has no effect, because all lines are JSON")))]
 pub(crate) struct BridgeArgs {
-    /// Mark this batch as still getting jobs, until standard input ends
+    /// Keep this batch open for new jobs until standard input closes
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
     batch: Option<BatchName>,
 

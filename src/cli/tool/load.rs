@@ -20,7 +20,7 @@ use crate::cli::{exit, path};
   node tool load http://127.0.0.1:9101/health --mode thread --workers 10
   node tool load --compare before.json after.json")]
 pub(crate) struct LoadArgs {
-    /// HOST:PORT or tls://HOST:PORT for lines, or a URL for HTTP
+    /// HOST:PORT or tls://HOST:PORT for JSON lines, or an HTTP URL
     #[arg(required_unless_present = "compare")]
     target: Option<String>,
     /// Whether a thread serves many connections, or only one
@@ -38,7 +38,7 @@ pub(crate) struct LoadArgs {
     /// Requests in flight on each connection
     #[arg(long, value_name = "N", default_value = "1", value_parser = value_parser!(u16).range(1..=1024))]
     pipeline: u16,
-    /// How long to send
+    /// Duration of the test
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_time)]
     duration: DurationArg,
     /// How long to wait for an answer

@@ -56,58 +56,58 @@ macro_rules! kinds {
 kinds! {
     /// The node learnt about a peer from the peer's own heartbeat.
     PeerLearnt = "PEER_LEARNT";
-    /// A peer answered for the first time, or again after a silence.
+    /// A peer answered for the first time, or again after a timeout.
     PeerAlive = "PEER_ALIVE";
     /// A peer has not answered for the length of the timeout.
     PeerTimeout = "PEER_TIMEOUT";
-    /// A peer said goodbye.
+    /// A peer shut down cleanly.
     PeerLeft = "PEER_LEFT";
     /// A server with another id answers at the address of a peer.
     PeerReplaced = "PEER_REPLACED";
-    /// The registry dropped a peer that was gone.
+    /// A lost peer was removed from the peer table.
     PeerForgotten = "PEER_FORGOTTEN";
-    /// The node is saturated: its waiting jobs stayed above the capacity for the hold time.
+    /// The node is overloaded: its waiting jobs stayed above the capacity for the hold time.
     Saturated = "SATURATED" is Farm;
-    /// The node is no longer saturated: its waiting jobs stayed below the release threshold for the hold time.
+    /// The node is no longer overloaded: its waiting jobs stayed below the release threshold for the hold time.
     Released = "RELEASED" is Farm;
     /// The CPU is above its threshold.
     Hot = "HOT";
     /// The CPU is ten percentage points below its threshold.
     Cool = "COOL";
-    /// A worker has arrived, or has come back after it was lost.
+    /// A worker connected, or reconnected after it was lost.
     WorkerJoined = "WORKER_JOINED" is Farm;
-    /// A worker was silent for the length of the timeout. Its jobs are queued again.
+    /// A worker timed out. Its jobs are requeued.
     WorkerLost = "WORKER_LOST" is Farm;
-    /// A worker said goodbye.
+    /// A worker disconnected cleanly.
     WorkerLeft = "WORKER_LEFT" is Farm;
     /// This master asks a neighbour for workers.
     LoanAsked = "LOAN_ASKED" is Farm, Repeats;
     /// A neighbour offers workers to this master, or this master offers workers to a neighbour.
     LoanAccepted = "LOAN_ACCEPTED" is Farm;
-    /// A neighbour refuses to lend workers or does not answer, or this master refuses. Told at most 20 times a second
+    /// A neighbour refuses to lend workers or does not answer, or this master refuses. Reported at most 20 times a second
     /// for each borrower.
     LoanRefused = "LOAN_REFUSED" is Farm, Repeats;
     /// A worker of this master is on its way to a borrower.
     WorkerLent = "WORKER_LENT" is Farm;
     /// A worker of another master now works here.
     WorkerBorrowed = "WORKER_BORROWED" is Farm;
-    /// A worker of this master is home again, or this master has released a borrowed worker.
+    /// A lent worker returned to this master, or this master released a borrowed worker.
     WorkerReturned = "WORKER_RETURNED" is Farm;
     /// A loan is over, but its worker has not been seen to return.
     LoanEnded = "LOAN_ENDED" is Farm;
-    /// An owner wants a lent worker back, for itself or for another borrower that waits.
+    /// A lender recalled a worker, for its own jobs or for another borrower.
     WorkerRecalled = "WORKER_RECALLED" is Farm;
-    /// A worker's owner is gone, and another master of the group has adopted the worker.
+    /// A worker's master was lost, and another master of the group took the worker over.
     WorkerAdopted = "WORKER_ADOPTED" is Farm;
-    /// A worker failed fast while others succeeded. It gets no work for a while.
+    /// Jobs failed quickly on one worker but not on others. That worker gets no jobs for a while.
     WorkerQuarantined = "WORKER_QUARANTINED" is Farm;
-    /// A job has ended: OK, NOK or CANCELLED.
+    /// A job finished: OK, NOK or CANCELLED.
     JobEnded = "JOB_ENDED" is Repeats;
-    /// A job has used up its attempts, or somebody buried it.
+    /// A job ran out of attempts, or a user set it aside with `job bury`.
     JobBuried = "JOB_BURIED" is Repeats;
-    /// The disk refuses to write. The node refuses new jobs until it works again.
+    /// A disk write failed. The node rejects new jobs until the disk works again.
     StoreFailed = "STORE_FAILED";
-    /// A write has been under way for more than a second. Everything that depends on it waits.
+    /// A disk write is taking more than a second. Everything that depends on it waits.
     StoreSlow = "STORE_SLOW";
     /// The disk works again, or is fast enough again.
     StoreWell = "STORE_WELL";
@@ -119,11 +119,11 @@ kinds! {
     GroupLeft = "GROUP_LEFT";
     /// There is another group with the same name. The two groups stay separate.
     GroupsMeet = "GROUPS_MEET";
-    /// One id is in use at two addresses at once. Neither of the two nodes votes until one of them stops.
+    /// Two nodes have the same id. Neither votes until one of them stops.
     Twins = "TWINS";
     /// A majority of the voters is missing, so the group cannot agree on anything.
     QuorumLost = "QUORUM_LOST";
-    /// A majority of the voters is there again.
+    /// A majority of the voters is reachable again.
     QuorumBack = "QUORUM_BACK";
     /// The group has admitted a master.
     MemberAdmitted = "MEMBER_ADMITTED";

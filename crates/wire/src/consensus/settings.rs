@@ -17,28 +17,28 @@ const LEND: [&str; 3] = ["everyone", "group", "nobody"];
 macro_rules! for_each_setting {
     ($then:ident) => {
         $then! {
-            /// Workers that are lent to one borrower at most. Loans beyond are not renewed.
+            /// Maximum number of workers lent to one borrower. Excess loans are not renewed.
             Cap("cap", 0 to 20_000 "workers", 0 for "any number") => loans.cap;
-            /// A master is saturated when more jobs wait than this.
+            /// A master is overloaded when more than this many jobs wait.
             Capacity("capacity", 1 to 1_000_000_000 "jobs") => load.capacity;
             /// Pause between two loans to one borrower.
             Cooldown("cooldown", 0 to 3_600_000 "ms") => loans.cooldown;
-            /// A node is hot when its CPU use is above this.
+            /// A node reports high CPU load above this percentage.
             CpuThreshold("cpu-threshold", 0 to 1000 "percent", 0 for "never") => load.cpu_threshold;
             /// A member that is TIMEOUT for this long is removed from the group.
             Forget("forget", 1_000 to 2_592_000_000 "ms") => forget;
             /// How long a recalled worker may continue its running jobs.
             Grace("grace", 0 to 3_600_000 "ms") => loans.grace;
-            /// How long the waiting jobs must stay above `capacity`, or below `release`, before that counts.
+            /// How long the waiting jobs must stay above `capacity`, or below `release`, to start or end an overload.
             Hold("hold", 0 to 3_600_000 "ms") => load.hold;
-            /// Own working workers that a master always keeps and never lends.
+            /// Number of its own active workers that a master never lends.
             Keep("keep", 0 to 20_000 "workers") => loans.keep;
-            /// How long a loan lasts without a renewal. Loans that have begun keep theirs until they are renewed.
+            /// How long a loan lasts without a renewal. Existing loans get the new value at their next renewal.
             Lease("lease", 1_000 to 3_600_000 "ms") => loans.lease;
-            /// Who may borrow workers, and renew the loans that it has. A stranger, which never renews, keeps workers
+            /// Who may borrow workers, and renew the loans that it has. A third-party master, which never renews, keeps workers
             /// until it gives them back, and native workers for ten minutes at most.
             Lend("lend", 0 to 2 "") => loans.lend;
-            /// A master stops being saturated when fewer jobs wait than this. If its capacity is smaller, that counts
+            /// A master is no longer overloaded when fewer jobs wait than this. If its capacity is smaller, that counts
             /// instead.
             Release("release", 1 to 1_000_000_000 "jobs") => load.release;
         }

@@ -50,7 +50,7 @@ pub(crate) struct GenerateArgs {
     node: NodeArgs,
     #[command(flatten)]
     load: TaskLoadArgs,
-    /// Gives the ids of the tasks, such as load-0045-0000. A master runs each id only once [default: a random one]
+    /// Number in the task ids, as in load-0045-0000. A master runs each id only once [default: a random one]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u32>,
 }

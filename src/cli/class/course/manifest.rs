@@ -20,8 +20,7 @@ use crate::cli::path;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ManifestCommand {
-    /// Write and import the manifest of your team. An existing one keeps its ids, and gives the defaults except for
-    /// --host
+    /// Write and import the manifest of your team. An existing file supplies the ids and all defaults except --host
     #[command(after_long_help = "Examples:\n  node class manifest create --group-label 7 --collector 10.0.0.5:9100")]
     Create(CreateArgs),
     /// Validate manifests, and suggest fixes
@@ -71,7 +70,7 @@ pub(crate) struct ManifestCheckArgs {
     /// Accept loopback addresses, because all teams share this machine
     #[arg(long)]
     local: bool,
-    /// Also ask each listed master who it is
+    /// Also verify each listed master's id
     #[arg(long)]
     ask: bool,
 }

@@ -28,8 +28,8 @@ pub(crate) struct TeamArgs {
     #[arg(long, value_name = "GROUP", help_heading = "Class of 2026/2")]
     group_label: Option<GroupLabel>,
 
-    /// This node in its team, such as master_01, worker_02 or master_02_worker_01; sets the name [default: the first
-    /// master; a worker gets a number from its id]
+    /// This node's label in its team, such as master_01, worker_02 or master_02_worker_01; sets the name [default: the
+    /// first master; a worker gets a number from its id]
     #[arg(long, value_name = "LABEL", help_heading = "Class of 2026/2")]
     label: Option<NameArg>,
 

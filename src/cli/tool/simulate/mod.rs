@@ -19,13 +19,13 @@ const PROGRESS_EVERY: u64 = 1000;
 /// The kind of simulation.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 enum Worlds {
-    /// Registries of masters under faults
+    /// Failure detection between masters
     Registry,
     /// Jobs under faults
     Farm,
-    /// Connection shortcuts, which must start nothing twice
+    /// Brief disconnections, which must not start a job twice
     Cuts,
-    /// Agreement in groups of masters under faults
+    /// Consensus between masters under faults
     Group,
     /// Jobs and workers while masters lend workers and slots to each other
     Loans,
@@ -44,7 +44,7 @@ enum Scenario {
     SplitVote,
     /// The leader is cut off from the majority
     Partition,
-    /// The order that sends a borrowed worker home is lost
+    /// The message that returns a borrowed worker is lost
     LostRelease,
 }
 
