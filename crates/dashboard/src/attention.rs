@@ -91,7 +91,7 @@ fn absent_neighbour(neighbour: &NeighbourView) -> OperatorAlert {
     let text = format!("Neighbour {}", neighbour.describe());
     // A neighbour that connects to this master may have left for good, so a viewer can dismiss the alert.
     let occasion = if neighbour.is_outbound { "" } else { "gone" }.to_owned();
-    OperatorAlert { occasion, ..alert(text, "See what helps", "doctor".into(), String::new()) }
+    OperatorAlert { occasion, ..alert(text, "To diagnose this", "doctor".into(), String::new()) }
 }
 
 /// The keys and names of the missing voters, if the rest are not a majority. An election alone raises no alert.
@@ -106,8 +106,8 @@ fn no_majority(group: &ElectAnswer, missing: &[(String, &str)]) -> OperatorAlert
     let names: Vec<&str> = missing.iter().map(|(_, name)| *name).collect();
     let text = format!("No majority without {}: apps, locks and settings cannot change", name_list(&names));
     let remedy = match group.voters.len() / 2 + 1 - (group.voters.len() - missing.len()) {
-        _ if missing.len() == 1 => "Start it again. Only if it is gone for good".to_owned(),
-        needed => format!("Start {needed} of them again. Only if they are gone for good"),
+        _ if missing.len() == 1 => "Start it again. Only if it is permanently lost".to_owned(),
+        needed => format!("Start {needed} of them again. Only if they are permanently lost"),
     };
     OperatorAlert { urgent: true, ..alert(text, &remedy, "member recover".into(), String::new()) }
 }
@@ -116,10 +116,12 @@ fn disk(master: &MasterOverview, findings: &SurveyFindings) -> Option<OperatorAl
     let disk = findings.disk.as_ref()?;
     let (what, remedy) = match disk.free {
         Some(..DISK_FULL_BYTES) => ("is full".to_owned(), "Free some space, then check"),
-        _ if !disk.writes => ("fails or hangs, so it takes no jobs".to_owned(), "See why"),
-        _ if disk.files_wait => ("has no room for files, so jobs wait".to_owned(), "Free some space, then check"),
+        _ if !disk.writes => ("is failing or unresponsive, so new jobs are rejected".to_owned(), "See why"),
+        _ if disk.files_wait => {
+            ("has no space for files, so jobs are waiting".to_owned(), "Free some space, then check")
+        }
         Some(free @ ..DISK_LOW_BYTES) => {
-            (format!("has only {} free, so it takes no files", bytes_text(free)), "Free some space, then check")
+            (format!("has only {} free, so uploads are rejected", bytes_text(free)), "Free some space, then check")
         }
         _ => return None,
     };
@@ -130,7 +132,7 @@ fn disk(master: &MasterOverview, findings: &SurveyFindings) -> Option<OperatorAl
 
 fn failing_worker(FailingWorker { name, reason, .. }: &FailingWorker) -> OperatorAlert {
     let text = format!("Worker {}", quote(reason.trim_start_matches("worker "), 500));
-    alert(text, "Repair it, then", command_for("member", "resume", name), String::new())
+    alert(text, "Fix the worker, then run", command_for("member", "resume", name), String::new())
 }
 
 fn expiry(lifetime: &CredentialLifetime, now: u64) -> OperatorAlert {
@@ -162,7 +164,7 @@ fn stuck_job(record: &JobRecord) -> Option<(String, OperatorAlert)> {
         Cause::TooOld => (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or"),
         _ => {
             let needs = quote(for_display::unmet_needs(job.reason.as_deref()?)?, 100);
-            (format!("A job of {service} fits nowhere: it needs {needs}"), "Start a worker that has this, or")
+            (format!("No worker can run a {service} job that needs {needs}"), "Start a worker with these resources, or")
         }
     };
     let id = job.job_id.as_str();
@@ -175,7 +177,7 @@ fn lost_members(state: &ClusterState, missed_voters: &[String]) -> Vec<(AlertKin
     {
         let text = format!("Master {} does not answer", master.name);
         let (remedy, command) = match master.native {
-            true => ("Start it again. If it is gone for good", command_for("member", "rm", &master.name)),
+            true => ("Start it again. To remove it permanently", command_for("member", "rm", &master.name)),
             false => ("Start it, or check its address", "member ls".to_owned()),
         };
         found.push((
@@ -214,8 +216,8 @@ fn lab_alerts(lab: &LabPresence) -> Vec<(AlertKind, String, OperatorAlert)> {
         let item = OperatorAlert { occasion, ..alert(text, remedy, "doctor".into(), String::new()) };
         found.push((AlertKind::Worker, format!(" {subject}"), item));
     };
-    add("absent", "are absent", "See what helps", &|member| member.absent.then(|| lab.describe_presence(member)));
-    add("version", "have another version than this master", "Upgrade the older ones, then check", &|member| {
+    add("absent", "are absent", "To diagnose this", &|member| member.absent.then(|| lab.describe_presence(member)));
+    add("version", "run a different version from this master", "Upgrade the older ones, then check", &|member| {
         lab.version_mismatch(member)
     });
     found
@@ -227,21 +229,21 @@ fn failing_work(state: &ClusterState) -> Vec<(AlertKind, String, OperatorAlert)>
         let text = format!("App {name} {}", app.problem);
         let (remedy, command) = match app.crashes {
             true => ("Read its output", command_for("app", "logs", name)),
-            false => ("Start a worker that can take it, then check", "app ls".to_owned()),
+            false => ("Start a worker that can run the app, then check", "app ls".to_owned()),
         };
         let item = OperatorAlert { urgent: app.ready == 0, ..alert(text, remedy, command, link("apps", name)) };
         found.push((AlertKind::App, name.clone(), item));
     }
     for (name, schedule) in state.schedules.iter().filter(|(_, schedule)| schedule.is_failing()) {
         let text = format!("The last run of schedule {name} failed: {}", schedule.result);
-        let remedy = "Its output is where it was started. To find that";
+        let remedy = "See the output of `schedule run`. To find its machine";
         let item = alert(text, remedy, "schedule ls".into(), "#/schedules".into());
         let occasion = schedule.next.unwrap_or_default().to_string();
         found.push((AlertKind::Schedule, name.clone(), OperatorAlert { occasion, ..item }));
     }
     for (name, batch) in state.batches.iter().filter(|(_, batch)| batch.jobs.failed > 0) {
         // Do not suggest `batch retry`: it would reuse the files sent earlier, and miss the user's fixes.
-        let advice = "Fix the cause, then repeat its command with --update. This shows the cause";
+        let advice = "Fix the cause, then repeat its command with --update. To see the cause";
         let command = if is_plain(name) { format!("why {name}") } else { "batch ls".to_owned() };
         let text = format!("Batch {name} has {}", counted(batch.jobs.failed, "failed job"));
         let item = alert(text, advice, command, link("batches", name));

@@ -154,9 +154,9 @@ fn master(
         address: entry.address.to_string(),
         status: entry.status.as_str().to_owned(),
         reason: match (entry.status, entry.role, report) {
-            (Status::Alive, ..) if !is_current => "it has stopped answering".to_owned(),
-            (Status::Alive, None, _) => "it runs another program, which tells no figures".to_owned(),
-            (Status::Alive, _, None) => "it has not told its figures".to_owned(),
+            (Status::Alive, ..) if !is_current => "this master stopped responding".to_owned(),
+            (Status::Alive, None, _) => "third-party master; no statistics are available".to_owned(),
+            (Status::Alive, _, None) => "no statistics received from this master".to_owned(),
             (Status::Alive, ..) => String::new(),
             _ => entry.reason.clone(),
         },
@@ -259,7 +259,7 @@ fn find_or_add_master(state: &mut ClusterState, name: &str) -> String {
         state.masters.iter().find(|(_, master)| master.id == name || master.name == name || master.address == name);
     let key = known.map_or_else(|| key_of(&quote(name, 64)), |(key, _)| key.clone());
     let status = Status::Unknown.as_str();
-    let reason = "it is known only from a loan";
+    let reason = "no direct connection; known only from a loan";
     let unknown = || MasterOverview {
         name: key.clone(),
         status: status.into(),

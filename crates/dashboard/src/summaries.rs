@@ -35,7 +35,7 @@ pub(super) fn summarise(entry: &HistoryEntry) -> String {
         Some(Saturated) => Some(format!("{master} is saturated")),
         Some(Released) => Some(format!("{master} is no longer saturated")),
         Some(Hot) => Some(format!("The CPU of {master} is busy")),
-        Some(Cool) => Some(format!("The CPU of {master} has room again")),
+        Some(Cool) => Some(format!("The CPU load of {master} is normal again")),
         Some(WorkerJoined) => Some(format!("{subject} has joined {master}")),
         Some(WorkerLeft) => Some(format!("{subject} has left {master}")),
         Some(WorkerLost) => Some(format!("{master} has lost {subject}")),
@@ -44,7 +44,7 @@ pub(super) fn summarise(entry: &HistoryEntry) -> String {
         Some(kind @ (WorkerLent | WorkerBorrowed | WorkerRecalled | WorkerReturned | LoanEnded)) => {
             summarise_loan(kind, entry)
         }
-        Some(StoreFailed) => Some(format!("The disk of {master} fails")),
+        Some(StoreFailed) => Some(format!("The disk of {master} is failing")),
         Some(StoreSlow) => Some(format!("The disk of {master} is slow")),
         Some(StoreWell) => Some(format!("The disk of {master} works again")),
         Some(Leader) if is_preliminary(entry) => Some(format!("{master} has found the leader")),

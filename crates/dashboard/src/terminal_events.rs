@@ -68,7 +68,7 @@ impl EventFormatter {
             }
             Leader => format!("{} at term {}", summarise(entry), between(detail, " at term ", ";").unwrap_or("?")),
             QuorumLost => match for_display::missing_voters(detail) {
-                Some(names) => format!("no majority without {}; see node status {address}", names.join(", ")),
+                Some(names) => format!("no majority without {}; see mutirao status {address}", names.join(", ")),
                 None => detail.to_owned(),
             },
             GroupLeft => format!("{}: {}", summarise(entry), after(detail, "`: ")),

@@ -186,7 +186,7 @@ fn a_full_disk_and_a_failing_worker_raise_alerts() {
         },
     }));
     let expected = [
-        "The disk of a has no room for files, so jobs wait | doctor",
+        "The disk of a has no space for files, so jobs are waiting | doctor",
         "Worker desk failed 3 jobs: no ink | member resume desk",
     ];
     assert_eq!(cluster.alerts(), expected);

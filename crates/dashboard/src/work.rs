@@ -73,7 +73,7 @@ fn is_crash_looping(InstanceView { report, .. }: &InstanceView) -> bool {
 fn problem_of(app: &AppView) -> String {
     let crashing = app.instances.iter().find(|it| is_crash_looping(it)).map(|it| ("keeps crashing", it));
     let is_unplaced = |it: &&InstanceView| it.worker.is_none() && it.report.reason.is_some();
-    let unplaced = || app.instances.iter().find(is_unplaced).map(|it| ("lacks a worker", it));
+    let unplaced = || app.instances.iter().find(is_unplaced).map(|it| ("is waiting for a worker", it));
     match crashing.or_else(unplaced).map(|(what, instance)| (what, &instance.report.reason)) {
         Some((what, Some(reason))) => format!("{what}: {}", quote(cause_in(reason), MAX_CHARS)),
         Some((what, None)) => what.to_owned(),

@@ -44,7 +44,7 @@ fn failing_work_is_named_and_the_commands_of_the_remedies_work() {
         ("App mailer keeps crashing", false),
         ("The last run of schedule backup failed: exit code 1", false),
         ("Batch photos has 1 failed job", false),
-        ("A job of system fits nowhere: it needs", true),
+        ("No worker can run a system job that needs", true),
         ("No worker offers nothing", true),
         ("Queue night is paused with 1 waiting job", true),
     ] {

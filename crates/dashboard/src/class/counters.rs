@@ -22,7 +22,7 @@ pub(super) fn inconsistencies(report: &Value) -> String {
     let exceeds = |part, whole| (get(part)? > get(whole)?).then(|| format!("{part} exceeds {whole}"));
     let limits = get("release_threshold").zip(get("saturation_threshold"));
     let found = [
-        (!invalid.is_empty()).then(|| format!("there is no whole number for {invalid}")),
+        (!invalid.is_empty()).then(|| format!("expected a whole number for {invalid}")),
         (sum.zip(get("workers_active_here")).filter(|(sum, here)| sum != here))
             .map(|_| "workers_active_here is not workers_busy + workers_idle".to_owned()),
         exceeds("workers_received", "workers_active_here"),

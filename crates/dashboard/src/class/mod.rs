@@ -97,14 +97,15 @@ impl ClassMonitor {
         let crowded = self.farms.iter().filter(|farm| farm.ip == ip).count() >= MAX_FARMS_PER_ADDRESS;
         if crowded || self.farms.len() >= MAX_FARMS {
             let stale = self.farms.iter().position(|farm| farm.is_stale(now) && (!crowded || farm.ip == ip));
-            self.farms.remove(stale.ok_or("there are too many farms; a master must keep its id between reports")?);
+            self.farms
+                .remove(stale.ok_or("too many masters are reporting; a master must keep its id between reports")?);
         }
         self.farms_seen += 1;
         let key = self.farms_seen.to_string();
         let mut name = report.name.clone();
         self.record(&key, "PEER_LEARNT", format!("{name} reports from {ip}"), now);
         if let Some(other) = self.farms.iter().find(|farm| farm.name == name).map(|farm| farm.ip) {
-            self.record(&key, "TWINS", format!("{name} is also the name of a farm at {other}"), now);
+            self.record(&key, "TWINS", format!("{name} is also the name of a master at {other}"), now);
             let marks =
                 [(other != ip).then(|| ip.to_string()), Some(report.hostname.clone()).filter(|it| !it.is_empty())];
             name = format!("{name} ({})", marks.iter().flatten().next().unwrap_or(&key));
@@ -134,8 +135,8 @@ impl ClassMonitor {
         let is_wrong = !new.inconsistencies.is_empty() && new.inconsistencies != old.inconsistencies;
         note(is_wrong, "REPORT_INCONSISTENT", format!("reports counters that do not add up: {}", new.inconsistencies));
         note(old.saturated && !new.saturated, "RELEASED", "is no longer saturated".into());
-        note(new.hot && !old.hot, "HOT", format!("is hot: CPU at {} %", new.cpu.unwrap_or(0)));
-        note(old.hot && !new.hot, "COOL", "is no longer hot".into());
+        note(new.hot && !old.hot, "HOT", format!("has high CPU load ({} %)", new.cpu.unwrap_or(0)));
+        note(old.hot && !new.hot, "COOL", "has normal CPU load again".into());
         if let Some((before, after)) = old.owned.zip(new.owned) {
             let kind = if after > before { "WORKER_JOINED" } else { "WORKER_LEFT" };
             note(before != after, kind, format!("now has {}", workers(after)));
@@ -230,7 +231,7 @@ impl ClassMonitor {
                 None => format!("?{}", loan.peer),
             };
             state.masters.entry(peer.clone()).or_insert_with(|| {
-                let reason = "it is named in a loan, but does not report under this name".into();
+                let reason = "named in a loan, but sends no reports under this name".into();
                 MasterOverview {
                     name: loan.peer_name.clone(),
                     status: "UNKNOWN".into(),

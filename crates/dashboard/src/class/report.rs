@@ -64,7 +64,7 @@ impl FarmReport {
         let source = find(json, &["source"]);
         let id = text(if source.is_object() { find(source, &["node_id"]) } else { find(json, &["server_uuid"]) });
         if id.is_empty() {
-            return Err("it does not name its master; expected `server_uuid` or `source.node_id`".into());
+            return Err("the report does not name its master; expected `server_uuid` or `source.node_id`".into());
         }
         let label = text(if source.is_object() { find(source, &["node_label"]) } else { &json["node_label"] });
         let hostname = text(find(json, &["hostname"]));
@@ -107,7 +107,7 @@ impl FarmReport {
             loans,
         };
         let any = cpu.or(waiting).or(report.running).or(report.completed).or(home);
-        any.ok_or_else(|| format!("{} sends no figures; expected numbers such as `tasks_pending`", report.name))?;
+        any.ok_or_else(|| format!("{} sent no statistics; expected numbers such as `tasks_pending`", report.name))?;
         Ok(report)
     }
 
@@ -118,7 +118,7 @@ impl FarmReport {
         if missing.is_empty() {
             self.inconsistencies.clone()
         } else {
-            format!("it reports no number for {}", missing.join(", "))
+            format!("the report has no number for {}", missing.join(", "))
         }
     }
 

@@ -115,7 +115,7 @@ fn a_silent_farm_gets_stale_times_out_and_is_forgotten() {
         assert_eq!((&*master.status, master.stale), (status, stale));
     }
     send(&mut class, 1, farm("a", &[]), T + 40).unwrap();
-    assert_eq!(class.tick(T + 40).masters["1"].reason, "it reports no number for tasks_pending, tasks_running");
+    assert_eq!(class.tick(T + 40).masters["1"].reason, "the report has no number for tasks_pending, tasks_running");
     assert!(class.tick(T + 40 + FORGET_AFTER).masters.is_empty());
     assert_eq!(kinds(&mut class), ["PEER_LEARNT", "PEER_TIMEOUT", "PEER_ALIVE", "PEER_TIMEOUT", "PEER_FORGOTTEN"]);
     assert_eq!(class.tick(T + 5000), ClusterState { now: T + 5000, ..ClusterState::default() });
@@ -148,7 +148,7 @@ fn mistakes_are_explained_without_flooding_the_events() {
         (json!("{}"), "JSON object"),
         (json!({"TASK": "HEARTBEAT"}), "`HEARTBEAT`"),
         (json!({"neighbors": [{"server_uuid": "b"}]}), "`server_uuid`"),
-        (json!({"server_uuid": "a", "tasks_pending": -1}), "no figures"),
+        (json!({"server_uuid": "a", "tasks_pending": -1}), "no statistics"),
     ] {
         (0..2).for_each(|_| assert!(send(&mut class, 7, json.clone(), T).is_err()));
         let news: Vec<_> = class.new_events().collect();

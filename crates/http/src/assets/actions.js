@@ -14,7 +14,7 @@ const CONTROLS = {
   Drain: { verb: 'member drain', worker: 'The worker finishes its jobs and gets no more.',
     master: 'The master refuses new jobs, finishes those that it has, and hands its workers and its leadership to the others.' },
   Resume: { verb: 'member resume', worker: 'The worker gets jobs again.', master: 'The master accepts jobs again, and its workers come back.' },
-  Release: { verb: 'loan end', worker: 'The loan ends. A lent worker returns to its own master. Jobs on lent slots are stopped after the grace time.' },
+  Release: { verb: 'loan end', worker: 'The loan ends. A lent worker returns to its own master. Jobs on lent slots are stopped after the grace period.' },
 };
 // Waiting jobs are cancelled first, so that none of them starts in a slot that has just become free.
 const CHANGES = {
@@ -33,7 +33,7 @@ export function submitJobs(preferred = cluster.viewer) {
     form.oninput();
   };
   const help = ['A master with more jobs than free slots borrows from the others. ',
-    h('button.link', { type: 'button', name: 'saturate', onclick: saturate }, 'Fill in enough jobs to see that')];
+    h('button.link', { type: 'button', name: 'saturate', onclick: saturate }, 'Use enough jobs to trigger borrowing')];
   open('Submit jobs', help, form => {
     const message = { TASK: 'SUBMIT', SERVICE: form.service.value.trim(), PARAMS: parse(form.params.value) };
     const words = ['submit', message.SERVICE, JSON.stringify(message.PARAMS)];

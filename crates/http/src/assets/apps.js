@@ -65,7 +65,7 @@ addAskingView('apps', async ({ subject }, memory) => {
       ['restarts', app => number(app.INSTANCES.reduce((/** @type {number} */ all, /** @type {Fields} */ it) => all + (it.RESTARTS ?? 0), 0)), 'figure'],
       ['workers', whereAndWhy, 'wide'],
       ['action', scaleButton, 'tools'],
-    ]) || hint('No app is running. This starts one on the workers that have --allow-exec:', 'app run', "clock --instances 2 -- sh -c 'while sleep 1; do date; done'"));
+    ]) || hint('No apps are running. To start one on workers with --allow-exec:', 'app run', "clock --instances 2 -- sh -c 'while sleep 1; do date; done'"));
 });
 
 /**
@@ -73,7 +73,7 @@ addAskingView('apps', async ({ subject }, memory) => {
  * @param {Fields} [app]
  */
 function oneApp(name, app) {
-  if (!app) return panel('app', trail('Apps', name), '', h('p.empty', {}, 'The group has no app of this name.'));
+  if (!app) return panel('app', trail('Apps', name), '', h('p.empty', {}, 'There is no app of this name.'));
   const instanceState = (/** @type {Fields} */ { STATE }) => {
     const [word, look] = STATES.get(STATE) ?? [STATE, 'waiting'];
     return state(word, look);
@@ -91,7 +91,7 @@ function oneApp(name, app) {
       ['restarts', it => number(it.RESTARTS ?? 0), 'figure'],
       ['revision', it => it.REVISION, 'figure'],
       ['reason', it => it.REASON && h('p', { class: isFailing(it) ? 'error' : 'muted' }, prose(it.REASON)), 'wide'],
-    ]) || h('p.empty', {}, 'It has no instances. Scale it to start some.'));
+    ]) || h('p.empty', {}, 'This app has no instances. Scale it to start some.'));
 }
 
 /**

@@ -115,7 +115,7 @@ export async function batchesPanel({ query }) {
       ...ownerColumn,
       ['progress', progress, 'wide'],
       ['actions', batchButtons, 'tools'],
-    ]) || hint('A batch is a set of jobs with a name. This starts one:', 'each', "--batch demo 'echo {}' ::: 1 2 3"),
+    ]) || hint('A batch is a set of jobs with a name. To start one:', 'each', "--batch demo 'echo {}' ::: 1 2 3"),
     isCut && h('p.muted', {}, `Each master shows its first ${MOST} by name. `, h('code', {}, 'mutirao batch ls'), ' lists all.'));
 }
 
@@ -133,7 +133,7 @@ export async function queuesPanel() {
       ['waiting', queue => number(queue.waiting), 'figure'],
       ['running', queue => number(queue.running), 'figure'],
       ['action', queue => button(queue.LIMIT === 0 ? 'Resume' : 'Set', queue.NAME, () => setQueue(queue)), 'tools'],
-    ]) || h('p.empty', {}, 'No job is waiting or running, and no queue has a weight or a limit.')));
+    ]) || h('p.empty', {}, 'No jobs are waiting or running, and no queue has a weight or a limit.')));
 }
 
 addAskingView('batches', async visit => {

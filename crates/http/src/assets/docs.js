@@ -130,7 +130,7 @@ async function send({ method, url, body, raw }, signal, status, view) {
   if (body && !raw) headers["Content-Type"] = "application/json";
   if (token) headers.Authorization = `Bearer ${token}`;
   view.textContent = "";
-  if (/[^!-~]/.test(token)) return say("The token has characters that no token has.", "bad");
+  if (/[^!-~]/.test(token)) return say("The token contains invalid characters.", "bad");
   say("Waiting…", "muted");
   const start = performance.now();
   try {

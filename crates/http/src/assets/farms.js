@@ -22,7 +22,7 @@ export function drawFarms() {
     if (!masters.some(master => master.identity === identity)) memories.delete(identity);
   }
   $('farms').classList.toggle('many', masters.length > 8);
-  withTravel(() => render($('farms'), masters.length ? masters.map(farm) : h('p.empty', {}, 'No farm has reported yet.')));
+  withTravel(() => render($('farms'), masters.length ? masters.map(farm) : h('p.empty', {}, 'No master has reported yet.')));
   $('legend').hidden = !$('farms').querySelector('.dot');
   drawArrows();
 }
@@ -99,7 +99,7 @@ function neighbour({ name, connected, reason, running, borrowed }) {
 
 export function partners(workers, side) {
   const masters = [...new Set(workers.flatMap(worker => worker[side]))];
-  return masters.length > 2 ? count(masters.length, 'farm') : masters.map(master => master.name).join(' and ');
+  return masters.length > 2 ? count(masters.length, 'master') : masters.map(master => master.name).join(' and ');
 }
 
 function condition({ alive, stale, saturated, address, cpu }) {

@@ -65,7 +65,7 @@ addAskingView('favours', async () => {
     const own = entries.filter(entry => entry.master.id === master.id);
     return own.length ? [account(master, own, longest)] : [];
   });
-  return panel('favours', 'Lending credit', h('p.muted', {}, 'Slot time as each master has counted it. Two slots for an hour are two hours.'), notes,
+  return panel('favours', 'Lending credit', h('p.muted', {}, 'Slot time lent and borrowed, as recorded by each master. Two slots for an hour are two hours.'), notes,
     accounts.length ? h('div', { id: 'accounts' }, accounts)
       : h('p.empty', {}, 'Nothing has been lent yet. A master borrows slots when its jobs wait while another master has free ones.'));
 });

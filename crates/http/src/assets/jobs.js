@@ -66,10 +66,10 @@ async function oneJob(id, memory) {
 function output(job) {
   const { RESULT } = job;
   const command = h('code', {}, `${commandLine('job show', job.master)} ${quote(job.JOB_ID)} --follow`);
-  if (isOpen(job) && RESULT === undefined) return h('div.hint', {}, h('p', {}, 'There is no output to show yet. This follows it in a terminal:'), command);
+  if (isOpen(job) && RESULT === undefined) return h('div.hint', {}, h('p', {}, 'There is no output to show yet. To follow it in a terminal:'), command);
   if (RESULT === undefined) {
     const isHidden = job.SERVICE && job.PARAMS === undefined;
-    return h('p.empty', {}, isHidden ? `There is none, or you may not read it here. That needs a token for ${job.SERVICE}.${job.METHOD}.` : 'There is none.');
+    return h('p.empty', {}, isHidden ? `There is no result, or you need a token for ${job.SERVICE}.${job.METHOD}.` : 'There is no result.');
   }
   if (typeof RESULT?.STDOUT !== 'string') return printed('Result', typeof RESULT === 'string' ? RESULT : JSON.stringify(RESULT, null, 2));
   const streams = [['STDOUT', 'Standard output'], ['STDERR', 'Standard error']].filter(([field]) => RESULT[field]);

@@ -73,7 +73,7 @@ function draw() {
   render($('spoken'), lost ?? `${healthy} of ${count(urls.length, 'backend')} healthy.`);
   render($('routes'), status.routes.map(route));
   const errors = Object.entries(status.errors).filter(([, times]) => times).map(([kind, times]) => `${number(times)} ${kind.replace('_', ' ')}`);
-  render($('errors'), `Traffic is that of the last ${WINDOW_SECONDS} s. Error responses of the proxy since its start: ${errors.join(', ') || 'none'}.`);
+  render($('errors'), `Traffic covers the last ${WINDOW_SECONDS} s. Error responses of the proxy since its start: ${errors.join(', ') || 'none'}.`);
 }
 
 function propose(verb, url) {
@@ -96,7 +96,7 @@ async function refresh() {
   try {
     const response = await fetch(`${location.origin}/proxy/status`, { signal: AbortSignal.timeout(PATIENCE_MS) });
     const answer = await response.json();
-    lost = response.ok ? undefined : `The proxy refuses: ${answer.detail ?? response.status}.`;
+    lost = response.ok ? undefined : `The proxy rejected the request: ${answer.detail ?? response.status}.`;
     if (lost) return;
     [status, heard] = [answer, Date.now()];
     recent = [...recent.filter(old => old.proxy_id === status.proxy_id && old.uptime > status.uptime - WINDOW_SECONDS), status];

@@ -25,7 +25,7 @@ function table(masters) {
   if (!services.length) {
     if (sum(masters, 'guestJobs') > 0) return h('p.empty', {}, 'Only jobs of neighbours are running.');
     const idle = sum(masters, 'waiting') === 0 && !sum(masters, 'running');
-    return h('p.empty', {}, idle ? 'No job is waiting or running.' : 'No figures by service.');
+    return h('p.empty', {}, idle ? 'No job is waiting or running.' : 'No per-service statistics.');
   }
   const cell = (service, column) => {
     const found = shares.filter(share => share.name === service && share[column] > 0);

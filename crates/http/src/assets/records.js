@@ -30,7 +30,7 @@ export const isOpen = job => ['QUEUED', 'DELAYED', 'RUNNING'].includes(job.STATU
 export const isOriginal = job => job.JOB_ID.startsWith(job.master.id.slice(0, 8));
 
 /**
- * A job with two copies is listed by two masters. This keeps the one that has come further, as `node batch` does.
+ * A job with two copies is listed by two masters. This keeps the one that has come further, as `mutirao batch` does.
  * @param {Fields[]} jobs
  */
 export function withoutCopies(jobs) {
@@ -40,7 +40,7 @@ export function withoutCopies(jobs) {
 }
 
 /**
- * A line of `node each` with its input values in the places of the variables that carry them. It is only for reading.
+ * A line of `mutirao each` with its input values in the places of the variables that carry them. It is only for reading.
  * @param {string} line
  */
 function withValues(line) {

@@ -1,4 +1,4 @@
-// The results of a batch as rows and columns of text, by the rules of `node batch results --table`.
+// The results of a batch as rows and columns of text, by the rules of `mutirao batch results --table`.
 
 import { isOpen, work } from './records.js';
 

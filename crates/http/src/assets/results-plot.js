@@ -12,7 +12,7 @@ export const COLOURS = [0, 3, 1, 2, 5, 4];
 const MOST_TICKS = 6;
 
 /**
- * The values of a list of `node each` have only its number as their name.
+ * The values of a list of `mutirao each` have only its number as their name.
  * @param {Column} column
  */
 export const label = ({ kind, title }) => (kind === 'input' && /^\d+$/.test(title) ? `{${title}}` : title);

@@ -46,9 +46,9 @@ function lastResult(lease) {
 function nextRun(lease) {
   // A few seconds are only the difference between two clocks.
   if (lease.TICK > cluster.now + 60) {
-    return h('p.error', {}, 'A clock was ahead. To continue now: ', h('code', {}, `mutirao schedule reset ${quote(lease.NAME)}`));
+    return h('p.error', {}, 'A clock was ahead. To resume the schedule: ', h('code', {}, `mutirao schedule reset ${quote(lease.NAME)}`));
   }
-  if (!isCurrent(lease, lease.plan)) return h('span.error', {}, 'never: no process is running this schedule');
+  if (!isCurrent(lease, lease.plan)) return h('span.error', {}, 'never: no machine is running this schedule');
   const time = new Date(lease.plan?.NEXT_RUN * 1000).toLocaleString('en', { dateStyle: 'medium', timeStyle: 'medium', hourCycle: 'h23' });
   return h('span', { title: time }, lease.plan?.NEXT_RUN > cluster.now ? `in ${duration(lease.plan?.NEXT_RUN - cluster.now)}` : 'due');
 }
@@ -79,7 +79,7 @@ addAskingView('schedules', async (_, memory) => {
         ['holder', lease => lease.HOLDER ?? h('span.muted', {}, 'free')],
         ['lease', lease => span(lease.TTL_MS), 'short'],
         ['fence', lease => lease.FENCE, 'short'],
-      ]) || hint('No lock is held. This holds one for a minute:', 'lock run', 'deploy -- sleep 60')),
+      ]) || hint('No lock is held. To hold one for a minute:', 'lock run', 'deploy -- sleep 60')),
     found.length >= MOST && h('p.muted', {}, `These are the first ${MOST} by name. `,
       h('code', {}, 'mutirao schedule ls'), ' and ', h('code', {}, 'mutirao lock ls'), ' list all.'),
   ];

@@ -32,7 +32,7 @@ export function commandLine(verb, master = cluster.viewer) {
 
 export function command({ master, message: { TASK, ...job }, times, words: [verb, ...rest] }) {
   const start = commandLine(verb, master);
-  // For `node submit`, `--` would begin a command to run.
+  // For `mutirao submit`, `--` would begin a command to run.
   const needsFile = TASK === 'SUBMIT' && (times > 1 || operands(rest).startsWith('--'));
   return needsFile ? `${print(job, times)} | ${start} --file -` : `${start} ${operands(rest)}`;
 }

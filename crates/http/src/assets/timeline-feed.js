@@ -59,7 +59,7 @@ export class Feed {
       const { message, code } = /** @type {Error & { code?: string }} */ (error);
       const isOlder = code === 'UNKNOWN_TASK';
       if (isOlder) this.#restsUntil = present() + OLDER_MS;
-      this.fail(isOlder ? 'it runs an older version' : message.replace(/\.$/, ''));
+      this.fail(isOlder ? 'that master runs an older version' : message.replace(/\.$/, ''));
     }
     this.#isBusy = false;
   }

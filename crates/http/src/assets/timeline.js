@@ -62,8 +62,8 @@ async function fetchRound(signal) {
     feed.master.colour = master.colour;
     feed.master.neighbours = master.neighbours;
     if (!master.id) return feed.fail('this node cannot query that master');
-    if (!master.alive) return feed.fail('it does not answer');
-    return master.native ? feed.round() : feed.fail('it runs another program');
+    if (!master.alive) return feed.fail('that master does not answer');
+    return master.native ? feed.round() : feed.fail('that master is a third-party program');
   });
   for (const [identity, feed] of feeds) {
     if (!cluster.masters.some(master => master.identity === identity)) feed.bars.endUnseen(feed.master, Infinity);

@@ -79,7 +79,7 @@ addAskingView('values', async ({ subject, query }, memory) => {
       ['size', entry => bytes(entry.SIZE), 'figure'],
       ['expires in', entry => span(entry.TTL_MS), 'figure'],
       ['actions', valueButtons, 'tools'],
-    ]) || (isNarrowed ? h('p.empty', {}, 'There is no such key.') : hint('All masters share these values. There is none yet:', 'value set', 'app/colour green')),
+    ]) || (isNarrowed ? h('p.empty', {}, 'There is no such key.') : hint('All masters share these values. To set the first one:', 'value set', 'app/colour green')),
     found.length > ROWS && h('p', {}, h('a', { href: addressOf('values', '', { prefix, after: shown[ROWS - 1].KEY }) }, 'Next page')));
 });
 
