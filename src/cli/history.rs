@@ -1,19 +1,23 @@
 //! `node history`: searches the finished jobs and past events of all masters.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::question::{WithLines, question};
-use mutirao_sorted::SortedSet;
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName};
+use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName, status_words};
 
 use crate::cli::exit;
 use crate::cli::node_args::{NodeArgs, is_plain_address};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::parse_service;
+
+/// The number of entries per line of JSON when searches are merged.
+const MERGED_PAGE: usize = 25;
 
 /// Options of `node history`.
 #[derive(Args, Debug)]
@@ -33,9 +37,9 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_name = "NAME", value_parser = parse_id)]
     worker: Option<String>,
 
-    /// Only jobs with this status, or events of this kind, such as NOK or PEER_TIMEOUT
+    /// Only jobs with these statuses, or events of these kinds, such as failed,PEER_TIMEOUT
     #[arg(long, value_parser = parse_state)]
-    state: Option<&'static str>,
+    state: Option<BTreeSet<&'static str>>,
 
     /// Only entries of this kind: job, loan, election, failure or event
     #[arg(long, value_parser = parse_kind)]
@@ -54,8 +58,18 @@ fn parse_id(text: &str) -> Result<String, &'static str> {
     ServerId::new(text).map(|_| text.to_owned()).ok_or("expected 1 to 128 bytes without control characters")
 }
 
-fn parse_state(text: &str) -> Result<&'static str, String> {
-    HistoryQuery::parse_state(text).ok_or_else(|| format!("expected {}", HistoryQuery::STATES))
+fn parse_state(text: &str) -> Result<BTreeSet<&'static str>, &'static str> {
+    let expected = "expected succeeded, failed, cancelled or an event such as PEER_TIMEOUT, separated by commas";
+    let mut states = BTreeSet::new();
+    for name in text.split(',') {
+        let statuses = status_words::selected_by(name);
+        let code = HistoryQuery::parse_state(name.trim());
+        if statuses.is_empty() && code.is_none() {
+            return Err(expected);
+        }
+        states.extend(statuses.iter().map(|status| status.as_str()).chain(code));
+    }
+    Ok(states)
 }
 
 fn parse_kind(text: &str) -> Result<HistoryKind, String> {
@@ -69,11 +83,40 @@ pub(crate) fn run(args: HistoryArgs) -> u8 {
     if let Some(address) = about.as_deref().filter(|word| is_plain_address(word)) {
         eprintln!("note: searching for the text {address}; to query the node at this address, write --to {address}");
     }
-    let query = HistoryQuery { about, service, worker, state, kind, ..HistoryQuery::default() };
-    CommandOutput::answer(search(&mut node.to().open(), &query, limit), OutputStyle::for_stdout(json), |all| {
-        listing(&all)
-    })
-    .print()
+    let states = state.unwrap_or_default();
+    let query =
+        HistoryQuery { about, service, worker, state: states.first().copied(), kind, ..HistoryQuery::default() };
+    let channel = &mut node.to().open();
+    let found =
+        if states.len() > 1 { search_each(channel, &query, &states, limit) } else { search(channel, &query, limit) };
+    let style = OutputStyle::for_stdout(json);
+    CommandOutput::answer(found, style, |all| listing(&all, style)).print()
+}
+
+/// Merges one search per state, because a master filters by only one. The merged pages have no cursor.
+fn search_each(
+    channel: &mut dyn RequestChannel,
+    query: &HistoryQuery,
+    states: &BTreeSet<&'static str>,
+    limit: u32,
+) -> Result<WithLines<HistoryAnswer>, AskError> {
+    let mut all = HistoryAnswer::default();
+    for &state in states {
+        let (_, mut found) = search(channel, &HistoryQuery { state: Some(state), ..query.clone() }, limit)?;
+        found.unreached.retain(|master| !all.unreached.contains(master));
+        all.unreached.extend(found.unreached);
+        all.entries.extend(found.entries);
+        all.next = all.next.or(found.next);
+    }
+    all.entries.order_by_key(|entry| entry.age);
+    if all.entries.len() > limit as usize {
+        all.entries.truncate(limit as usize);
+        all.next.get_or_insert_default();
+    }
+    let pages = all.entries.chunks(MERGED_PAGE).map(<[_]>::to_vec).chain(all.entries.is_empty().then(Vec::new));
+    let answer = |entries| HistoryAnswer { entries, unreached: all.unreached.clone(), next: None };
+    let lines = pages.map(|entries| OutputStyle::encoded(Body::HistoryAnswer(Box::new(answer(entries))))).collect();
+    Ok((lines, all))
 }
 
 /// Fetches pages until there are `limit` entries or no more pages.
@@ -97,11 +140,12 @@ fn search(
     Ok((lines, all))
 }
 
-fn listing(all: &HistoryAnswer) -> CommandOutput {
+fn listing(all: &HistoryAnswer, style: OutputStyle) -> CommandOutput {
     let mut rows = vec![["AGE", "MASTER", "STATE", "DETAIL"].map(str::to_owned)];
     rows.extend(all.entries.iter().map(|entry| {
         let job = entry.about.as_ref().filter(|_| entry.kind == HistoryKind::Job).map(|id| format!("{id}: "));
-        [age_text(entry.age), entry.master_name.clone(), entry.state.clone(), job.unwrap_or_default() + &entry.detail]
+        let state = status_words::label(&entry.state, style.terminal).to_owned();
+        [age_text(entry.age), entry.master_name.clone(), state, job.unwrap_or_default() + &entry.detail]
     }));
     let [a, m, s] = [0, 1, 2].map(|at| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0));
     let line = |[age, master, state, detail]: &[String; 4]| format!("{age:>a$}  {master:m$}  {state:s$}  {detail}");

@@ -28,6 +28,7 @@ mod demo;
 mod doctor;
 mod each;
 pub mod exit;
+mod guesses;
 mod help;
 mod history;
 mod job;
@@ -226,6 +227,9 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     let tree = declared_tree();
     let mut args: Vec<OsString> = args.into_iter().collect();
     let mut arguments = args.split_off(args.len().min(1));
+    guesses::rewrite(&mut arguments);
+    guesses::warn_of_retry_timeout(&arguments);
+    let tip = guesses::tip(&arguments);
     let old = old_spellings::rewrite(&mut arguments, &tree);
     originals::rewrite(&mut arguments);
     args.append(&mut arguments);
@@ -264,7 +268,7 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
             return error;
         }
         let definitions = define();
-        let error = submit::hints::with_separator_tip(error, &typed);
+        let error = submit::hints::with_separator_tip(guesses::with_tip(error, tip), &typed);
         node_args::with_address_tip(
             option_source::with_variable_name(error, &definitions, &typed),
             &definitions,

@@ -12,3 +12,8 @@ macro_rules! eprintln {
         eprint!("{}\n", format_args!($($text)*))
     };
 }
+
+/// Whether standard error is a terminal. Unit tests always get the piped format, wherever they run.
+pub(super) fn is_terminal() -> bool {
+    !cfg!(test) && std::io::IsTerminal::is_terminal(&std::io::stderr())
+}

@@ -111,6 +111,36 @@ fn a_sweep_becomes_a_table_in_the_order_of_its_inputs() {
 }
 
 #[test]
+fn identical_failures_are_reported_once_with_their_inputs() {
+    let fixture = CliFixture::new(&[]);
+    let _worker = fixture.worker("2");
+    let (_, output) = fixture.exits(1, "each --batch b -k 'echo cannot read {} >&2; exit 3' ::: 1..12", "");
+    assert_eq!(["cannot read", "NOK"].map(|part| output.matches(part).count()), [12 + 1, 1], "{output}");
+    assert_contains(&output, "12 jobs had the same error");
+    assert_contains(&output, "inputs: 1, 2, 3, 4, 5, 6, 7, 8, 9, 10 and 2 more");
+    let (_, output) = fixture.exits(1, "each exit ::: 1 2", "");
+    assert_eq!(output.matches("NOK").count(), 2, "{output}");
+}
+
+#[test]
+fn the_failed_filter_finds_all_that_the_summary_counts_as_failed() {
+    let fixture = CliFixture::new(&[]);
+    for (key, command) in [("bad", "false"), ("good", "true"), ("aside", "true"), ("unwanted", "true")] {
+        fixture.node(&format!("submit --batch b --key {key} -- {command}"));
+    }
+    fixture.node("job bury --key aside");
+    fixture.node("job cancel --key unwanted");
+    let count = |status: &str| fixture.jobs(&format!("--status {status}")).len();
+    assert_eq!(count("waiting"), 2);
+    let _worker = fixture.worker("2");
+    assert_contains(&fixture.exits(1, "batch results b --wait", "").1, "1 OK, 3 failed");
+    assert_eq!(["failed", "nok", "nok,buried", "done", "succeeded,failed", "waiting"].map(count), [3, 1, 2, 1, 4, 0]);
+    assert_eq!(fixture.node("history --status failed").lines().count(), 1 + 3);
+    assert_eq!(fixture.node("history --status failed --limit 2 --json").matches("MASTER_NAME").count(), 2);
+    assert_contains(&fixture.exits(0, "batch retry b --timeout 60", "").1, "use --job-timeout");
+}
+
+#[test]
 fn failed_jobs_are_named_retried_and_collected() {
     let fixture = CliFixture::new(&["--keep-results", "1"]);
     let _worker = fixture.worker("2");

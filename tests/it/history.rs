@@ -49,7 +49,7 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
     master.node.process.wait();
     master.crash();
     let [out, err] = history(&master, &["--worker", "w1", "--service", "sleep", "--state", "nok"]);
-    assert!(out.contains(&format!("{failed}: sleep.run is NOK on w1")) && err.is_empty(), "{out}{err}");
+    assert!(out.contains(&format!("{failed}: sleep.run failed on w1")) && err.is_empty(), "{out}{err}");
     assert_eq!(entries(&master, json!({"STATE": "STOPPING"}))[0]["DETAIL"], "alpha stops");
 
     let stored = stored_job(&master);
@@ -85,7 +85,7 @@ fn the_last_10000_jobs_are_kept_although_the_queue_keeps_none() {
     master.crash();
     let [out, _] = history(&master, &["--kind", "job", "--limit", "20000"]);
     let words = BTreeSet::from_iter(out.split_whitespace());
-    assert_eq!((out.lines().count(), out.matches("is OK on w1").count()), (10_001, 9999));
+    assert_eq!((out.lines().count(), out.matches("succeeded on w1").count()), (10_001, 9999));
     assert!(jobs[300..].iter().all(|job| words.contains(&**job)) && !words.contains(&*jobs[199]));
     assert!(history(&master, &[])[1].contains("older entries"));
 }

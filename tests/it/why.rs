@@ -169,7 +169,7 @@ fn a_job_waits_for_its_next_attempt_and_is_buried_after_the_last() {
     assert!(why(&master, "JOB_ID", &again).contains("no ink"), "{}", why(&master, "JOB_ID", &again));
     let once = submit(&master, &json!({"ATTEMPTS": 1}));
     worker.finish_job(&json!({"STATUS": "NOK", "DETAIL": "no paper", "RETRY": true}));
-    wait_why(&master, "JOB_ID", &once, "BURIED at attempt 1 on worker w1: 1 attempt failed; the last: no paper");
+    wait_why(&master, "JOB_ID", &once, "failed at attempt 1 on worker w1: 1 attempt failed; the last: no paper");
 }
 
 #[test]
@@ -178,14 +178,14 @@ fn a_job_has_ended() {
     let mut worker = ScriptedWorker::join(&master, "w1");
     let job = render(&master);
     worker.finish_job(&json!({"STATUS": "OK", "RESULT": 1}));
-    wait_why(&master, "JOB_ID", &job, "it ended OK at attempt 1 on worker w1");
+    wait_why(&master, "JOB_ID", &job, "succeeded at attempt 1 on worker w1");
     let key = submit(&master, &json!({"KEY": "k"}));
     worker.finish_job(&json!({"STATUS": "NOK", "DETAIL": "no such page", "RETRY": false}));
-    wait_why(&master, "JOB_ID", &key, "NOK at attempt 1 on worker w1: no such page");
+    wait_why(&master, "JOB_ID", &key, "failed at attempt 1 on worker w1: no such page");
     assert_eq!(why(&master, "KEY", "k"), why(&master, "JOB_ID", &key));
     let cancelled = submit(&master, &json!({"DELAY_MS": 60_000}));
     master.ask(&json!({"TASK": "CANCEL", "JOB_ID": cancelled}));
-    wait_why(&master, "JOB_ID", &cancelled, "CANCELLED at attempt 0");
+    wait_why(&master, "JOB_ID", &cancelled, "cancelled at attempt 0");
 }
 
 // ---- workers ----------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
     Address, AddressError, Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, JobView, MAX_HOPS, MAX_LINE_BYTES,
-    Message, Submit, TargetError, cluster_request, job_listing, node_message, plain_answer,
+    Message, Submit, TargetError, cluster_request, job_listing, node_message, plain_answer, status_words,
 };
 
 use super::connection::{Connection, ConnectionError};
@@ -70,7 +70,7 @@ pub enum AskError {
     #[error("all these masters are busy: still redirected by {0} after {MAX_HOPS} redirects; try again later")]
     Redirected(Address),
     /// The job finished with a status other than OK.
-    #[error("{}", job_line(.0))]
+    #[error("{}", job_line(.0, false))]
     Job(Box<JobView>),
     /// The master became unavailable before answering the submission with this key, so the job may or may not have been
     /// accepted.
@@ -200,10 +200,11 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
 }
 
 /// Formats a job's id, status and reason on one line.
-pub fn job_line(job: &JobView) -> String {
+pub fn job_line(job: &JobView, is_terminal: bool) -> String {
     let attempt = if job.attempt > 1 { format!(", attempt {}", job.attempt) } else { String::new() };
     let reason = job.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    printable(&format!("{} {}{attempt}{reason}", job.job_id, job.status.as_str())).replace('\n', " ")
+    printable(&format!("{} {}{attempt}{reason}", job.job_id, status_words::label(job.status.as_str(), is_terminal)))
+        .replace('\n', " ")
 }
 
 /// Whether a request has the same effect if a node gets it twice.

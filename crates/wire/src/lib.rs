@@ -81,7 +81,7 @@ pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{
     batch, batch_names, checkpoint, command, conda, datasets, files, needs, output_cursor, schedule, setup, software,
-    terminal, time_left, timeline, traffic, usage,
+    status_words, terminal, time_left, timeline, traffic, usage,
 };
 pub use json::Json;
 pub use message::*;

@@ -32,7 +32,7 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct LogsArgs {
     /// Name of the app
     #[arg(value_parser = parse_name)]
-    name: AppName,
+    pub(super) name: AppName,
 
     /// Keep printing new lines until Ctrl-C
     #[arg(long, short)]

@@ -20,7 +20,7 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{AppChange, AppChanged, AppView, DEFAULT_LEASE, Declaration, InstanceState, MAX_INSTANCES};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
-use mutirao_wire::{AppName, Body, literal};
+use mutirao_wire::{AppName, Body, ErrorCode, literal};
 use serde_json::json;
 use settings::{AppSettingsArgs, PreparedApp, parse_name};
 
@@ -181,7 +181,12 @@ pub(crate) fn run(command: AppCommand) -> AppCommandResult {
             };
             return Ok(CommandOutput::answer(apps, style, text).print());
         }
-        AppCommand::Logs(args) => return Ok(logs::logs(&args)?),
+        AppCommand::Logs(args) => {
+            return logs::logs(&args).map_err(|error| match error.is_code(&ErrorCode::NotFound) {
+                true => format!("{error}\nto see a job's output: {PROGRAM} job show {}", args.name).into(),
+                false => error.into(),
+            });
+        }
     };
     apply_changes(vec![change], &[], &args)
 }

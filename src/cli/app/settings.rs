@@ -101,7 +101,10 @@ impl AppSettingsArgs {
     /// Validates the settings, and reads the inputs and the env file. Their paths are relative to `base`.
     pub(super) fn declaration(self, name: AppName, update: bool, base: &Path) -> Result<PreparedApp, String> {
         if self.command.is_empty() && !update {
-            return Err(format!("the command is missing, as in `{PROGRAM} app run {name} -- ./server`"));
+            return Err(format!(
+                "the command is missing, as in `{PROGRAM} app run {name} -- ./server`; to run a job \
+                 instead of an app, use `{PROGRAM} submit`"
+            ));
         }
         if let Some(copies) = self.copies.filter(|copies| *copies > MAX_INSTANCES) {
             return Err(format!("{copies} instances are too many; expected 0 to {MAX_INSTANCES}"));

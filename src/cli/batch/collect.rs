@@ -13,8 +13,7 @@ use mutirao_client::command_result::{is_truncated, printed_bytes};
 use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::results::{CollectedJob, OutcomeCounts, ResultsError, collect_results};
 use mutirao_client::engine::saving::{
-    FileLinkPools, JobDescription, left_behind_message, parent_warning, save_folder, save_named, status, write,
-    write_error,
+    FileLinkPools, JobDescription, left_behind_message, parent_warning, save_folder, save_named, write, write_error,
 };
 use mutirao_client::files::SaveReport;
 use mutirao_client::files::edits::EditTracker;
@@ -26,15 +25,16 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
 use mutirao_wire::text::one_line;
-use mutirao_wire::{BatchName, JobId, Json, Stream};
+use mutirao_wire::{BatchName, JobId, Json, Stream, status_words};
 use serde_json::json;
 
-use crate::cli::exit;
+use super::failures::FailureGroups;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::OutputStyle;
 use crate::cli::output::tagged::TaggedWriter;
 use crate::cli::submit::paths::unsent_note;
 use crate::cli::submit::progress::{print_over_bar, show};
+use crate::cli::{exit, stderr};
 
 /// Prints the job counts on standard error, and returns the exit code.
 pub(crate) fn report(counts: OutcomeCounts) -> u8 {
@@ -46,7 +46,7 @@ pub(crate) fn report(counts: OutcomeCounts) -> u8 {
 fn report_with_unsaved(OutcomeCounts { ok, failed, unfinished }: OutcomeCounts, unsaved: usize) -> u8 {
     let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
     let not_saved = if unsaved > 0 { format!(" ({unsaved} not saved)") } else { String::new() };
-    eprintln!("{ok} OK{not_saved}, {failed} failed{rest}");
+    eprintln!("{ok} {}{not_saved}, {failed} failed{rest}", status_words::label("OK", stderr::is_terminal()));
     match (failed + unsaved, unfinished) {
         (0, 0) => exit::OK,
         (0, _) => exit::UNFINISHED,
@@ -117,6 +117,7 @@ pub(crate) struct BatchCollector<'a> {
     with_files: usize,
     /// How many jobs have not run because their setup has failed.
     setup_failures: usize,
+    failures: FailureGroups,
 }
 
 impl<'a> BatchCollector<'a> {
@@ -157,6 +158,7 @@ impl<'a> BatchCollector<'a> {
             has_warned_of_left_behind: false,
             with_files: 0,
             setup_failures: 0,
+            failures: FailureGroups::default(),
         })
     }
 
@@ -218,8 +220,12 @@ impl<'a> BatchCollector<'a> {
                 eprintln!("error: job {}: its RESULT has only a part of its output; --output-dir saves all", job.id);
                 self.is_incomplete = true;
             }
+            if job.status != "OK" && (has_setup_failed || self.failures.insert(job)) && !is_repeated {
+                let status = status_words::label(job.status, stderr::is_terminal());
+                let reason = job.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+                eprintln!("{}", one_line(&format!("{} {status}{reason} ({})", job.id, job.info.text)));
+            }
             if job.status != "OK" && !is_repeated {
-                eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.info.text)));
                 self.has_missing_dir |= job.cause == Cause::NoDirectory;
                 self.unsent_note = self.unsent_note.take().or_else(|| unsent_note(job.result, job.reason, &[]));
                 self.can_retry |= matches!(job.status, "NOK" | "BURIED") && job.cause != Cause::NoEnvironment;
@@ -320,6 +326,7 @@ impl<'a> BatchCollector<'a> {
     pub(crate) fn finish(&self, outcome: Result<OutcomeCounts, ResultsError>, total: Option<u64>) -> u8 {
         let batch = self.batch;
         self.bar.finish_and_clear();
+        self.failures.report(batch);
         let code = match outcome {
             Ok(counts) => {
                 self.warn_of_other_folders(counts);

@@ -1,6 +1,7 @@
 //! `node batch`: follows, retries, cancels, collects and removes the jobs that were submitted under one name.
 
 pub(super) mod collect;
+mod failures;
 pub(super) mod jobs;
 mod ls;
 mod missing;
@@ -28,7 +29,9 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName, Stream, quote};
+use mutirao_wire::{
+    Address, BatchView, Body, JobCounts, JobRecord, JobStatus, Json, ServiceName, Stream, quote, status_words,
+};
 
 use super::job::change::{RETRIED, change_many, ids};
 use super::job::ls::command_text;
@@ -37,7 +40,7 @@ use super::submit::work::{WaitLimit, runs_command};
 use crate::cli::all_masters::Gathered;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::CommandOutput;
+use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use ls::list;
 use missing::BatchCompleteness;
 
@@ -255,7 +258,7 @@ impl BatchArgs {
                         break (lines, batch.ok_or_else(|| self.not_found())?, gaps);
                     }
                     bar.suspend(|| gaps.report_if_changed(&mut reported_gaps));
-                    bar.set_message(batch.as_ref().map(progress).unwrap_or_default());
+                    bar.set_message(batch.as_ref().map(|batch| progress(batch, true)).unwrap_or_default());
                     if batch.as_ref().is_none_or(|batch| batch.counts.running > 0 || batch.counts.queued == 0) {
                         explained = polled_at;
                     } else if explained.elapsed() >= LIVENESS_INTERVAL {
@@ -286,7 +289,8 @@ impl BatchArgs {
             counts if unfinished(counts) > 0 => exit::UNFINISHED,
             _ => exit::FAILURE,
         };
-        let shown = CommandOutput::answer(Ok((lines, &batch)), self.request.style(), describe);
+        let style = self.request.style();
+        let shown = CommandOutput::answer(Ok((lines, &batch)), style, |batch| describe(batch, style.terminal));
         let code = match wait.wait {
             Some(_) if code == exit::OK && batch.gaps.cut > 0 => exit::FAILURE,
             Some(_) => gaps.exit_code(code),
@@ -314,15 +318,17 @@ fn remaining(batch: &BatchView) -> Option<String> {
 }
 
 /// Formats a progress line such as `photos: 40 of 100 ended (56 waiting, 4 running, 40 OK), about 2 min left`.
-fn progress(batch: &BatchView) -> String {
-    let groups = grouped(&batch.counts).into_iter().zip(["waiting", "running", "OK", "failed", "cancelled"]);
+fn progress(batch: &BatchView, is_terminal: bool) -> String {
+    let ok = status_words::label("OK", is_terminal);
+    let finished = if is_terminal { "finished" } else { "ended" };
+    let groups = grouped(&batch.counts).into_iter().zip(["waiting", "running", ok, "failed", "cancelled"]);
     let groups: Vec<_> =
         groups.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}")).collect();
     let left = remaining(batch).map(|time| format!(", about {time} left")).unwrap_or_default();
     let total = total(&batch.counts);
     let traffic = batch.traffic.suffix();
     format!(
-        "{}: {} of {total} ended ({}){left}{traffic}",
+        "{}: {} of {total} {finished} ({}){left}{traffic}",
         batch.name,
         total - unfinished(&batch.counts),
         groups.join(", ")
@@ -330,8 +336,8 @@ fn progress(batch: &BatchView) -> String {
 }
 
 /// Describes a batch's progress, why its jobs are held, and which jobs are missing, one item per line.
-fn describe(batch: &BatchView) -> String {
-    let mut lines = vec![progress(batch)];
+fn describe(batch: &BatchView, is_terminal: bool) -> String {
+    let mut lines = vec![progress(batch, is_terminal)];
     lines.extend(batch.held.as_ref().map(|why| format!("it {}", printable(why))));
     lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|gap| format!("incomplete: {gap}")));
     lines.extend(batch.warning());
@@ -349,16 +355,16 @@ pub(super) fn explain(
     name: &ServiceName,
 ) -> Option<(String, String)> {
     let (lines, mut batches) = jobs::views(connection, Some(name)).ok()?.found;
-    let mut text = describe(&batches.pop()?);
+    let mut text = describe(&batches.pop()?, OutputStyle::for_stdout(false).terminal);
     for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried, JobStatus::Cancelled] {
         if let Some(job) = jobs::newest(connection, name, status).next() {
             let reason = printable(job.view.reason.as_deref().unwrap_or_default());
-            text += &format!("\njob {} is {}: {reason}", job.view.job_id, status.as_str());
+            text += &format!("\njob {} {}: {reason}", job.view.job_id, status_words::phrase(status));
             if matches!(status, JobStatus::Nok | JobStatus::Buried) && runs_command(&job.view) {
                 text += &format!("\n  command: {}", quote(&command_text(&job), 200));
-                text.extend(
-                    last_stderr_line(connection, &job.view.job_id).map(|line| format!("\n  last error: {line}")),
-                );
+                let view = Client::from_connection(connection.duplicate()).status(&job.view.job_id, Duration::ZERO);
+                let line = view.ok().and_then(|view| last_stderr_line(&view.result?));
+                text.extend(line.map(|line| format!("\n  last error: {line}")));
             }
         }
     }
@@ -366,8 +372,7 @@ pub(super) fn explain(
 }
 
 /// The last line that a command has printed on standard error, made safe for a terminal.
-fn last_stderr_line(connection: &mutirao_client::connection::Connection, job: &JobId) -> Option<String> {
-    let result = Client::from_connection(connection.duplicate()).status(job, Duration::ZERO).ok()?.result?;
-    let (bytes, _) = command_result::stream_tail(&result, Stream::Err)?;
+fn last_stderr_line(result: &Json) -> Option<String> {
+    let (bytes, _) = command_result::stream_tail(result, Stream::Err)?;
     String::from_utf8_lossy(&bytes).lines().rfind(|line| !line.trim().is_empty()).map(|line| quote(line, 200))
 }

@@ -95,7 +95,9 @@ fn send_change(
     style: OutputStyle,
 ) -> CommandOutput {
     let outcome = ask_about(connection, job, &change(job.clone())).and_then(|reply| reply.read(connection.address()));
-    CommandOutput::answer(outcome.map(|(line, answer)| (vec![line], answer)), style, |it: JobAnswer| status_line(&it))
+    CommandOutput::answer(outcome.map(|(line, answer)| (vec![line], answer)), style, |it: JobAnswer| {
+        status_line(&it, style.terminal)
+    })
 }
 
 /// The wording for jobs that were retried.

@@ -21,6 +21,7 @@ use serde_json::json;
 
 use super::ls::command_text;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::stderr;
 use crate::cli::submit::work::runs_command;
 
 /// How many inputs are listed with their hashes.
@@ -79,7 +80,8 @@ impl InspectArgs {
         let mut shown = CommandOutput::default();
         if follows && !name.is_empty() {
             files.follow(&name, &mut io::stdout())?;
-            shown = shown.with_errors((files.job.status != JobStatus::Ok).then(|| job_line(&files.job)));
+            shown = shown
+                .with_errors((files.job.status != JobStatus::Ok).then(|| job_line(&files.job, stderr::is_terminal())));
         }
         if let Some(dir) = dir {
             files.save(&name, dir)?;

@@ -1,5 +1,6 @@
 //! `node job ls`: shows the number of jobs by status, or lists the jobs.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{
     BatchName, BatchesAnswer, Body, DEFAULT_QUEUE, ErrorCode, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobView,
     JobsAnswer, JobsQuery, NamesQuery, QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote,
+    status_words,
 };
 use serde_json::value::RawValue;
 
@@ -41,9 +43,9 @@ pub(crate) struct JobsArgs {
     #[arg(long)]
     list: bool,
 
-    /// List only jobs with this status
+    /// List only jobs with these statuses; separate waiting, running, succeeded, failed or cancelled with commas
     #[arg(long, alias = "state", value_name = "STATUS", value_parser = parse_status)]
-    status: Option<JobStatus>,
+    status: Option<BTreeSet<JobStatus>>,
 
     /// List only jobs of this service
     #[arg(long, value_name = "NAME", value_parser = parse_service)]
@@ -85,16 +87,23 @@ pub(crate) struct JobsArgs {
     json: bool,
 }
 
-fn parse_status(text: &str) -> Result<JobStatus, String> {
-    let all = JobStatus::ALL.map(JobStatus::as_str).join(", ");
-    JobStatus::parse(&text.to_ascii_uppercase())
-        .ok_or_else(|| format!("expected one of {all}; a failed job is NOK or BURIED"))
+fn parse_status(text: &str) -> Result<BTreeSet<JobStatus>, &'static str> {
+    let lists = Vec::from_iter(text.split(',').map(status_words::selected_by));
+    if lists.iter().any(Vec::is_empty) {
+        return Err("expected waiting, running, succeeded, failed or cancelled, or several separated by commas");
+    }
+    Ok(lists.into_iter().flatten().collect())
 }
 
 impl JobsArgs {
+    fn selects(&self, status: JobStatus) -> bool {
+        self.status.as_ref().is_none_or(|wanted| wanted.contains(&status))
+    }
+
+    /// A master filters by at most one status. For several, it sends all jobs in order, and `selects` filters them.
     fn query(&self) -> RecordsQuery {
         literal!(RecordsQuery {
-            status: self.status,
+            status: self.status.as_ref().filter(|wanted| wanted.len() == 1).and_then(BTreeSet::first).copied(),
             service: self.service.clone(),
             batch: self.batch.clone(),
             owner: self.owner.clone(),
@@ -111,7 +120,7 @@ impl JobsArgs {
 pub(crate) fn run(args: &JobsArgs) -> u8 {
     let to = args.node.to();
     let style = OutputStyle::for_stdout(args.json);
-    if args.summary || (!args.list && args.query() == RecordsQuery::default()) {
+    if args.summary || (!args.list && args.status.is_none() && args.query() == RecordsQuery::default()) {
         return args.scope.sections(&to, style, |connection| overview(connection, style, args.scope)).print();
     }
     match list(args, &to, style, &mut io::stdout().lock()) {
@@ -139,7 +148,7 @@ fn list(args: &JobsArgs, to: &ToArgs, style: OutputStyle, out: &mut dyn Write) -
         check_names(args, to)?;
     }
     match connection.masters().has_multiple() && !args.scope.local {
-        true => show_all(&connection, &args.query(), style, out)?,
+        true => show_all(args, &connection, style, out)?,
         false => show(args, &mut connection, style, out)?,
     }
     if args.scope.as_before { Ok(()) } else { show_guests(args, &mut connection, style, out) }
@@ -153,13 +162,14 @@ fn show_guests(
     out: &mut dyn Write,
 ) -> Result<(), JobListError> {
     let query = args.query();
-    let all = match connection.masters().has_multiple() && !args.scope.local {
+    let mut all = match connection.masters().has_multiple() && !args.scope.local {
         true => {
             let parts = gather(connection, |connection| Ok(guests::matching(connection, &query)))?.found;
             parts.into_iter().flat_map(|part| part.answer).collect()
         }
         false => guests::matching(connection, &query),
     };
+    all.retain(|guest| args.selects(guest.status()));
     if all.is_empty() {
         return Ok(());
     }
@@ -192,12 +202,13 @@ fn check_names(args: &JobsArgs, to: &ToArgs) -> Result<(), JobListError> {
 
 /// Lists the jobs of several masters, oldest first. With `--json`, each master has its own pages.
 fn show_all(
+    args: &JobsArgs,
     connection: &Connection,
-    query: &RecordsQuery,
     style: OutputStyle,
     out: &mut dyn Write,
 ) -> Result<(), JobListError> {
-    let mut all = jobs::records(connection, query, style.json)?;
+    let mut all = jobs::records(connection, &args.query(), style.json)?;
+    all.found.iter_mut().for_each(|part| part.answer.retain(|job| args.selects(job.view.status)));
     if all.unreachable.is_empty() {
         // Drop standby replicas: all masters have answered, so the filter must have excluded the job itself.
         for part in &mut all.found {
@@ -217,7 +228,7 @@ fn show_all(
     }
     let lists = parts.iter().map(|part| part.answer.iter().map(|job| (&part.name, job)));
     let jobs = jobs::oldest_first(lists, |(_, job)| job.view.age);
-    let rows = || jobs.iter().map(|(master, job)| cells(&job.view, Some(job), master));
+    let rows = || jobs.iter().map(|(master, job)| cells(&job.view, Some(job), master, style));
     let columns = columns(&rows().take(JOBS_PAGE).collect::<Vec<_>>());
     let width = style.viewport().width;
     for cells in [TITLES.map(str::to_owned)].into_iter().chain(rows()) {
@@ -242,9 +253,9 @@ fn show(
     style: OutputStyle,
     out: &mut dyn Write,
 ) -> Result<(), JobListError> {
-    let simple =
-        literal!(RecordsQuery { status: args.status, service: args.service.clone(), ..RecordsQuery::default() });
     let query = args.query();
+    let simple =
+        literal!(RecordsQuery { status: query.status, service: args.service.clone(), ..RecordsQuery::default() });
     let counts = args
         .json
         .then(|| question::<JobsAnswer>(connection, Body::Jobs(Box::default()), Duration::ZERO))
@@ -261,10 +272,16 @@ fn show(
         };
         Ok(out.write_all(text.as_bytes())?)
     };
-    let listed = each_page_of_records(connection, &query, |_, line, page| {
+    let listed = each_page_of_records(connection, &query, |_, mut line, mut page| {
+        if page.jobs.extract_if(.., |job| !args.selects(job.view.status)).count() > 0 {
+            if page.jobs.is_empty() && page.more {
+                return Ok(());
+            }
+            line = OutputStyle::encoded(Body::RecordsAnswer(Box::new(page.clone())));
+        }
         let line =
             counts.as_ref().and_then(|(counts, _)| merge_json(&counts.concat(), &line, page.more)).unwrap_or(line);
-        print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job), "")))
+        print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job), "", style)))
     });
     match listed {
         Err(JobListError::Ask(error)) if error.is_code(&ErrorCode::UnknownTask) => {}
@@ -274,8 +291,11 @@ fn show(
         return Err(JobListError::MasterTooOld);
     }
     let query = JobsQuery { list: true, status: query.status, service: query.service, after: None };
-    each_page_of_jobs(connection, query, |_, line, page| {
-        print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None, "")))
+    each_page_of_jobs(connection, query, |_, mut line, mut page| {
+        if page.jobs.get_or_insert_default().extract_if(.., |job| !args.selects(job.status)).count() > 0 {
+            line = OutputStyle::encoded(Body::JobsAnswer(Box::new(page.clone())));
+        }
+        print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None, "", style)))
     })
 }
 
@@ -306,7 +326,7 @@ fn overview(
     scope: MasterScopeArgs,
 ) -> Result<WithLines<String>, AskError> {
     let (lines, answer) = question(connection, Body::Jobs(Box::default()), Duration::ZERO)?;
-    let mut text = summary(&answer, if scope.as_before { "kick" } else { "job retry" });
+    let mut text = summary(&answer, if scope.as_before { "kick" } else { "job retry" }, style);
     if style.json {
         return Ok((lines, text));
     }
@@ -334,7 +354,7 @@ pub(crate) fn command_text(job: &JobRecord) -> String {
 }
 
 /// Formats the number of jobs by status. `retry` is the spelling of the command that retries jobs.
-fn summary(answer: &JobsAnswer, retry: &str) -> String {
+fn summary(answer: &JobsAnswer, retry: &str, style: OutputStyle) -> String {
     let advice = format!("   {PROGRAM} {retry} --all queues them again");
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;
     let open = delayed + queued + running;
@@ -342,6 +362,10 @@ fn summary(answer: &JobsAnswer, retry: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for status in JobStatus::ALL {
         let (count, note) = match status {
+            // A terminal has one row for each word.
+            JobStatus::Delayed | JobStatus::Buried if style.terminal => continue,
+            JobStatus::Queued if style.terminal => (delayed + queued, oldest.as_str()),
+            JobStatus::Nok if style.terminal => (nok + buried, ""),
             JobStatus::Delayed => (delayed, ""),
             JobStatus::Queued => (queued, oldest.as_str()),
             JobStatus::Running => (running, ""),
@@ -350,7 +374,7 @@ fn summary(answer: &JobsAnswer, retry: &str) -> String {
             JobStatus::Cancelled => (cancelled, ""),
             JobStatus::Buried => (buried, if buried > 0 { advice.as_str() } else { "" }),
         };
-        lines.push(format!("{:<9} {count:>10}{note}", status.as_str()));
+        lines.push(format!("{:<9} {count:>10}{note}", status_words::label(status.as_str(), style.terminal)));
     }
     lines.push(format!("open      {open:>10}   of {}", answer.max_jobs));
     lines.push(format!("bytes     {:>10}   of {}", bytes_text(answer.bytes), bytes_text(answer.max_bytes)));
@@ -394,7 +418,7 @@ const OPTIONAL: [usize; 5] = [8, 9, 11, 12, 13];
 const DROPPABLE: [usize; 7] = [4, 3, 2, 6, 8, 9, 12];
 
 /// Builds a job's table row. `record` is `None` for older masters.
-fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> JobRow {
+fn cells(job: &JobView, record: Option<&JobRecord>, master: &str, style: OutputStyle) -> JobRow {
     let target = match (&job.service, &job.method) {
         (Some(service), Some(method)) => format!("{service}.{method}"),
         (Some(service), None) => service.to_string(),
@@ -402,7 +426,7 @@ fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> JobRow {
     };
     [
         job.job_id.to_string(),
-        job.status.as_str().to_owned(),
+        status_words::label(job.status.as_str(), style.terminal).to_owned(),
         target,
         job.attempt.to_string(),
         job.age.map(age_text).unwrap_or_default(),
@@ -544,8 +568,17 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_list_of_statuses_continues_past_pages_without_a_match() {
+        let pages =
+            [("a-1-1", JobStatus::Nok, true), ("a-1-2", JobStatus::Ok, true), ("a-1-3", JobStatus::Delayed, false)];
+        let (out, _) =
+            run(&["--status", "failed,waiting"], pages.map(|(id, status, more)| reply(answer(&[id], status, more))));
+        assert_eq!(pages.map(|(id, ..)| out.contains(id)), [true, false, true], "{out}");
+    }
+
+    #[test]
     fn a_long_name_of_a_worker_shifts_no_column() {
-        let mut cells = cells(&job(JobStatus::Ok), None, "");
+        let mut cells = cells(&job(JobStatus::Ok), None, "", PLAIN);
         cells[5] = "laptop-worker".to_owned();
         cells[14] = "true".to_owned();
         let columns = columns(std::slice::from_ref(&cells));
@@ -565,6 +598,6 @@ pub(crate) mod tests {
     #[test]
     fn an_unknown_status_is_refused_with_the_valid_ones() {
         let error = JobsCommandLine::try_parse_from(["jobs", "--status", "lost"]).unwrap_err().to_string();
-        assert!(error.contains("QUEUED") && error.contains("BURIED"), "{error}");
+        assert!(error.contains("waiting") && error.contains("failed"), "{error}");
     }
 }

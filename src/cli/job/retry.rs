@@ -68,7 +68,9 @@ impl RetryArgs {
         match retry(&mut master, job, &self.options(self.cancelled), &self.input, &exclusions) {
             Ok(RetriedJob { line, job, before }) => {
                 self.note_unchanged_files(before.iter());
-                CommandOutput::answer(Ok((vec![line], &job)), request.style(), job_line)
+                CommandOutput::answer(Ok((vec![line], &job)), request.style(), |job| {
+                    job_line(job, request.style().terminal)
+                })
             }
             Err(ref error @ mutirao_client::Error::Refused(_, ref answer)) if for_display::is_cancelled(answer) => {
                 CommandOutput::error(format!("{error}; --cancelled retries it"))

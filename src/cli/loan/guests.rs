@@ -11,7 +11,7 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::{bytes_text, one_line};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Body, JobStatus, RecordsQuery};
+use mutirao_wire::{Body, JobStatus, RecordsQuery, status_words};
 
 use crate::cli::output::command_output::OutputStyle;
 use crate::cli::output::table::{self, TableColumns};
@@ -57,7 +57,7 @@ pub(crate) fn table(guests: &[GuestView], style: OutputStyle) -> String {
     let row = |guest: &GuestView| {
         let cells = [
             guest.attempt.job_id.to_string(),
-            guest.status().as_str().to_owned(),
+            status_words::label(guest.status().as_str(), style.terminal).to_owned(),
             guest.neighbour.clone(),
             guest.user.clone().unwrap_or_default(),
             guest.worker_name.clone(),

@@ -10,7 +10,7 @@ use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
 
 use super::pretty::pretty;
 use super::table::{Viewport, terminal_size};
-use crate::cli::exit;
+use crate::cli::{exit, stderr};
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,7 +172,7 @@ fn format_job(answer: &JobAnswer, line: &str, style: OutputStyle, shell: bool, s
         return CommandOutput::line(style.value(line), code);
     }
     if !job.status.is_ended() {
-        return CommandOutput::line(status_line(answer), code);
+        return CommandOutput::line(status_line(answer, style.terminal), code);
     }
     let mut shown = CommandOutput { code, ..CommandOutput::default() };
     match (&ran, &job.result) {
@@ -190,15 +190,15 @@ fn format_job(answer: &JobAnswer, line: &str, style: OutputStyle, shell: bool, s
     if job.status != JobStatus::Ok
         && !(ran.is_some_and(|ran| ran.is_own_code && ran.code != 0) && job.status == JobStatus::Nok)
     {
-        shown.err += &format!("error: {}\n", status_line(answer));
+        shown.err += &format!("error: {}\n", status_line(answer, stderr::is_terminal()));
     }
     shown
 }
 
 /// A job on one line: its id, its status and the reason.
-pub(crate) fn status_line(answer: &JobAnswer) -> String {
+pub(crate) fn status_line(answer: &JobAnswer, is_terminal: bool) -> String {
     let known = if answer.duplicate { ", submitted before with this key" } else { "" };
-    format!("{}{known}", job_line(&answer.job))
+    format!("{}{known}", job_line(&answer.job, is_terminal))
 }
 
 #[cfg(test)]
@@ -304,6 +304,9 @@ pub(crate) mod tests {
     fn a_status_line_shows_attempt_reason_and_duplicate_without_control_characters() {
         let job = JobView { attempt: 2, reason: Some("lost\n\u{1b}[2J".to_owned()), ..job(JobStatus::Delayed) };
         let answer = JobAnswer { task: JobTask::Submit, duplicate: true, job };
-        assert_eq!(status_line(&answer), "a-1-1 DELAYED, attempt 2: lost \\u001b[2J, submitted before with this key");
+        assert_eq!(
+            status_line(&answer, false),
+            "a-1-1 DELAYED, attempt 2: lost \\u001b[2J, submitted before with this key"
+        );
     }
 }

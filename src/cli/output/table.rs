@@ -7,7 +7,7 @@ use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, pr
 use mutirao_group::GroupStanding;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};
+use mutirao_wire::{GroupRole, NodeEntry, Permille, Status, status_words};
 
 use crate::cli::member::workers;
 use crate::cli::node::detail::{self, TableDetail};
@@ -331,6 +331,19 @@ const GAP: usize = 2;
 /// Narrowest table: below this width, cells cannot hold a single character.
 const MIN_WIDTH: u16 = 16;
 
+/// A column's heading. A terminal shows the manual's term, while a pipe keeps the title that scripts know.
+fn heading(title: &str, viewport: Viewport) -> String {
+    match title {
+        _ if viewport.width == u16::MAX => title,
+        "FARM" => "MASTER",
+        "FENCE" => "FENCING TOKEN",
+        "HAS" => "RESOURCES",
+        "OK" => return status_words::label(title, true).to_uppercase(),
+        _ => title,
+    }
+    .to_owned()
+}
+
 fn build(definition: &TableColumns, rows: &[impl AsRef<[String]>], columns: &[usize], viewport: Viewport) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -339,7 +352,9 @@ fn build(definition: &TableColumns, rows: &[impl AsRef<[String]>], columns: &[us
     if viewport.colour {
         table.enforce_styling();
     }
-    let mut titles = Row::from(columns.iter().map(|column| Cell::new(definition.titles[*column])).collect::<Vec<_>>());
+    let mut titles = Row::from(
+        columns.iter().map(|column| Cell::new(heading(definition.titles[*column], viewport))).collect::<Vec<_>>(),
+    );
     titles.max_height(1);
     table.set_header(titles);
     for row in rows {

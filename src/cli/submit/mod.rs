@@ -486,7 +486,7 @@ fn format_result(args: &SubmitArgs, outcome: Result<NodeReply, AskError>, stream
         return shown;
     }
     // Without `--wait`, the command succeeds as soon as the job is accepted.
-    let text = if args.json { style.value(&line) } else { command_output::status_line(&answer) };
+    let text = if args.json { style.value(&line) } else { command_output::status_line(&answer, style.terminal) };
     CommandOutput::line(text, exit::OK)
 }
 

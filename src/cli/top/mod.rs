@@ -18,6 +18,7 @@ use crossbeam_channel::{Receiver, bounded, never, select};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
+use mutirao_wire::status_words;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event;
 use serde_json::Value;
@@ -132,7 +133,8 @@ fn explain(node: &mut Connection, targets: &[String]) -> Result<Vec<String>, Ask
         let answer: Value = node.get(target)?;
         lines.extend(answer["WHY"].as_str().map(str::to_owned));
         for job in answer["JOBS"].as_array().into_iter().flatten().take(5) {
-            lines.push(["JOB_ID", "STATUS", "REASON"].map(|key| job[key].as_str().unwrap_or_default()).join("  "));
+            let [id, status, reason] = ["JOB_ID", "STATUS", "REASON"].map(|key| job[key].as_str().unwrap_or_default());
+            lines.push([id, status_words::label(status, true), reason].join("  "));
         }
     }
     Ok(lines)

@@ -17,7 +17,7 @@ use crate::cli::node_args::DEFAULT_NODE;
 /// Each pane's title, which heads its name column, and the headers of its other columns.
 pub(super) const TITLES: [(&str, &str); PANES] = [
     ("ATTENTION", ""),
-    ("FARMS", "WORKERS  RUN   WAIT OLDEST CAP/REL STATE"),
+    ("MASTERS", "WORKERS  RUN   WAIT OLDEST CAP/REL STATE"),
     ("QUEUE", " FAILED  RUN   WAIT SERVICE"),
     ("WORK", " FAILED  RUN   WAIT STATE"),
     ("EVENTS", "UTC      NEWEST FIRST"),
@@ -148,7 +148,7 @@ impl RowSource {
             add("schedule", name, None, state, schedule.is_failing());
         }
         for (name, batch) in batches {
-            add("batch", name, Some(&batch.jobs), format!(", {} done", batch.done), batch.jobs.failed > 0);
+            add("batch", name, Some(&batch.jobs), format!(", {} succeeded", batch.done), batch.jobs.failed > 0);
         }
         for (name, queue) in queues {
             let state = match queue.limit {

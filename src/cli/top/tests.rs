@@ -108,7 +108,7 @@ fn alerts_come_first_with_their_remedy_and_long_lines_end_in_an_ellipsis() {
     let view = &mut view_of(serde_json::from_value(state).unwrap(), true);
     let remedy = "Read: node app logs mailer --to here:1";
     let screen = shows(view, &[], &[remedy, "…", "mailer app, 1 of 2 ready", "w0 0/1 busy, 1 instance"]);
-    assert!(screen.find("!! App mailer").unwrap() < screen.find("FARMS").unwrap());
+    assert!(screen.find("!! App mailer").unwrap() < screen.find("MASTERS").unwrap());
     shows(view, &[BackTab, Enter], &["why .", remedy]);
 }
 

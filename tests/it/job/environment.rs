@@ -91,7 +91,7 @@ fn a_job_cannot_prompt_on_its_workers_terminal_and_its_error_is_shown_as_text() 
     assert_eq!(shown.wait().code(), Some(1));
     let text = shown.screen().rows().join("\n");
     assert_contains(&text, r"one two\u001b[2J sh:");
-    assert_contains(&text, "NOK: exit status");
+    assert_contains(&text, "failed: exit status");
     assert_contains(&fixture.exits(1, "job show --key k", "").0, r#""STDOUT":"one\ntwo"#);
 }
 
@@ -104,4 +104,18 @@ fn a_worker_that_the_dynamic_loader_has_started_runs_commands() {
     let worker = ["worker", "--master", &fixture.master.address(), "--port=0", "--ephemeral", "--allow-exec"];
     let _worker = TestProcess::spawn(Command::new(loader).arg(env!("CARGO_BIN_EXE_mutirao")).args(worker));
     assert_eq!(fixture.node("submit --wait=60 -- echo hello"), "hello\n");
+}
+
+#[test]
+fn a_terminal_shows_statuses_as_words() {
+    let fixture = CliFixture::new(&[]);
+    let _worker = fixture.worker("1");
+    for line in
+        ["each --batch b exit ::: 0 1", "job ls", "job ls --summary", "batch show b", "why b", "history --kind job"]
+    {
+        let mut shown = Terminal::start(&fixture.command(&Vec::from_iter(line.split(' '))), 200, 24);
+        shown.wait();
+        let text = shown.screen().rows().join("\n");
+        assert!(text.contains("succeeded") && text.contains("failed") && !text.contains("OK"), "{line}: {text}");
+    }
 }

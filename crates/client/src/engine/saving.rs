@@ -146,7 +146,7 @@ pub fn save_folder(
 }
 
 /// The status of a job with its reason.
-pub fn status(job: &CollectedJob<'_, JobDescription>) -> String {
+fn status(job: &CollectedJob<'_, JobDescription>) -> String {
     job.reason.map_or_else(|| job.status.to_owned(), |reason| format!("{}: {reason}", job.status))
 }
 

@@ -100,7 +100,10 @@ impl JobDirectory {
                     answer.map(|_| sleep(POLL_INTERVAL))?
                 }
                 JobStatus::Running => answer.and(Err(io::Error::other("the job has no directory at the moment")))?,
-                _ => answer.and(Err(io::Error::other(format!("the job is not running: {}", job_line(&self.job)))))?,
+                _ => answer.and(Err(io::Error::other(format!(
+                    "the job is not running: {}",
+                    job_line(&self.job, io::IsTerminal::is_terminal(&io::stderr()))
+                ))))?,
             }
         }
         Ok(None)

@@ -9,7 +9,7 @@ use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, WHY_PAGE, WhyAnswer,
-    WhyQuery, quote,
+    WhyQuery, quote, status_words,
 };
 
 use super::loans::{explain_borrowing, why_no_third_party};
@@ -187,15 +187,15 @@ impl Explainer<'_> {
         let why = match view.status {
             _ if self.queue.is_status_lagging(number) => reason,
             JobStatus::Queued | JobStatus::Delayed => match self.queue.last_failure(number) {
-                Some(why) => format!("{reason}; attempt {attempt} has ended: {why}"),
+                Some(why) => format!("{reason}; attempt {attempt} did not succeed: {why}"),
                 None => reason,
             },
             JobStatus::Running => {
                 let transfers = self.queue.report().transfer_progress(number, now).suffix();
                 format!("attempt {attempt} runs{worker}{transfers}{past}")
             }
-            JobStatus::Ok => format!("it ended OK at attempt {attempt}{worker}{past}"),
-            status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status.as_str()),
+            JobStatus::Ok => format!("succeeded at attempt {attempt}{worker}{past}"),
+            status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status_words::word(status)),
         };
         // The reason of a waiting job already names the failing workers.
         let failing =

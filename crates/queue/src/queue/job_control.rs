@@ -46,7 +46,13 @@ impl Queue {
             JobState::Ended(end) if end.status == JobStatus::Nok => {
                 (end.worker.clone(), end.result.clone(), job.failure_reason.clone())
             }
-            _ => return Err(wrong_state(JobTask::Bury, job, "QUEUED, DELAYED or NOK")),
+            _ => {
+                return Err(wrong_state(
+                    JobTask::Bury,
+                    job,
+                    "only a waiting or failed job can be set aside, and only once",
+                ));
+            }
         };
         let reason = match before {
             Some(before) => truncate_reason(format!("somebody buried it; before that: {before}")),
@@ -68,7 +74,7 @@ impl Queue {
     pub fn kick(&mut self, number: JobNumber, now: Time) -> Result<(), ErrorAnswer> {
         let job = self.accepted_job(number, JobTask::Kick)?;
         if !matches!(job.status(), Some(JobStatus::Buried | JobStatus::Nok)) {
-            return Err(wrong_state(JobTask::Kick, job, "BURIED or NOK"));
+            return Err(wrong_state(JobTask::Kick, job, "only a failed job can be retried"));
         }
         self.check_requeue_capacity(Some(job.class))?;
         self.record_span(number, AttemptState::Failed, now);

@@ -43,7 +43,7 @@ impl Queue {
         let is_cancelled = match job.status() {
             Some(JobStatus::Buried | JobStatus::Nok) => false,
             Some(JobStatus::Cancelled) if retry.options.cancelled => true,
-            _ => return Err(wrong_state(JobTask::Kick, job, "BURIED or NOK, or CANCELLED if that is asked for")),
+            _ => return Err(wrong_state(JobTask::Kick, job, "only a failed job can be retried")),
         };
         if !job.is_settled() {
             return Err(refusal(JobTask::Kick, ErrorCode::Busy, "the job's result is still being stored"));

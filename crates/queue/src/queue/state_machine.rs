@@ -13,7 +13,7 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobRef, JobStatus, JobTask, MAX_QUOTE, ServerId,
-    quote,
+    quote, status_words,
 };
 
 use super::disk::WriteTracker;
@@ -549,9 +549,14 @@ pub(super) fn store_failed_text(reason: &str) -> String {
     format!("cannot write to the disk: {}; nothing was accepted", quote(reason, MAX_QUOTE))
 }
 
-pub(super) fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {
-    let status = job.status().map_or("being accepted", JobStatus::as_str);
-    refusal(task, ErrorCode::WrongState, format!("the job is {status}; expected {expected}"))
+pub(super) fn wrong_state(task: JobTask, job: &Job, rule: &str) -> ErrorAnswer {
+    let status = match job.status() {
+        None => "is being accepted".to_owned(),
+        // Clients match on these words.
+        Some(JobStatus::Cancelled) => "is CANCELLED".to_owned(),
+        Some(status) => status_words::phrase(status),
+    };
+    refusal(task, ErrorCode::WrongState, format!("the job {status}; {rule}"))
 }
 
 impl StateMachine for Queue {

@@ -21,6 +21,7 @@ pub mod schedule;
 pub mod setup;
 pub mod software;
 pub(crate) mod stats;
+pub mod status_words;
 pub(crate) mod target;
 pub mod terminal;
 pub mod time_left;

@@ -503,7 +503,7 @@ fn no_answer_shows_a_result_before_it_is_stored() {
     assert_eq!(ask(&mut node, WHY)["WHY"], "its result is being written to the disk");
     written(&mut node, 3);
     assert_eq!(failed(&mut node), [1; 3]);
-    assert_eq!(ask(&mut node, WHY)["WHY"], "NOK at attempt 1 on worker w: no ink");
+    assert_eq!(ask(&mut node, WHY)["WHY"], "failed at attempt 1 on worker w: no ink");
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn a_buried_job_can_be_retried_or_cancelled_and_a_waiting_job_cannot_be_retried(
     let error = harness.queue.kick(number, harness.now).unwrap_err();
     assert_eq!(
         (error.code, error.detail),
-        (ErrorCode::WrongState, "the job is QUEUED; expected BURIED or NOK".to_owned())
+        (ErrorCode::WrongState, "the job is waiting; only a failed job can be retried".to_owned())
     );
     harness.queue.bury(number, harness.now).unwrap();
     assert_eq!((harness.status(number), harness.next()), (JobStatus::Buried, vec![]));
@@ -42,7 +42,7 @@ fn a_buried_job_can_be_retried_or_cancelled_and_a_waiting_job_cannot_be_retried(
         assert_eq!(assignment.attempt.attempt, nth, "numbers of attempts are never reused");
         assert_eq!(
             harness.queue.bury(number, harness.now).unwrap_err().detail,
-            "the job is RUNNING; expected QUEUED, DELAYED or NOK"
+            "the job is running; only a waiting or failed job can be set aside, and only once"
         );
         harness.finish(&assignment.attempt, "W1", failed("x"));
         match nth {

@@ -1,0 +1,99 @@
+//! Handles the commands that users of other tools guess. Guesses that only read are run, and the others get a tip.
+//!
+//! Neither changes the meaning of a valid command line. In each table, `|` separates alternatives for one word.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue};
+use mutirao_os::PROGRAM;
+
+const ALIASES: &[(&str, &[&str])] = &[
+    ("job logs|log|output|cat", &["job", "show", "--follow"]),
+    ("job status|info|describe|inspect|get|result", &["job", "show"]),
+    ("job wait", &["job", "show", "--wait"]),
+    ("job|jobs list|ls|ps", &["job", "ls"]),
+    ("worker|workers|master|member ls|list", &["member", "ls"]),
+    ("app list|ps", &["app", "ls"]),
+    ("loan list", &["loan", "ls"]),
+];
+
+/// The first match wins.
+const TIPS: &[(&str, &str)] = &[
+    ("run", "`node run` starts a long-running app; to run a command once, use `node submit --wait -- COMMAND`"),
+    ("logs|log", "`node logs` is for apps; to see a job's output, use `node job show JOB`"),
+    ("ls|list|squeue|qstat|sacct|batches", "`node job ls` lists jobs, and `node batch ls` lists batches"),
+    ("kill|rm|delete|scancel|qdel", "to stop jobs, use `node job cancel JOB` or `node batch cancel BATCH`"),
+    ("sbatch|srun|qsub|exec", "to run a command, use `node submit --wait -- COMMAND`"),
+    ("show|describe|inspect|wait|results", "use `node job show JOB` or `node batch results BATCH`"),
+    ("retry|rerun", "use `node job retry JOB` or `node batch retry BATCH`"),
+    ("sinfo|machines|info", "`node member ls` lists the masters and workers"),
+    ("start|init|server", "`node up` starts a lab on this machine, and `node down` stops it"),
+    ("job kill|stop|rm|delete", "to stop a job, use `node job cancel JOB`"),
+    ("job submit|run|create", "to run a command, use `node submit --wait -- COMMAND`"),
+    ("batch logs|log|output|cat", "to see the jobs' output, use `node batch results BATCH`"),
+    ("batch status|info|describe|progress|wait", "use `node batch show BATCH`, optionally with --wait"),
+    ("batch kill|stop|delete", "`node batch cancel BATCH` stops its jobs, and `node batch rm BATCH` deletes them"),
+    ("batch submit|run|create", "to start a batch, use `node each --batch NAME COMMAND ::: INPUTS`"),
+    ("worker add|start", "to add a machine to your lab, use `node invite`"),
+    ("worker stop|rm|drain", "use `node member drain WORKER`, or `node down` on the worker's machine"),
+    ("worker status|info|show", "`node member ls` lists the workers, and `node why WORKER` explains one"),
+];
+
+fn begins_with(arguments: &[OsString], pattern: &str) -> bool {
+    let mut typed = arguments.iter();
+    pattern.split(' ').all(|choices| typed.next().is_some_and(|word| choices.split('|').any(|choice| word == choice)))
+}
+
+/// Replaces an alias at the beginning of `arguments`.
+pub(super) fn rewrite(arguments: &mut Vec<OsString>) {
+    let Some((_, command)) = ALIASES.iter().find(|(alias, _)| begins_with(arguments, alias)) else { return };
+    if command.contains(&"--follow") {
+        arguments.retain(|word| word != "--follow" && word != "-f");
+    }
+    arguments.splice(..2, command.iter().map(OsString::from));
+}
+
+/// The tip to show if these arguments turn out to be invalid.
+pub(super) fn tip(arguments: &[OsString]) -> Option<&'static str> {
+    TIPS.iter().find(|(guess, _)| begins_with(arguments, guess)).map(|(_, tip)| *tip)
+}
+
+/// Adds a tip to a usage error, in place of the commands that are merely spelt alike.
+pub(super) fn with_tip(mut error: clap::Error, tip: Option<&'static str>) -> clap::Error {
+    if let Some(tip) = tip {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![PROGRAM.substitute(tip).into()]));
+    }
+    error
+}
+
+/// Warns about `--timeout` on a retry, because the same option limits the job on `submit` and `each`.
+pub(super) fn warn_of_retry_timeout(arguments: &[OsString]) {
+    let has = |option| arguments.iter().any(|word| word.to_string_lossy().split('=').next() == Some(option));
+    if begins_with(arguments, "job|batch retry") && has("--timeout") && !has("--job-timeout") {
+        eprintln!("warning: --timeout is the connection timeout here; to change a job's time limit, use --job-timeout");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::tests::parsed;
+
+    #[test]
+    fn a_guess_works_or_names_the_right_command() {
+        for line in ["job logs a-1-1", "job logs -f a-1-1", "job wait a-1-1", "job list", "worker ls", "batch logs"] {
+            parsed(&format!("node {line}")).unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+        for (line, command) in [
+            ("run echo hi", "node submit"),
+            ("logs", "node job show"),
+            ("squeue", "node job ls"),
+            ("job kill a-1-1", "node job cancel"),
+            ("batch logs sweep", "node batch results"),
+            ("worker add", "node invite"),
+        ] {
+            let error = parsed(&format!("node {line}")).unwrap_err().to_string();
+            assert!(error.contains(command), "{line}: {error}");
+        }
+    }
+}
