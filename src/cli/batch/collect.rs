@@ -217,7 +217,7 @@ impl<'a> BatchCollector<'a> {
                     self.report_error(job, &error);
                 }
             } else if self.json && self.dir.is_none() && job.result.is_some_and(is_truncated) {
-                eprintln!("error: job {}: its RESULT has only a part of its output; --output-dir saves all", job.id);
+                eprintln!("error: job {}: its output is truncated in JSON; --output-dir saves all of it", job.id);
                 self.is_incomplete = true;
             }
             if job.status != "OK" && (has_setup_failed || self.failures.insert(job)) && !is_repeated {
@@ -342,7 +342,7 @@ impl<'a> BatchCollector<'a> {
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe && self.has_failure => {
                 exit::error(
                     exit::FAILURE,
-                    format!("a job has failed; for the others, see: {PROGRAM} batch show {batch}"),
+                    format!("a job failed; to check the whole batch: {PROGRAM} batch show {batch}"),
                 )
             }
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
@@ -352,7 +352,7 @@ impl<'a> BatchCollector<'a> {
             ),
         };
         if self.setup_failures > 1 {
-            eprintln!("{} jobs have not run, because their setup has failed on every worker", self.setup_failures);
+            eprintln!("{} jobs did not run, because their setup failed on every worker", self.setup_failures);
         }
         if self.with_files > 0 {
             eprintln!(
@@ -366,12 +366,12 @@ impl<'a> BatchCollector<'a> {
         }
         if self.has_missing_dir {
             eprintln!(
-                "a worker lacks the directory; with `{PROGRAM} each --input . --output .` the files travel with the \
+                "the directory is missing on a worker; with `{PROGRAM} each --input . --output .` the files travel with the \
                  jobs, and with `--workdir .` the commands run in the worker's own directory"
             );
         } else if self.can_retry && self.is_update {
             // Don't suggest `batch retry`, which would use the old input files even after the user has fixed them.
-            eprintln!("to run the failed jobs again, with your files as they are then: repeat this command");
+            eprintln!("to run the failed jobs again, with any edits to your files: repeat this command");
         } else if self.can_retry {
             let wait = if self.has_postponed || !self.merges.is_empty() { " --wait" } else { "" };
             eprintln!("to run the failed jobs again: {PROGRAM} batch retry {batch} --failed{wait}");

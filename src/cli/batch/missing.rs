@@ -45,7 +45,7 @@ impl BatchCompleteness {
     pub(super) fn exit_code(&self, code: u8) -> u8 {
         if self.is_unknown {
             eprintln!(
-                "note: a master of this batch runs an earlier release, which does not tell whether jobs are missing"
+                "note: a master of this batch runs an earlier release, which cannot report whether jobs are missing"
             );
         }
         match code {
@@ -57,7 +57,7 @@ impl BatchCompleteness {
 
     /// Like [`BatchCompleteness::exit_code`], but also prints what is missing.
     pub(super) fn report(&self, code: u8) -> u8 {
-        self.messages.iter().for_each(|message| eprintln!("error: these are not all results: {message}"));
+        self.messages.iter().for_each(|message| eprintln!("error: the results are incomplete: {message}"));
         self.warning.iter().for_each(|warning| eprintln!("{warning}"));
         self.exit_code(code)
     }
@@ -92,7 +92,7 @@ impl BatchArgs {
                     let (mut gaps, count) = poll()?;
                     if gaps.messages.is_empty() && count != jobs.len() as u64 {
                         gaps = BatchCompleteness {
-                            messages: vec!["the batch has changed while it was read".into()],
+                            messages: vec!["the batch changed while it was being read".into()],
                             may_arrive: true,
                             ..gaps
                         };

@@ -298,7 +298,7 @@ impl BatchArgs {
         };
         let missing = max_count - total(&batch.counts);
         let fault =
-            (missing > 0).then(|| format!("{missing} jobs of the batch are forgotten, or at a master that is away"));
+            (missing > 0).then(|| format!("{missing} jobs of the batch have expired, or are on an unavailable master"));
         Ok(CommandOutput { code, ..shown }.with_errors(fault).print())
     }
 }
@@ -338,12 +338,15 @@ fn progress(batch: &BatchView, is_terminal: bool) -> String {
 /// Describes a batch's progress, why its jobs are held, and which jobs are missing, one item per line.
 fn describe(batch: &BatchView, is_terminal: bool) -> String {
     let mut lines = vec![progress(batch, is_terminal)];
-    lines.extend(batch.held.as_ref().map(|why| format!("it {}", printable(why))));
+    lines.extend(batch.held.as_ref().map(|why| format!("the batch {}", printable(why))));
     lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|gap| format!("incomplete: {gap}")));
     lines.extend(batch.warning());
     if batch.gaps.cut > 0 {
         let advice = format!("`{PROGRAM} batch results {} --output-dir DIR` names them", batch.name);
-        lines.push(format!("incomplete: outputs of {} jobs were cut or left behind; {advice}", batch.gaps.cut));
+        lines.push(format!(
+            "incomplete: outputs of {} jobs were truncated or left on a worker; {advice}",
+            batch.gaps.cut
+        ));
     }
     lines.join("\n")
 }

@@ -81,7 +81,7 @@ pub(crate) fn note_unsaved<'a>(mut jobs: impl Iterator<Item = &'a JobRecord>) {
             format!("`{PROGRAM} batch retry {batch} --wait` in the directory where you saw the jobs fail, or by ")
         });
         eprintln!(
-            "note: the files of --output stay old until they are saved by {}`{PROGRAM} job show {} --wait --output \
+            "note: your --output files are not updated until they are saved by {}`{PROGRAM} job show {} --wait --output \
              PATH`",
             for_all.unwrap_or_default(),
             job.view.job_id

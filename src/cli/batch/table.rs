@@ -103,7 +103,7 @@ pub(super) fn print(
     let missing = missing_rows(&jobs);
     if missing > 0 {
         eprintln!(
-            "note: {missing} inputs have no row: their jobs were not accepted, are forgotten, or cannot be reached"
+            "note: {missing} inputs have no row: their jobs were not accepted, have expired, or cannot be reached"
         );
     }
     let code = report(counts);

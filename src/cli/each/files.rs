@@ -308,7 +308,7 @@ impl BatchPaths {
             let key = u128::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes"));
             if let Some(other) = self.targets.insert(key, *number).filter(|other| other != number) {
                 let advice = "expected a placeholder that differs for each job, such as {#}, or `--output .`";
-                return Err(format!("--output {} is also that of input {other}; {advice}", path.display()));
+                return Err(format!("--output {} is also the output path of input {other}; {advice}", path.display()));
             }
         }
         let paths = self.inputs_of(input);

@@ -162,7 +162,7 @@ impl<'a> JobTemplate<'a> {
         submit.params = spec.to_params();
         let length = submit.params.as_str().len();
         if length > MAX_JSON_BYTES {
-            return Err(format!("the command takes {length} bytes; expected at most {MAX_JSON_BYTES}"));
+            return Err(format!("the command is too long ({length} bytes); expected at most {MAX_JSON_BYTES}"));
         }
         Ok(submit)
     }

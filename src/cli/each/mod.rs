@@ -185,13 +185,14 @@ fn watch(
             "continuing a run that was interrupted {age} ago: only what is left is run. To run all again: --again"
         );
         if run.plan.record.is_old() {
-            eprintln!("note: the results that it has already are up to {} old", age_text(run.plan.record.since_start));
+            eprintln!("note: the results reused from that run are up to {} old", age_text(run.plan.record.since_start));
         }
     }
     let limit = if run.plan.is_long_lived() { "" } else { " within 20 h" };
     let saving = if collector.saves_files { ", and saves the outputs that are still missing" } else { "" };
-    let rest =
-        format!("the same command{limit} continues the batch{saving}; to end its jobs: {PROGRAM} batch cancel {batch}");
+    let rest = format!(
+        "the same command{limit} continues the batch{saving}; to cancel its jobs: {PROGRAM} batch cancel {batch}"
+    );
     SubmitMonitor::start(run, rest, &collector.bar)
 }
 
@@ -276,8 +277,10 @@ impl EachArgs {
             count = number;
         }
         let again = move |number| {
-            let (line, row, values) =
-                spill.take(number).map_err(|error| error.to_string())?.ok_or("an input was lost")?;
+            let (line, row, values) = spill
+                .take(number)
+                .map_err(|error| error.to_string())?
+                .ok_or("cannot read back an input; repeat the command")?;
             Ok(EachInput { number, line, row: Json::trusted(row), values })
         };
         Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok(), paths))
@@ -289,14 +292,14 @@ impl EachArgs {
         let here = match self.workdir.as_deref() {
             None if !self.job.checkpoint.is_empty() => return Ok(None),
             Some(_) if paths.transfers_files => {
-                return Err("--workdir goes only with a --dataset whose path is absolute");
+                return Err("with --workdir, the --dataset path must be absolute");
             }
             None if paths.transfers_files || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
             Some(dir) => return super::submit::paths::workdir(dir).map(Some),
         };
         let here = here.ok().and_then(|dir| dir.into_os_string().into_string().ok());
-        here.map(Some).ok_or("the current directory has no name in UTF-8; add --workdir with a full path")
+        here.map(Some).ok_or("the current directory's path is not valid UTF-8; add --workdir with a full path")
     }
 }
 

@@ -90,12 +90,12 @@ impl<'a> EachJobSource<'a> {
             }
             self.template.paths.edits.iter().for_each(|edits| edits.finish());
         } else {
-            eprintln!("the same command within 20 h does only what is left");
+            eprintln!("repeat the command within 20 h to run only the remaining jobs");
         }
         let is_postponed = self.template.args.detach && !self.template.args.files.output.is_empty();
         if is_postponed {
             eprintln!(
-                "to save the files of --output, type in this directory: {PROGRAM} batch results {} --wait",
+                "to save the --output files, run in this directory: {PROGRAM} batch results {} --wait",
                 self.batch
             );
         }

@@ -115,11 +115,11 @@ impl RetryArgs {
                 !runs_command(&job.view) || job.params.as_ref().is_none_or(|it| !CommandSummary::of(it).specifies_dir)
             }) {
                 eprintln!(
-                    "note: the files that were sent before are used, if any; --input PATH sends one that you have changed"
+                    "note: a retry uses the input files that were sent before, if any; to send an edited one, add --input PATH"
                 );
             }
         } else if jobs.any(|job| job.options.checkpoint.is_some()) {
-            eprintln!("note: a job that has saved a checkpoint goes on from there, with the new inputs");
+            eprintln!("note: jobs with a checkpoint resume from it, with the new inputs");
         }
     }
 }

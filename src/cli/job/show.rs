@@ -157,9 +157,7 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
     let first = record_of(master, &job.job_id, query.clone()).filter(|it| it.timeout.is_some());
     let Some(first) = first.filter(|it| runs_command(&it.view) && !it.result_omitted) else {
         if job.status == JobStatus::Running {
-            eprintln!(
-                "note: the output of this attempt can be followed only if somebody has watched it from its start"
-            );
+            eprintln!("note: live output is available only if this attempt was followed from its start");
         }
         return;
     };

@@ -336,23 +336,26 @@ impl OutputSaver<'_> {
             && !is_updated
             && (!own.is_empty() || is_empty(&outputs.result) || left_behind_message(outputs).is_some() || was_input())
         {
-            let detail = format!("the job has delivered no such output; the file is unchanged{hint}");
+            let detail = format!("the job produced no such output; the file is unchanged{hint}");
             return Err(with_path(path)(io::Error::other(detail)));
         }
         if let [(name, file)] = at_top[..] {
             if !is_dash(path) {
-                eprintln!("note: the job wrote no such file, so {} gets its only one, {name:?}", path.display());
+                eprintln!(
+                    "note: the job wrote no such file, so {} gets the job's only output file, {name:?}",
+                    path.display()
+                );
             }
             return saved.and(outputs.save(vec![(path.clone(), **file)], self.saved)).map(|()| false);
         }
         if !hint.is_empty() && !is_dash(path) {
-            eprintln!("warning: {} gets what the job has printed{hint}", path.display());
+            eprintln!("warning: {} gets the job's standard output{hint}", path.display());
         } else if command_result::stream_tail(&outputs.result, Stream::Out).is_some() && !is_dash(path) {
             let path = path.display();
             if is_empty(&outputs.result) {
                 eprintln!("warning: the job wrote no file {path} and printed nothing, so that file is empty");
             } else {
-                eprintln!("note: the job wrote no file {path}, so that file gets what the job has printed");
+                eprintln!("note: the job wrote no file {path}, so that file gets the job's standard output");
             }
         }
         let printed = match outputs.internal_output(Stream::Out.as_str())?.or(outputs.internal_output(RESULT_FILE)?) {

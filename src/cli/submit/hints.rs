@@ -24,7 +24,7 @@ pub(in crate::cli) fn with_separator_tip(mut error: clap::Error, typed: &[String
 pub(super) fn missing_shell(command: &[String]) -> Option<String> {
     let (word, effect) = match command {
         [line] if line.contains(' ') && !Path::new(line).exists() => (line, "is taken as a program name; to split it"),
-        _ => (unexpanded_variable(command)?, "is passed as it is; to expand it"),
+        _ => (unexpanded_variable(command)?, "is passed literally; to expand it"),
     };
     let word = mutirao_wire::quote(word, 40);
     Some(format!("no shell reads this command, so `{word}` {effect}, use --shell sh -- 'COMMAND'"))

@@ -169,7 +169,7 @@ impl JobSettings {
         self.in_place = datasets.iter().filter(|path| path.is_absolute()).cloned().collect();
         if self.stop_within.is_some_and(|duration| duration.0 > Duration::from_secs(60)) {
             eprintln!(
-                "note: a worker cuts --stop-within to 60 s, unless it was started with a longer --max-stop-within"
+                "note: a worker limits --stop-within to 60 s, unless it was started with a longer --max-stop-within"
             );
         }
         // A dependency may produce the setup's inputs, and a local file of the same name may be outdated.
@@ -328,7 +328,7 @@ pub(crate) fn note_time_limit(master: &mut dyn RequestChannel, job: &JobId) {
         Some(limit) => exact_duration_text(limit.as_millis() as u64),
         None => "the master's default, normally 10 min".to_owned(),
     };
-    eprintln!("note: the time limit of a command is {limit}; --job-timeout sets another, or none");
+    eprintln!("note: the time limit of a command is {limit}; change it with --job-timeout TIME, or --job-timeout none");
 }
 
 /// Whether `word` is a job status, which `node submit` prints after the job id.

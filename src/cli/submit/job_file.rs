@@ -418,7 +418,7 @@ fn wait_for(
             let OutcomeCounts { ok, failed, .. } = counts;
             if bar.is_hidden() && last_report.elapsed() >= PROGRESS_INTERVAL {
                 last_report = Instant::now();
-                eprintln!("{} of {total} jobs have ended, {failed} of them failed", ok + failed);
+                eprintln!("{} of {total} jobs finished, {failed} of them failed", ok + failed);
             }
             bar.set_position((ok + failed) as u64);
             bar.suspend(|| io::stdout().write_all(&rows(jobs)).and_then(|()| io::stdout().flush()))

@@ -166,7 +166,7 @@ missing, standard error says so and the exit code is not 0.";
 pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, SubmitCommandError> {
     let target = args.for_make.then(|| make::MakeTarget::target_or_exec(&args.command)).transpose();
     let target =
-        target.map_err(|error| SubmitCommandError::Other(format!("cannot run the line of the recipe: {error}")))?;
+        target.map_err(|error| SubmitCommandError::Other(format!("cannot run the Makefile recipe: {error}")))?;
     if args.for_make {
         args.job.env.extend(make::makefile_exports());
     }

@@ -14,7 +14,7 @@ pub(crate) fn workdir(typed: &str) -> Result<String, &'static str> {
         return Ok(typed.to_owned());
     }
     let whole = std::path::absolute(typed).ok().and_then(|dir| dir.into_os_string().into_string().ok());
-    whole.ok_or("the current directory has no name in UTF-8; give --workdir a full path")
+    whole.ok_or("the current directory's path is not valid UTF-8; give --workdir a full path")
 }
 
 /// Error messages for a missing file. The first comes from the C library, via Python, R and most shells, and the second
@@ -35,7 +35,7 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[
         if let Some(dir) = missing_directory(&error_text, Path::is_dir) {
             let dir = quoted(printable(&dir).as_bytes());
             return Some(format!(
-                "note: a job has not found a path in {dir}. If that directory is ignored or not sent, begin the command \
+                "note: a job could not find a path in {dir}. If that directory is ignored or not sent, begin the command \
                  with `mkdir -p {dir};`"
             ));
         }
@@ -46,7 +46,7 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[
         return Some(format!("note: {}", flattened_input_note(input)));
     }
     let file = quoted(printable(&file).as_bytes());
-    Some(format!("note: {file} is here, but a job has not found it; `--input {file}` sends it along"))
+    Some(format!("note: {file} exists here, but a job could not find it; `--input {file}` sends it along"))
 }
 
 /// Explains where a job finds an input that was sent without its parent directories, and how to keep its path.

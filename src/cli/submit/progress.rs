@@ -41,7 +41,7 @@ pub(crate) enum SubmitCommandError {
     #[error("{0}")]
     Usage(String),
     /// An update without inputs, which is more likely a mistake than a request for an empty batch.
-    #[error("--update has got no input, so the batch is unchanged; `{PROGRAM} batch rm` removes a batch")]
+    #[error("--update received no inputs, so the batch is unchanged; `{PROGRAM} batch rm` removes a batch")]
     EmptyUpdate,
     #[error(transparent)]
     Engine(#[from] engine::Error),
@@ -258,7 +258,7 @@ impl MonitorState {
         let SubmitProgress { last_error: problem, is_full, .. } = &self.progress;
         let reason = if problem.is_empty() { "the master has not answered yet" } else { problem };
         let end = match is_full {
-            true => "the others follow when there is room".to_owned(),
+            true => "the rest will be submitted when the queue has room".to_owned(),
             false => {
                 format!("giving up after {} s without progress", SUBMIT_TIMEOUT.saturating_sub(now - since).as_secs())
             }

@@ -17,7 +17,7 @@ use crate::cli::node_args::DEFAULT_NODE;
 /// Each pane's title, which heads its name column, and the headers of its other columns.
 pub(super) const TITLES: [(&str, &str); PANES] = [
     ("ATTENTION", ""),
-    ("MASTERS", "WORKERS  RUN   WAIT OLDEST CAP/REL STATE"),
+    ("FARMS", "WORKERS  RUN   WAIT OLDEST CAP/REL STATE"),
     ("QUEUE", " FAILED  RUN   WAIT SERVICE"),
     ("WORK", " FAILED  RUN   WAIT STATE"),
     ("EVENTS", "UTC      NEWEST FIRST"),

@@ -174,6 +174,7 @@ impl TopView {
             self.panes[nth].fill(rows, heights[nth].saturating_sub(1));
             let Pane { rows, selected, top, height } = &self.panes[nth];
             let (title, heads) = TITLES[nth];
+            let title = if nth == FARMS { "MASTERS" } else { title };
             let hint =
                 if nth == ATTENTION && rows.len() == self.source.state.attention.len() { REMEDIES } else { heads };
             let mut title = format!(" {title:width$} {hint}");

@@ -45,7 +45,7 @@ fn the_batches_of_another_master_are_shown_retried_paused_and_cancelled() {
     for job in bad.iter().chain([&good]) {
         far.result(job);
     }
-    browser.wait_for_text("#batches [data-row=photos]", "1 done2 failed");
+    browser.wait_for_text("#batches [data-row=photos]", "1 succeeded2 failed");
     browser.wait_for_text("#jobs", &format!("exit code 2: bad {HOSTILE}"));
     browser.assert_accessible();
 
@@ -67,7 +67,7 @@ fn the_batches_of_another_master_are_shown_retried_paused_and_cancelled() {
     press(&browser, "#batch [name='Retry all']");
     browser.wait_for_text("#command", "mutirao batch retry");
     send(&browser, "Retried 2 jobs");
-    browser.wait_for_text("#batch", "1 done2 waiting");
+    browser.wait_for_text("#batch", "1 succeeded2 waiting");
     press(&browser, "#batch [name=Cancel]");
     send(&browser, "Cancelled 2 jobs");
     assert_eq!(far.count("CANCELLED"), 2);

@@ -25,7 +25,7 @@ fn a_batch_gets_a_corrected_script_and_keeps_its_other_inputs_through_a_restart(
     }
     fixture.exits(1, "each --batch b --input job.sh --input {} 'sh job.sh {}' ::: 1..3", "");
     write(&fixture, "job.sh", "echo $(cat $1) $JOB_SLOTS $JOB_MEMORY");
-    assert_contains(&fixture.exits(1, "batch retry b --wait", "").1, "the files that were sent before are used");
+    assert_contains(&fixture.exits(1, "batch retry b --wait", "").1, "uses the input files that were sent before");
     first.kill();
     assert_contains(&fixture.exits(1, "batch retry b --input absent", "").1, "absent");
     assert_eq!(fixture.node("batch retry b --input job.sh --slots 2"), "2 queued again\n");

@@ -183,7 +183,7 @@ fn a_retry_that_waits_saves_the_outputs_of_the_failed_jobs() {
     let fixture = UserFilesFixture::new();
     fixture.assert_stderr("node each --batch b --output {} \"cp $PWD/late {}\" ::: a", 1, "--failed --wait");
     fixture.assert_stderr("node submit --batch b --output b -- cat $PWD/late", 1, "late");
-    fixture.assert_stderr("echo 1 > late; node batch retry b", 0, "--output stay old");
+    fixture.assert_stderr("echo 1 > late; node batch retry b", 0, "--output files are not updated");
     fixture.ok("node batch retry b --wait");
     assert_eq!(fixture.ok("cat a b"), "1\n1\n");
 }

@@ -112,7 +112,7 @@ fn a_setup_that_fails_everywhere_shows_its_output_once() {
         exits(1, &mut project.command(&pair.alpha, "each --input source", setup, &["echo", ":::", "1..9"]));
     assert_eq!((printed.as_str(), output.matches("no such 2 packages").count()), ("", 1), "{output}");
     assert!(
-        output.contains("the setup has failed: exit status 3") && output.contains("9 jobs have not run"),
+        output.contains("the setup has failed: exit status 3") && output.contains("9 jobs did not run"),
         "{output}"
     );
     let (_, output) = exits(3, &mut project.command(&pair.alpha, "submit --wait", setup, &["--", "true"]));

@@ -36,7 +36,7 @@ impl ValueListItem {
             return Ok(ValueListItem::Word(word.to_vec()));
         }
         if numbers.iter().any(|number| number.contains('.')) {
-            warnings.push(format!("{text} is one input: a range has whole numbers; seq prints others"));
+            warnings.push(format!("{text} is one input, because a range needs whole numbers; use `seq` for fractions"));
             return Ok(ValueListItem::Word(word.to_vec()));
         }
         let parse = |number: &str| {

@@ -173,7 +173,9 @@ impl EachInputs {
         // pandas leaves the first column without a name, and numbers the others from 0.
         let is_from_pandas = names.first().is_some_and(|name| name == "column1");
         if !is_from_pandas && names.iter().zip(1..).any(is_value) {
-            warn(&with_context("the first row has numbers, but names the columns, so no job is run for it".to_owned()));
+            warn(&with_context(
+                "the first row has numbers, but is used as the header, so no job is run for it".to_owned(),
+            ));
         }
         // A table from a pipe can be checked only after its last row has been read.
         let unchecked =
@@ -270,7 +272,7 @@ fn is_decimal_comma(value: &[u8]) -> bool {
 /// Fails for a value that is neither text in UTF-8 nor the name of a file that exists here.
 fn check_encoding(value: &[u8], line: u64) -> Result<(), String> {
     if value.contains(&0) {
-        return Err(format!("line {line} has a NUL byte, so this is no text; save the file as UTF-8"));
+        return Err(format!("line {line} has a NUL byte, so the file is not plain text; save the file as UTF-8"));
     }
     let Err(error) = str::from_utf8(value) else { return Ok(()) };
     #[cfg(unix)]

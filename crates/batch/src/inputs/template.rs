@@ -242,7 +242,7 @@ impl CommandTemplate {
                 let word = quoted(value);
                 let is_plain = word.as_bytes() == value;
                 if !is_plain && substitution.within == SyntaxContext::Arithmetic {
-                    return Err(format!("`{}` is no number, but stands in $(( ))", quote(&word, 40)));
+                    return Err(format!("`{}` is used in $(( )), but is not a number", quote(&word, 40)));
                 }
                 if self.may_evaluate && value.iter().skip_while(|byte| **byte != b'[').any(|byte| b"$`".contains(byte))
                 {
@@ -369,13 +369,13 @@ fn check_unknown_braces(
         return Ok(match origin {
             _ if may_be_count && (is_quoted || origin == InputKind::Lines) => None,
             InputKind::Lines => {
-                Some(format!("{shown} stays as it is: it is a placeholder only with :::, --colsep, -N or --csv"))
+                Some(format!("{shown} is not replaced: it is a placeholder only with :::, --colsep, -N or --csv"))
             }
-            _ => Some(format!("{shown} stays as it is: the values of a job have the numbers 1 to {}", names.len())),
+            _ => Some(format!("{shown} is not replaced: a job's values are numbered 1 to {}", names.len())),
         });
     }
     if UNSUPPORTED.contains(&text) || UNSUPPORTED.contains(&modifier) || is_perl || is_edit {
-        return Ok(Some(format!("{shown} stays as it is: GNU parallel replaces it, but `node each` does not")));
+        return Ok(Some(format!("{shown} is not replaced: GNU parallel replaces it, but `node each` does not")));
     }
     // curl writes `%{name}`, and git `@{name}` and `^{name}`.
     let is_word = name.starts_with(char::is_alphabetic) && !before.ends_with(['%', '@', '^']);
@@ -387,8 +387,8 @@ fn check_unknown_braces(
     }
     let lack = format!("the first row of the table names the columns {}", quote(&names.join(", "), 200));
     match is_quoted {
-        true => Ok(Some(format!("{shown} stays as it is: {lack}"))),
-        false => Err(format!("{shown} is no column: {lack}; write {escape}{shown} to keep it as it is")),
+        true => Ok(Some(format!("{shown} is not replaced: {lack}"))),
+        false => Err(format!("{shown} is not a column: {lack}; write {escape}{shown} for the literal text")),
     }
 }
 
@@ -499,7 +499,7 @@ mod tests {
         }
         assert!(template("echo {4}", InputKind::Lists).unwrap().warnings[0].contains("1 to 3"));
         assert!(template("echo '{fiel}'", InputKind::Table).unwrap().warnings[0].contains("file, print"));
-        assert!(template("echo {fiel}", InputKind::Table).unwrap_err().starts_with("{fiel} is no column"));
+        assert!(template("echo {fiel}", InputKind::Table).unwrap_err().starts_with("{fiel} is not a column"));
     }
 
     #[test]
@@ -509,7 +509,7 @@ mod tests {
         assert_eq!(line("echo $((({} + 1) * 2)) {}", "-3"), "echo $(((-3 + 1) * 2)) -3");
         assert_eq!(line("echo $(($(wc -l <{})+1))", "a b"), "_in0='a b'; echo $(($(wc -l <\"$_in0\")+1))");
         let sum = template("echo $((1+{}))", InputKind::Lines).unwrap();
-        assert!(sum.fill(1, &["a[$(id)]".into()]).unwrap_err().contains("no number"));
+        assert!(sum.fill(1, &["a[$(id)]".into()]).unwrap_err().contains("not a number"));
     }
 
     #[test]
@@ -539,7 +539,10 @@ mod tests {
     #[test]
     fn a_misspelt_column_is_detected_despite_punctuation() {
         for text in ["{a raet}", "{Sepal.Lenght}", "{a rate%}"] {
-            assert!(template(&format!("echo {text}"), InputKind::Table).unwrap_err().contains("no column"), "{text}");
+            assert!(
+                template(&format!("echo {text}"), InputKind::Table).unwrap_err().contains("not a column"),
+                "{text}"
+            );
         }
         assert!(template("echo '{a raet}'", InputKind::Table).unwrap().warnings[0].contains("a rate"));
     }

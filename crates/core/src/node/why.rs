@@ -187,7 +187,7 @@ impl Explainer<'_> {
         let why = match view.status {
             _ if self.queue.is_status_lagging(number) => reason,
             JobStatus::Queued | JobStatus::Delayed => match self.queue.last_failure(number) {
-                Some(why) => format!("{reason}; attempt {attempt} did not succeed: {why}"),
+                Some(why) => format!("{reason}; attempt {attempt} has ended: {why}"),
                 None => reason,
             },
             JobStatus::Running => {

@@ -16,7 +16,7 @@ import { addressOf } from './views.js';
 const MOST = 500;
 const FIRST_ROWS = 6;
 /** The parts of a bar, from left to right. */
-const ORDER = ['done', 'failed', 'cancelled', 'running', 'waiting'];
+const ORDER = ['succeeded', 'failed', 'cancelled', 'running', 'waiting'];
 
 /**
  * Joins the entries that have the same name at several masters. The result has the number of jobs in each state.

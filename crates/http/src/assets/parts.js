@@ -15,7 +15,7 @@ import { addView, repeat } from './views.js';
 const PAUSE_MS = 2000;
 /** The words of docs/concepts.md for the statuses on the wire. */
 const STATES = new Map(Object.entries({
-  QUEUED: 'waiting', DELAYED: 'waiting', RUNNING: 'running', OK: 'done', NOK: 'failed', BURIED: 'buried', CANCELLED: 'cancelled',
+  QUEUED: 'waiting', DELAYED: 'waiting', RUNNING: 'running', OK: 'succeeded', NOK: 'failed', BURIED: 'failed', CANCELLED: 'cancelled',
 }));
 
 /**

@@ -14,7 +14,7 @@ import { addressOf } from './views.js';
 
 /** The statuses on the wire behind each state that can be chosen. */
 export const STATUSES = new Map(Object.entries({
-  waiting: ['QUEUED', 'DELAYED'], running: ['RUNNING'], done: ['OK'], failed: ['NOK', 'BURIED'], cancelled: ['CANCELLED'],
+  waiting: ['QUEUED', 'DELAYED'], running: ['RUNNING'], succeeded: ['OK'], failed: ['NOK', 'BURIED'], cancelled: ['CANCELLED'],
 }));
 const FIRST_ROWS = 25;
 const MOST_ROWS = 200;
@@ -130,7 +130,8 @@ async function newest(filter, statuses, rows, masters) {
  * @param {import('./parts.js').Master[]} [masters] Those that have jobs of the batch that the visit is about.
  */
 export async function jobsPanel({ name, subject: batch, query }, empty, masters) {
-  const chosen = STATUSES.has(query.get('state') ?? '') ? query.get('state') ?? '' : '';
+  const asked = query.get('state')?.replace('done', 'succeeded') ?? '';
+  const chosen = STATUSES.has(asked) ? asked : '';
   const service = query.get('service') || undefined;
   const queue = query.get('queue') || undefined;
   const owner = query.get('owner') || undefined;

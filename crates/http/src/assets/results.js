@@ -39,7 +39,7 @@ let kept = { name: '', restUntil: 0 };
 const isDetail = ({ kind, name }) => kind === 'fact' && name !== 'status';
 
 /** @param {Fields} batch */
-const versionOf = batch => [batch.total, batch.done, batch.failed, batch.running, batch.cancelled, batch.WORK_MS].join();
+const versionOf = batch => [batch.total, batch.succeeded, batch.failed, batch.running, batch.cancelled, batch.WORK_MS].join();
 
 /**
  * @param {Fields} batch

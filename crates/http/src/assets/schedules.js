@@ -39,7 +39,7 @@ function lastResult(lease) {
   const result = lease.run?.RESULT;
   if (!lease.run) return state('not run yet', 'waiting');
   if (result === undefined) return isCurrent(lease, lease.run) ? state('running') : state('unknown', 'warning');
-  return result === 'ok' ? state('done') : [state('failed'), ' ', h('span.error', {}, String(result))];
+  return result === 'ok' ? state('succeeded') : [state('failed'), ' ', h('span.error', {}, String(result))];
 }
 
 /** @param {Fields} lease */

@@ -189,7 +189,7 @@ function describe() {
 /** @param {Bar} bar */
 function details({ kind, job, attempt, master, track, start, end, runs, guest }) {
   const owner = feeds.get(track.home)?.master ?? neighbours.get(track.home.slice(1));
-  const state = kind.STATE === 'running' && !runs ? 'last seen running' : kind.STATE === 'lost' ? 'worker lost' : kind.STATE;
+  const state = kind.STATE === 'running' && !runs ? 'last seen running' : kind.STATE === 'lost' ? 'worker lost' : kind.STATE.replace('done', 'succeeded');
   return [
     guest ? h('p', {}, h('code', {}, guest.COMMAND))
       : h('p', {}, h('a', { href: addressOf('jobs', job) }, job), ` ${kind.SERVICE}.${kind.METHOD}`),
