@@ -109,10 +109,18 @@ pub(crate) fn lines_match(expected: &[String], printed: &[String]) -> bool {
             (0..=printed.len()).any(|skipped| lines_match(rest, &printed[skipped..]))
         }
         Some((first, rest)) => match printed.split_first() {
-            Some((line, printed)) => matches(first, line.trim_end()) && lines_match(rest, printed),
+            Some((line, printed)) => {
+                let line = line.trim_end();
+                (matches(first, line) || matches(&as_piped(first), line)) && lines_match(rest, printed)
+            }
             None => false,
         },
     }
+}
+
+/// The piped form of a line about jobs. The manual shows a terminal, but its examples are tested through pipes.
+fn as_piped(line: &str) -> String {
+    line.replace(" succeeded", " OK").replace(" finished (", " ended (").replace(" failed: ", " NOK: ")
 }
 
 /// Whether an output line matches a pattern, which may contain `...` and placeholders such as `<uuid>`.

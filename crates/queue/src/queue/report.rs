@@ -9,6 +9,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, BatchName, EventKind, JobId, JobStatus, JobView, Json, MAX_QUOTE, ServiceName, SetName, quote,
+    status_words,
 };
 
 use super::batches::{BatchReader, display_name};
@@ -160,9 +161,14 @@ impl<'q> QueueReport<'q> {
         let JobState::Ended(end) = &job.state else {
             return (EventKind::JobEnded, format!("job {id} ({task}) has not finished"));
         };
-        let mut detail = format!("job {id} ({task}) is {}", end.status.as_str());
+        let buried = end.status == JobStatus::Buried;
+        // People read JOB_BURIED among the events, whereas programs parse JOB_ENDED in the log.
+        let mut detail = match buried {
+            true => format!("job {id} ({task}) {}", status_words::word(end.status)),
+            false => format!("job {id} ({task}) is {}", end.status.as_str()),
+        };
         if let Some(worker) = &end.worker {
-            detail.push_str(" by worker ");
+            detail.push_str(if buried { " on worker " } else { " by worker " });
             detail.push_str(worker.as_str());
             detail.push_str(", attempt ");
             detail.push_str(&job.attempt.to_string());
@@ -171,7 +177,6 @@ impl<'q> QueueReport<'q> {
             detail.push_str(": ");
             detail.push_str(&quote(reason, MAX_QUOTE));
         }
-        let buried = end.status == JobStatus::Buried;
         (if buried { EventKind::JobBuried } else { EventKind::JobEnded }, detail)
     }
 

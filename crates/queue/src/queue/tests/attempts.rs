@@ -30,8 +30,7 @@ fn a_failing_job_is_retried_with_backoff_and_then_buried() {
     harness.effects();
     harness.written();
     let effects = harness.effects();
-    let event =
-        "job 3fa9c1d2-7-0 (query.run) is BURIED by worker W1, attempt 3: 3 attempts failed; the last: boom again";
+    let event = "job 3fa9c1d2-7-0 (query.run) failed on worker W1, attempt 3: 3 attempts failed; the last: boom again";
     assert_eq!(events(&effects), [(EventKind::JobBuried, event)]);
     assert_eq!(harness.reason(number), "3 attempts failed; the last: boom\n again");
     assert_eq!(harness.next(), []);
