@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use crate::support::pages::{LESSONS, pages, pages_in, read, root};
 use crate::support::ports::with_free_ports;
 use crate::support::process::{TestProcess, command};
-use crate::support::shell::{Example, lines_match, parse};
+use crate::support::shell::{Example, as_piped, lines_match, parse};
 use crate::support::wait::wait_within;
 use crate::support::{LineClient, wait_until};
 
@@ -229,10 +229,10 @@ impl PageSession {
         if is_long_running(&shown.command) {
             return self.start(&what, &shown.command);
         }
-        let expected: Vec<String> = shown.prints.iter().flatten().map(|line| masked(line)).collect();
+        let expected: Vec<String> = shown.prints.iter().flatten().map(|line| masked(&as_piped(line))).collect();
         let prints = |process: &TestProcess| {
             let printed = [process.stderr.lines(), process.stdout.lines()].concat();
-            let printed: Vec<String> = printed.iter().map(|line| masked(line)).collect();
+            let printed: Vec<String> = printed.iter().map(|line| masked(&as_piped(line))).collect();
             expected.is_empty() || lines_match(&expected, &printed) || sorted(&expected) == sorted(&printed)
         };
         let what = format!("{what} to succeed and to print {expected:#?}");

@@ -119,7 +119,7 @@ pub(crate) fn lines_match(expected: &[String], printed: &[String]) -> bool {
 }
 
 /// The piped form of a line about jobs. The manual shows a terminal, but its examples are tested through pipes.
-fn as_piped(line: &str) -> String {
+pub(crate) fn as_piped(line: &str) -> String {
     line.replace(" succeeded", " OK").replace(" finished (", " ended (").replace(" failed: ", " NOK: ")
 }
 

@@ -299,9 +299,10 @@ impl<'q> BatchReader<'q> {
         } else if progress.jobs == 0 {
             format!("this master has no job or batch `{text}`; cancel this job if that dependency is lost")
         } else if self.named_job(name).is_some() {
-            format!("job {name} has not finished")
+            // Clients find the end of an unquoted `--after $(mutirao submit ...)` by the word "ended", here and below.
+            format!("job {name} has not ended")
         } else {
-            let state = if *may_fail { "have finished" } else { "have succeeded" };
+            let state = if *may_fail { "have ended" } else { "have successfully ended" };
             format!("{} of the {} jobs of batch `{text}` {state}", progress.ok, progress.jobs)
         };
         Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")))
