@@ -15,7 +15,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} reaches no majority of its group."
-          description: "Settings, locks and members cannot change. `node member ls` shows which voters are missing."
+          description: "Settings, locks and members cannot change. `mutirao member ls` shows which voters are missing."
       - alert: MutiraoNoLeader
         expr: mutirao_consensus_has_leader == 0 and mutirao_consensus_has_quorum == 1
         for: 30s
@@ -44,7 +44,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.kind }} of {{ $labels.holder }} expires soon, or has expired."
-          description: "Write a new token or certificate to its file; that needs no restart. `node doctor` says when it expires."
+          description: "Write a new token or certificate to its file; that needs no restart. `mutirao doctor` says when it expires."
       - alert: MutiraoLeaderChangesOften
         expr: increase(mutirao_consensus_leader_changes_total[15m]) > 4
         for: 1m
@@ -58,7 +58,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A peer does not answer {{ $labels.instance }}."
-          description: "`node member ls` shows which one."
+          description: "`mutirao member ls` shows which one."
       - alert: MutiraoEventLoopSlow
         expr: histogram_quantile(0.99, rate(mutirao_event_loop_delay_seconds_bucket[5m])) > 0.1
         for: 5m
@@ -74,7 +74,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No instance of {{ $labels.service }} is ready."
-          description: "`node why {{ $labels.service }}` gives the cause."
+          description: "`mutirao why {{ $labels.service }}` gives the cause."
       - alert: MutiraoServiceLacksInstances
         expr: >-
           mutirao_service_instances_ready < mutirao_service_instances_wanted
@@ -83,26 +83,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} has had fewer instances than it should for 5 minutes."
-          description: "`node why {{ $labels.service }}` gives the cause."
+          description: "`mutirao why {{ $labels.service }}` gives the cause."
       - alert: MutiraoServiceRestartsOften
         expr: sum without (instance) (increase(mutirao_service_restarts_total[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "Instances of {{ $labels.service }} have failed more than 3 times in 15 minutes."
-          description: "`node app logs {{ $labels.service }}` shows their output."
+          description: "`mutirao app logs {{ $labels.service }}` shows their output."
       - alert: MutiraoServiceRolledBack
         expr: sum without (instance) (increase(mutirao_service_rollbacks_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "An update of {{ $labels.service }} was rolled back."
-          description: "The previous revision runs. `node why {{ $labels.service }}` gives the cause."
+          description: "The previous revision runs. `mutirao why {{ $labels.service }}` gives the cause."
       - alert: MutiraoSaturated
         expr: mutirao_load_saturated == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has been saturated for 10 minutes."
-          description: "Add workers. `node why` explains why it does not borrow more."
+          description: "Add workers. `mutirao why` explains why it does not borrow more."
       - alert: MutiraoJobWaitsLong
         expr: mutirao_oldest_job_age_seconds > 600
         for: 1m
@@ -124,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has buried jobs of {{ $labels.service }}."
-          description: "They do not run until somebody retries them. `node job ls --status buried` lists them."
+          description: "They do not run until somebody retries them. `mutirao job ls --status buried` lists them."
       - alert: MutiraoHttpErrors
         expr: >-
           sum without (route, code) (rate(mutirao_http_requests_total{code=~"5.."}[5m]))

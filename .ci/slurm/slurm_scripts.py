@@ -57,9 +57,9 @@ def compare() -> None:
     for name in SCRIPTS:
         assert "gpu" not in shell("squeue --noheader --format=%P")
         warning = results(name, "node submit --delay 1d -- ./job.sh 2>warning")["warning"]
-        line = next(line for line in warning.splitlines() if line.startswith("  node "))
+        line = next(line for line in warning.splitlines() if line.startswith("  mutirao "))
         # The stored modules must be enough.
-        line = line.replace("node submit", "node submit --wait").replace("--inherit-env", "")
+        line = line.replace("mutirao submit", "mutirao submit --wait").replace("--inherit-env", "")
         found = results(name, line)
         assert found == expected[name], (line, found, expected[name])
         print(f"  {name}: as under sbatch")

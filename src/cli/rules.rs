@@ -95,11 +95,11 @@ fn no_message_names_an_old_spelling() {
     for dir in ["src", "crates"] {
         lines_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join(dir), &mut lines);
     }
-    // Exempt the header of exported files. Changing it would rewrite every such file and reload its server.
-    lines.retain(|(_, line)| !line.contains("# Written by"));
+    // The tips for guessed commands explain the old spelling that the user typed.
+    lines.retain(|(path, _)| !path.ends_with("guesses.rs"));
     let names_one = |line: &str| {
         let mut named =
-            line.split("`node ").skip(1).filter_map(|rest| rest.split(|it: char| !it.is_alphabetic()).next());
+            line.split("`mutirao ").skip(1).filter_map(|rest| rest.split(|it: char| !it.is_alphabetic()).next());
         named.any(|word| gone.contains(&word))
     };
     lines.retain(|(_, line)| names_one(line));

@@ -282,7 +282,7 @@ fn usage_errors_are_explained() {
         (1, "batch nope", "", "no batch `nope`"),
         (1, "batch cancel nope", "", "no batch `nope`"),
         (1, "batch results nope", "", "no batch `nope`"),
-        (2, "submit --batch ls a", "", "node batch"),
+        (2, "submit --batch ls a", "", "mutirao batch"),
         (2, "submit --file -", r#"{"SERVICE":"a","QUEUE":""}"#, "`QUEUE`"),
         (2, "queue q --weight 0", "", "--weight"),
         (2, "each echo", "a\0b", "-0"),

@@ -84,7 +84,7 @@ impl Rights {
                 unauthorized("this node is protected; other nodes need its secret")
             }
             (Rights::Anonymous, _) => unauthorized(
-                "this node is protected; send a token from `node admin token` as TOKEN in HELLO, or as a bearer token over HTTP",
+                "this node is protected; send a token from `mutirao admin token` as TOKEN in HELLO, or as a bearer token over HTTP",
             ),
             (Rights::Neighbour(_), _) => {
                 forbidden("a neighbour may only exchange heartbeats, and borrow and lend slots")

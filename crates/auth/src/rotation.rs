@@ -56,7 +56,7 @@ impl Secret {
 
     fn rotate(&self, keys: &[SecretKey]) -> Result<(), String> {
         if !keys.iter().any(|key| self.accepts(key.fingerprint)) {
-            return Err("replacing all secrets at once needs a restart (see `node help secret`)".to_owned());
+            return Err("replacing all secrets at once needs a restart (see `mutirao help admin secret`)".to_owned());
         }
         let before = std::mem::replace(&mut *self.keys(), keys.into());
         // Each step has different wording, because the log suppresses lines that differ only in numbers.

@@ -49,10 +49,10 @@ pub enum SecretError {
     #[error("{path}: {1}", path = .0.display())]
     File(PathBuf, io::Error),
     /// The secret has fewer than 32 bytes.
-    #[error("the secret has {0} bytes; expected at least {MIN_BYTES}. Create one with `node admin secret FILE`")]
+    #[error("the secret has {0} bytes; expected at least {MIN_BYTES}. Create one with `mutirao admin secret FILE`")]
     TooShort(usize),
     /// The secret has more than 4,096 bytes.
-    #[error("the secret has more than {MAX_BYTES} bytes. Create one with `node admin secret FILE`")]
+    #[error("the secret has more than {MAX_BYTES} bytes. Create one with `mutirao admin secret FILE`")]
     TooLong,
 }
 

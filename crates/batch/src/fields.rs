@@ -22,7 +22,7 @@ pub fn parse_name(text: &str) -> Result<ServiceName, &'static str> {
 /// Parses the name of a new batch.
 pub fn parse_batch(text: &str) -> Result<ServiceName, &'static str> {
     if ["ls", "retry", "cancel", "results"].contains(&text) {
-        return Err("this is a command of `node batch`; expected another name");
+        return Err("this is a command of `mutirao batch`; expected another name");
     }
     parse_name(text)
 }

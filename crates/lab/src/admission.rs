@@ -227,7 +227,7 @@ fn redeem(
     lab: Option<&str>,
     now: u64,
 ) -> Result<RosterMember, String> {
-    let refusal = |why: &str| format!("{why}; `node invite` on a master prints a new invitation");
+    let refusal = |why: &str| format!("{why}; `mutirao invite` on a master prints a new invitation");
     let invitation = match invitations.invitations.get_mut(&fingerprint(request.invitation.as_bytes())) {
         None if request.invitation.is_empty() => return Err(refusal("the master does not know this member")),
         None => return Err(refusal("the invitation was revoked, has expired, or comes from another master")),

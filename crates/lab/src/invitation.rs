@@ -68,7 +68,7 @@ impl FromStr for Invitation {
 
     fn from_str(text: &str) -> Result<Invitation, String> {
         let (address, code) =
-            text.trim().split_once('/').ok_or("expected HOST:PORT/CODE, as `node invite` prints it")?;
+            text.trim().split_once('/').ok_or("expected HOST:PORT/CODE, as `mutirao invite` prints it")?;
         let address = address.parse().map_err(|error| format!("the invitation has a bad address: {error}"))?;
         Ok(Invitation::decode(address, code).ok_or("the invitation is incomplete or mistyped; copy the whole line")?)
     }

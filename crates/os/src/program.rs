@@ -1,7 +1,7 @@
 //! The program name to use in messages that suggest a command.
 //!
 //! The wheel and the Debian package put only `mutirao` on the PATH, where `node` is missing or is Node.js. Messages
-//! that a node sends to other processes say `node`, because it does not know how they were started.
+//! that a node sends to other processes say `mutirao`, which works in every installation.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -21,10 +21,10 @@ impl InvokedName {
         *NAME
     }
 
-    /// Replaces `node` with the invoked name in each command in backticks. Only static text is accepted, so user input
-    /// is never rewritten.
+    /// Replaces `mutirao` with the invoked name in each command in backticks. Only static text is accepted, so user
+    /// input is never rewritten.
     pub fn substitute(self, text: &'static str) -> String {
-        text.replace("`node ", &format!("`{self} "))
+        text.replace("`mutirao ", &format!("`{self} "))
     }
 }
 

@@ -209,7 +209,7 @@ impl Drop for SeedPrinter {
 }
 
 fn replay(kind: Kind, seed: u64) -> String {
-    format!("replay: node tool simulate --world {} --seeds 1 --seed {seed}", kind.as_str())
+    format!("replay: mutirao tool simulate --world {} --seeds 1 --seed {seed}", kind.as_str())
 }
 
 /// Runs the simulation for one seed to completion.

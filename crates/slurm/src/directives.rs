@@ -35,10 +35,12 @@ impl SbatchDirectives {
     pub fn advice(&self, line: Option<&str>) -> String {
         let options = self.job_options().join(" ");
         let mut advice = match (line, self.options.value("array", "-a")) {
-            (None, _) => format!("The equivalent command is:\n  node each {options} COMMAND ::: INPUTS"),
+            (None, _) => format!("The equivalent command is:\n  mutirao each {options} COMMAND ::: INPUTS"),
             (Some(line), None) => {
                 let line = shell_word(&self.with_redirections(line, "0"));
-                format!("The equivalent command is:\n  node submit --workdir \"$PWD\" {options} --shell sh -- {line}")
+                format!(
+                    "The equivalent command is:\n  mutirao submit --workdir \"$PWD\" {options} --shell sh -- {line}"
+                )
             }
             (Some(line), Some(array)) => {
                 let (ranges, max_parallel) = array.split_once('%').unwrap_or((array, ""));
@@ -46,13 +48,13 @@ impl SbatchDirectives {
                     shell_word(&format!("export SLURM_ARRAY_TASK_ID={{}}; {}", self.with_redirections(line, "{}")));
                 let (more, inputs) =
                     self.translate_array(ranges, max_parallel).unwrap_or((String::new(), "INDICES".to_owned()));
-                format!("The equivalent command is:\n  node each {options}{more} {line} ::: {inputs}")
+                format!("The equivalent command is:\n  mutirao each {options}{more} {line} ::: {inputs}")
             }
         };
         let given = |(long, short): &(&str, &str)| Some(format!("--{long}={}", self.options.value(long, short)?));
         let allocation_options = Vec::from_iter(ALLOCATION_OPTIONS.iter().filter_map(given)).join(" ");
         if !allocation_options.is_empty() {
-            advice += &format!("\nAdd {allocation_options} to `node up --sbatch`.");
+            advice += &format!("\nAdd {allocation_options} to `mutirao up --sbatch`.");
         }
         if self.options.value("nodes", "-N").is_some_and(|count| count.split('-').next() != Some("1")) {
             advice += "\nA job runs on one machine, so --nodes has no equivalent.";
@@ -170,7 +172,7 @@ mod tests {
             ("-a 1-3,7,10-15:2%4", "={}; sh a.sh' ::: 1..3 7 $(seq 10 2 15)"),
             ("-a 3-1:0", "::: INDICES"),
             ("-J fit -a 1 -o log/%x_%A_%a.out", r#"> log/fit_"$JOB_ID"_{}.out 2>&1"#),
-            ("-p short -N 2", "Add --partition=short to `node up --sbatch`.\nA job runs on one machine"),
+            ("-p short -N 2", "Add --partition=short to `mutirao up --sbatch`.\nA job runs on one machine"),
         ] {
             let advice = advice(&format!("#SBATCH {header}")).unwrap();
             assert!(advice.contains(part), "{advice}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 const SINGLE_WORKER_REASON: &str =
     "an allocation is one worker on one node, and --slurm sets the maximum number of allocations";
 const MANAGED_FILES_REASON: &str =
-    "allocations keep their output in the directory of the lab, where `node doctor` reads it";
+    "allocations keep their output in the directory of the lab, where `mutirao doctor` reads it";
 const MANAGED_START_REASON: &str = "mutirao starts, monitors and replaces the allocations itself";
 
 /// The rejected options: long name, short name and reason.

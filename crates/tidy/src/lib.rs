@@ -6,6 +6,7 @@
 #![cfg(test)]
 
 mod commands;
+mod hints;
 mod single_implementations;
 mod user_files;
 

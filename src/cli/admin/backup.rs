@@ -89,7 +89,7 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                 }
                 BackupLabel { belongs_to_lab: true, .. } => {
                     "\nIt has no credentials, so it cannot bring the lab back on a new machine. For that, \
-                     type `node admin backup FILE` on the master's own machine."
+                     type `mutirao admin backup FILE` on the master's own machine."
                 }
                 _ => "",
             };

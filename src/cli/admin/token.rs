@@ -24,7 +24,7 @@ type TokenCommandResult = Result<u8, Box<dyn std::error::Error>>;
 /// The default lifetime of a neighbour's token. It is long because renewing it involves the operators of two clusters.
 const NEIGHBOUR_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
-const NAME_HINT: &str = "; on a master of a lab, a name from `node invite --list` works too";
+const NAME_HINT: &str = "; on a master of a lab, a name from `mutirao invite --list` works too";
 
 /// The value of `--role`.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -81,9 +81,9 @@ pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFind
             "add `,confined=yes` to its --neighbour",
         ),
         false => (
-            "the neighbour's owner can see why with `node doctor`; if it has left for good, this warning ends after 7 \
+            "the neighbour's owner can see why with `mutirao doctor`; if it has left for good, this warning ends after 7 \
              days",
-            "give it a token from `node admin token --role neighbour --confined`, and revoke the old one",
+            "give it a token from `mutirao admin token --role neighbour --confined`, and revoke the old one",
         ),
     };
     let state = format!("neighbour {}", view.describe());
@@ -106,8 +106,9 @@ pub(super) fn lab(lab: &LabPresence) -> Vec<(&'static str, DoctorFinding)> {
     } else if all > 0 {
         found.push(("members", ok(summary)));
     }
-    let start = "switch the machine on and type `node up` there; if it is gone for good, run `node admin revoke NAME`";
-    let upgrade = "upgrade the machine with the older version, and type `node up` there";
+    let start =
+        "switch the machine on and type `mutirao up` there; if it is gone for good, run `mutirao admin revoke NAME`";
+    let upgrade = "upgrade the machine with the older version, and type `mutirao up` there";
     for member in &lab.members {
         // Don't warn about circle members, because some of them are always offline.
         if member.absent && member.circle.is_none() {
@@ -128,7 +129,7 @@ pub(super) fn lab(lab: &LabPresence) -> Vec<(&'static str, DoctorFinding)> {
 fn slurm(name: &str, error: &str) -> DoctorFinding {
     problem(
         format!("Slurm on {name}: {error}"),
-        "fix the error, and type `node up` on the login node to resume requests to Slurm",
+        "fix the error, and type `mutirao up` on the login node to resume requests to Slurm",
     )
 }
 
@@ -141,7 +142,7 @@ pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) ->
             "start both nodes with --host 0.0.0.0, and with the same --secret-file or, on a trusted network, --insecure",
         ),
         NonVoterCause::SeparateGroup => {
-            warning(detail, "run `node member join ADDRESS` on the master that should leave its own group")
+            warning(detail, "run `mutirao member join ADDRESS` on the master that should leave its own group")
         }
         _ => ok(detail),
     }
@@ -152,7 +153,7 @@ pub(super) fn timed_out() -> DoctorFinding {
 }
 
 pub(super) fn remote_loopback() -> DoctorFinding {
-    warning("not checked: this is a loopback address of the node's machine", "run `node doctor` on that machine")
+    warning("not checked: this is a loopback address of the node's machine", "run `mutirao doctor` on that machine")
 }
 
 pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
@@ -262,7 +263,7 @@ pub(super) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
         }
         _ if !disk.writes => problem(
             "writes to the disk fail or are very slow",
-            "see `node job ls --summary` and the node's log for the error, then free space or repair the disk",
+            "see `mutirao job ls --summary` and the node's log for the error, then free space or repair the disk",
         ),
         _ if disk.files_wait => problem("jobs are waiting, because there is no disk space for their files", free_space),
         Some(free) if free < DISK_LOW_BYTES => {
@@ -275,7 +276,7 @@ pub(super) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
 
 /// Reports a problem if a worker of this master has a full disk.
 pub(super) fn worker_disks(disk: &DiskAnswer) -> Option<DoctorFinding> {
-    let solution = "free space on that worker, which `node why JOB` names; it resumes automatically";
+    let solution = "free space on that worker, which `mutirao why JOB` names; it resumes automatically";
     disk.worker_is_full.then(|| problem("a worker is rejecting jobs, because its disk is full", solution))
 }
 
@@ -285,20 +286,20 @@ pub(super) fn retention(disk: &DiskAnswer) -> Option<DoctorFinding> {
     let (percent, limit) = (disk.kept_bytes_percent, "half of --max-bytes")
         .max((disk.kept_jobs_percent, "--keep-results, or --max-jobs for batches"));
     let detail = format!("results use {percent}% of their limit ({limit}); at 100%, fetched and old ones expire early");
-    let solution = "fetch what you need and remove old batches with `node batch rm`, or raise the limit";
+    let solution = "fetch what you need and remove old batches with `mutirao batch rm`, or raise the limit";
     (percent >= WARN_FROM_PERCENT).then(|| warning(detail, solution))
 }
 
 pub(super) fn lost_outputs(jobs: u64) -> DoctorFinding {
     problem(
         format!("the outputs of {jobs} jobs are missing from the master's file store"),
-        "run them again with --update, or remove their batches, which `node batch ls` names",
+        "run them again with --update, or remove their batches, which `mutirao batch ls` names",
     )
 }
 
 /// Warns about a worker on which jobs keep failing, using its master's description.
 pub(super) fn failing_worker(reason: String) -> DoctorFinding {
-    warning(reason, "fix that machine or the jobs; `node member resume NAME` then tries the worker again at once")
+    warning(reason, "fix that machine or the jobs; `mutirao member resume NAME` then tries the worker again at once")
 }
 
 /// Returns a finding for each credential that needs renewal or, if there are none, for the next one to expire. `now` is

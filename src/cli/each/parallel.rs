@@ -80,14 +80,14 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("-d --delimiter", "convert the delimiter with `tr`, or use -0"),
     (
         "-u --ungroup --line-buffer --linebuffer --lb --tmux",
-        "output is printed when a job ends; `node job show --follow` shows it live",
+        "output is printed when a job ends; `mutirao job show --follow` shows it live",
     ),
-    ("--joblog --jl", "use --batch NAME, and then `node batch results NAME --table`"),
+    ("--joblog --jl", "use --batch NAME, and then `mutirao batch results NAME --table`"),
     ("--resume --resume-failed", "repeat an interrupted command to continue it, or use --batch NAME --update"),
-    ("--retry-failed", "use `node batch retry NAME --failed`"),
+    ("--retry-failed", "use `mutirao batch retry NAME --failed`"),
     (
         "-S --sshlogin --sshloginfile --slf --ssh --onall --nonall",
-        "jobs run on all workers; add a machine with `node invite`",
+        "jobs run on all workers; add a machine with `mutirao invite`",
     ),
     (
         "--transfer --transferfile --tf --basefile --bf --return --trc --cleanup",
@@ -103,7 +103,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("--nice", "put `nice` before the command"),
     ("--shuf", "pipe the inputs through `shuf`"),
     ("--bg", "use --detach"),
-    ("--semaphore --fg", "use `node lock run`"),
+    ("--semaphore --fg", "use `mutirao lock run`"),
     ("--termseq --term-seq", "use --stop-within SECONDS"),
     ("--tmpdir", "set TMPDIR"),
     ("-p --interactive --tty --trim --compress --arg-sep --filter --process-slot-var", "there is no equivalent"),

@@ -178,7 +178,7 @@ pub(super) fn findings(circle: &CircleView) -> Vec<DoctorFinding> {
                 "circle {}: these pairs have no reachable port, and cannot lend to each other: {pairs}",
                 circle.name
             ),
-            "in one lab of each pair, open the master's port, or forward a port and run `node up --advertise \
+            "in one lab of each pair, open the master's port, or forward a port and run `mutirao up --advertise \
              HOST:PORT`",
         ));
     }
@@ -186,7 +186,7 @@ pub(super) fn findings(circle: &CircleView) -> Vec<DoctorFinding> {
     {
         found.push(warning(
             format!("circle {}: this lab has not reached {names} yet", circle.name),
-            "these labs are probably offline; if not, one lab of each pair needs a reachable port. `node invite \
+            "these labs are probably offline; if not, one lab of each pair needs a reachable port. `mutirao invite \
              --list` lists them",
         ));
     }
@@ -213,7 +213,7 @@ pub(crate) fn connections(neighbours: &[NeighbourView]) -> Vec<DoctorFinding> {
             detail += &format!("; offline or unreachable: {names}");
         }
         if connected.is_empty() {
-            warning(detail, "check the network; `node why NAME` has the reason")
+            warning(detail, "check the network; `mutirao why NAME` has the reason")
         } else {
             ok(detail)
         }

@@ -25,7 +25,7 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
     if !machine.program.exists() {
         let detail =
             format!("the program {} is gone, so mutirao will not start after a reboot", machine.program.display());
-        found.push(problem(detail, "type `node up` from a permanent installation; running jobs continue"));
+        found.push(problem(detail, "type `mutirao up` from a permanent installation; running jobs continue"));
     }
     for node in machine.nodes().iter().filter(|node| !home.is_running(node.as_str())) {
         if *node == MemberRole::Worker && matches!(lifetime::report(&home), Ok(Some(_))) {
@@ -33,13 +33,13 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
         }
         let detail =
             format!("the {} of this machine is not running; see {}", node.as_str(), home.path("log").display());
-        found.push(warning(detail, "`node up` starts it, or says why that fails"));
+        found.push(warning(detail, "`mutirao up` starts it, or says why that fails"));
     }
     if machine.max_allocations().is_some() && !home.is_running(SUPERVISOR) {
-        found.push(problem("the process that asks Slurm for allocations is not running", "`node up` starts it"));
+        found.push(problem("the process that asks Slurm for allocations is not running", "`mutirao up` starts it"));
     }
     let waits = waiting::read_reason(&home, &machine, MemberRole::Worker);
-    found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `node up --now`")));
+    found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `mutirao up --now`")));
     found.extend(overview(&home).unwrap_or_default().iter().flat_map(super::circles::findings));
     for (name, why) in former_circles(&home).unwrap_or_default() {
         found.push(ok(format!(

@@ -29,7 +29,7 @@ use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::{TableColumns, grid};
 
 /// A hint for IPv6-only networks, since a master only listens on IPv4 by default.
-pub(super) const IPV6_HINT: &str = "On a network with only IPv6, the master needs `node up --host ::`";
+pub(super) const IPV6_HINT: &str = "On a network with only IPv6, the master needs `mutirao up --host ::`";
 
 /// Options of `node invite`.
 #[derive(Args, Debug)]

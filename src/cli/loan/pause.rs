@@ -48,7 +48,7 @@ fn parse_end(text: &str) -> Result<Timestamp, String> {
 /// Pauses lending, and waits for guest jobs to stop. The exit code is 1 if a worker does not confirm.
 pub(crate) fn pause(args: &PauseArgs) -> u8 {
     let end = args.end.map(|end| end.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M").to_string());
-    let reason = format!("the owner has paused lending until {}", end.as_deref().unwrap_or("`node loan resume`"));
+    let reason = format!("the owner has paused lending until {}", end.as_deref().unwrap_or("`mutirao loan resume`"));
     notify_workers(args.end.map(|end| end.as_second().cast_unsigned()), reason, true)
 }
 

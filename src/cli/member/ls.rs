@@ -433,7 +433,7 @@ fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -
     };
     let mut notes: Vec<String> = others().filter_map(reason).collect();
     if all.iter().all(|member| member.role != "worker") {
-        notes.push("no workers yet: start one with node worker --master HOST:PORT".to_owned());
+        notes.push(format!("no workers yet: start one with {PROGRAM} worker --master HOST:PORT"));
     }
     let has_tags = all.iter().any(|member| member.tag.is_some());
     let columns = TableColumns { titles: &MEMBERS.titles[..MEMBERS.titles.len() - usize::from(!has_tags)], ..MEMBERS };

@@ -6,6 +6,7 @@ use clap::Args;
 use comfy_table::Color;
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::question::list_workers;
+use mutirao_os::PROGRAM;
 use mutirao_wire::message_text::for_display::reason_and_resources;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
@@ -84,7 +85,7 @@ fn colour(status: &str) -> Color {
 
 fn listing(workers: &[WorkerView], style: OutputStyle) -> String {
     if workers.is_empty() {
-        return "no workers yet: start one with node worker --master HOST:PORT".to_owned();
+        return format!("no workers yet: start one with {PROGRAM} worker --master HOST:PORT");
     }
     let mut rows: Vec<Vec<String>> = workers.iter().map(|worker| row(worker, Duration::ZERO).into()).collect();
     let has_resources = workers.iter().any(|worker| !reason_and_resources(worker).1.is_empty());

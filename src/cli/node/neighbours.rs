@@ -117,8 +117,7 @@ impl NeighbourSpec {
     }
 
     fn login(&self, address: &Address, own: Option<&Certificates>) -> Result<NeighbourLogin, OptionError> {
-        let missing =
-            "token-file=FILE is missing; the other cluster creates the token with `node admin token --role neighbour`";
+        let missing = "token-file=FILE is missing; the other cluster creates the token with `mutirao admin token --role neighbour`";
         let file = self.token_file.clone().ok_or_else(|| OptionError(PROGRAM.substitute(missing)))?;
         let token = follow_token(read_token(&file)?, Some(file))?;
         Ok(NeighbourLogin { address: address.clone(), token, certificates: self.certificates(own)? })

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, presets};
 use mutirao_group::GroupStanding;
+use mutirao_os::PROGRAM;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{GroupRole, NodeEntry, Permille, Status, status_words};
@@ -203,7 +204,7 @@ fn full_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<Stri
         lines.push(String::new());
         let wildcard_port = address.strip_prefix("0.0.0.0:").or(address.strip_prefix("[::]:"));
         let address = wildcard_port.map_or_else(|| address.to_owned(), |port| format!("127.0.0.1:{port}"));
-        lines.push(fit(&format!("no workers yet: start one with node worker --master {address}"), viewport.width));
+        lines.push(fit(&format!("no workers yet: start one with {PROGRAM} worker --master {address}"), viewport.width));
     }
     lines
 }

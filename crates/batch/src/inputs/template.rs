@@ -375,7 +375,7 @@ fn check_unknown_braces(
         });
     }
     if UNSUPPORTED.contains(&text) || UNSUPPORTED.contains(&modifier) || is_perl || is_edit {
-        return Ok(Some(format!("{shown} is not replaced: GNU parallel replaces it, but `node each` does not")));
+        return Ok(Some(format!("{shown} is not replaced: GNU parallel replaces it, but `mutirao each` does not")));
     }
     // curl writes `%{name}`, and git `@{name}` and `^{name}`.
     let is_word = name.starts_with(char::is_alphabetic) && !before.ends_with(['%', '@', '^']);
