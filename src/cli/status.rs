@@ -8,7 +8,7 @@ use mutirao_client::ask::{AskError, excerpt};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_client::question::{WithLines, each_page, question};
 use mutirao_wire as wire;
-use mutirao_wire::message_text::for_display;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::text::{counted, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -174,7 +174,11 @@ impl NodeReport {
                 let circles = crate::cli::loan::guests::circles(neighbours);
                 text.extend(circles.iter().map(|sentence| format!("\n  circle     {sentence}")));
                 text += &extra_text(&hello.1);
-                [printable(&text)].into_iter().chain(peers(&nodes.1, viewport)).collect::<Vec<_>>().join("\n")
+                [printable(&text)]
+                    .into_iter()
+                    .chain(peers(&nodes.1, &Facts::from_lines(&nodes.0), viewport))
+                    .collect::<Vec<_>>()
+                    .join("\n")
             }
             NodeReport::ThirdParty { heartbeat, rtt } => {
                 let id = ["SERVER_ID", "SERVER_UUID"].into_iter().find_map(|key| heartbeat[key].as_str());
@@ -253,12 +257,12 @@ fn extra_text(hello: &HelloAnswer) -> String {
 }
 
 /// Formats the peer table, followed by the reason for each unavailable peer.
-pub(crate) fn peers(nodes: &[NodeEntry], viewport: Viewport) -> Vec<String> {
+pub(crate) fn peers(nodes: &[NodeEntry], facts: &[Facts], viewport: Viewport) -> Vec<String> {
     if nodes.is_empty() {
         return Vec::new();
     }
     let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, Duration::ZERO)).collect();
-    let is_out = |node: &NodeEntry| node.status != Status::Alive || for_display::is_drained(node);
+    let is_out = |node: &NodeEntry| node.status != Status::Alive || Facts::of_node(node, facts).is_drained;
     let unavailable = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
     let reasons: Vec<String> =
         unavailable.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();

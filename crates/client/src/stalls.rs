@@ -13,7 +13,8 @@ use super::waiting::status_query;
 
 /// A message about a job that no worker can currently run, or that is blocked by a full disk. `None` if the reason was
 /// already reported.
-pub fn stuck_job_note(job: &JobView, cause: Cause, masters: &KnownMasters) -> Option<String> {
+pub fn stuck_job_note(job: &JobView, codes: &CauseCodes, masters: &KnownMasters) -> Option<String> {
+    let cause = codes.cause();
     if cause == Cause::DiskFull {
         let line =
             "waiting: the master's disk is full; jobs keep their outputs, and continue when space is freed there";
@@ -21,7 +22,8 @@ pub fn stuck_job_note(job: &JobView, cause: Cause, masters: &KnownMasters) -> Op
     }
     let reason = job.reason.as_deref()?;
     let is_stuck = job.status == JobStatus::Queued && !matches!(cause, Cause::Busy | Cause::Starting);
-    (is_stuck && masters.mark_reported(reason)).then(|| format!("job {} {}", job.job_id, printable(reason)))
+    (is_stuck && masters.mark_reported(reason))
+        .then(|| format!("job {} {}", job.job_id, printable(&codes.reword(reason))))
 }
 
 /// Explains to the user why nothing is arriving on a connection.
@@ -62,7 +64,7 @@ impl StallNotifier {
             question::<JobAnswer>(&mut connection.short_timeout_to(connection.address()), query, Duration::ZERO);
         self.queried_at = Instant::now();
         let Ok((lines, JobAnswer { job, .. })) = answer else { return };
-        if let Some(line) = stuck_job_note(&job, CauseCodes::from_job(&lines[0], &job).cause(), connection.masters()) {
+        if let Some(line) = stuck_job_note(&job, &CauseCodes::from_job(&lines[0], &job), connection.masters()) {
             (self.notify)(&line);
         }
     }
@@ -86,7 +88,7 @@ mod tests {
         ] {
             let job = JobView { reason: Some(reason.to_owned()), ..job(JobStatus::Queued) };
             assert_eq!(
-                stuck_job_note(&job, CauseCodes::from_job("{}", &job).cause(), &masters).is_some(),
+                stuck_job_note(&job, &CauseCodes::from_job("{}", &job), &masters).is_some(),
                 is_reported,
                 "{reason}"
             );

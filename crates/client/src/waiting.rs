@@ -63,7 +63,7 @@ fn no_worker_note(job: &JobView, codes: &CauseCodes) -> Option<String> {
         false if fits_nowhere || cause == Cause::NotOffered => "one comes",
         _ => return None,
     };
-    let why = printable(job.reason.as_deref()?.trim_start_matches("waits: "));
+    let why = printable(codes.reword(job.reason.as_deref()?).trim_start_matches("waits: "));
     Some(format!("{why}; the job is kept until {until}"))
 }
 
@@ -281,7 +281,8 @@ impl JobWaiter<'_> {
                     && !answer.job.status.is_ended()
                     && let Some(reason) = &answer.job.reason
                 {
-                    let cause = reply.cause_codes().cause();
+                    let codes = reply.cause_codes();
+                    let cause = codes.cause();
                     // For a job that waits for dependencies, report the first reason, and then each failure among them.
                     let is_failure = cause == Cause::AwaitsRetry;
                     let before = last_reason.replace(reason.clone());
@@ -290,7 +291,7 @@ impl JobWaiter<'_> {
                         // For a running job, show the attempt instead of the reason, whose worker id would mean nothing
                         // to the user.
                         let runs = format!("is running, in attempt {}", answer.job.attempt);
-                        let state = if cause == Cause::Running { runs } else { printable(reason) };
+                        let state = if cause == Cause::Running { runs } else { printable(&codes.reword(reason)) };
                         (self.notify)(&format!("job {} {state}", answer.job.job_id));
                     }
                     if is_failure || cause == Cause::AwaitsOthers {

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::{LoadConfig, LoadSample, Outbox, StateMachine};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, LoadReport, Permille, Score};
 
@@ -128,8 +129,9 @@ impl StateMachine for LoadMonitor {
             Some(_) => (EventKind::Saturated, "above the capacity", self.config.capacity),
             None => (EventKind::Released, "below the release threshold", self.config.release),
         };
-        let detail = format!("{} waiting, {side} of {threshold} for {} s", self.pending, Seconds(self.config.hold));
-        self.out.event(kind, None, detail);
+        let why = format!("{} waiting, {side} of {threshold}", self.pending);
+        let detail = format!("{why} for {} s", Seconds(self.config.hold));
+        self.out.event(kind, None, Facts::default().because(&why).with_text(detail));
     }
 
     fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {

@@ -163,7 +163,8 @@ fn stuck_job(record: &JobRecord) -> Option<(String, OperatorAlert)> {
         }
         Cause::TooOld => (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or"),
         _ => {
-            let needs = quote(for_display::unmet_needs(job.reason.as_deref()?)?, 100);
+            let sent = record.sent_codes.unmet.as_deref();
+            let needs = quote(sent.or_else(|| for_display::unmet_needs(job.reason.as_deref()?))?, 100);
             (format!("No worker can run a {service} job that needs {needs}"), "Start a worker with these resources, or")
         }
     };

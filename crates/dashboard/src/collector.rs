@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::credit::{CreditTotals, TotalsQuery};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
 use super::LabPresence;
@@ -25,6 +26,8 @@ pub(super) struct RoundResults {
     pub(super) load: Option<LoadAnswer>,
     pub(super) workers: Vec<WorkerView>,
     pub(super) loans: Vec<LoanView>,
+    /// The facts of the workers and the loans.
+    pub(super) facts: Vec<Facts>,
     pub(super) credit: Vec<CreditTotals>,
     pub(super) stats: Option<StatsAnswer>,
 }
@@ -81,7 +84,13 @@ impl ClusterCollector {
         let events =
             |since| Body::History(Box::new(HistoryQuery { local: true, since: Some(since), ..Default::default() }));
         let totals = |after| Body::Totals(Box::new(TotalsQuery::after(after)));
-        let (step, request) = match (step, answer?) {
+        let mut answer = answer?;
+        let facts = answer.facts().to_vec();
+        answer.take_extra();
+        if matches!(step, RoundStep::Workers | RoundStep::Loans) {
+            report.facts.extend_from_slice(&facts);
+        }
+        let (step, request) = match (step, answer) {
             (RoundStep::Load, Body::LoadAnswer(load)) => {
                 report.load = Some(*load);
                 (RoundStep::Workers, Body::Workers { after: None })
@@ -111,7 +120,7 @@ impl ClusterCollector {
                     page.entries.iter().map(|entry| entry.seq).max().filter(|seq| *seq > source.last_seq)?;
                 source.round = Some((step, report));
                 let request = events(source.last_seq);
-                self.events.add(master, page.entries, now);
+                self.events.add(master, page.entries, &facts, now);
                 return Some(request);
             }
             _ => return None,

@@ -4,8 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedMap};
-use mutirao_wire::guests::{AT_HOST, NOT_LENT};
-use mutirao_wire::message_text::for_display;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
 use super::collector::{MAX_LISTED, RoundResults};
@@ -205,11 +204,11 @@ fn largest_credit_entries(report: &RoundResults) -> SortedMap<String, CreditOver
 fn add_borrowers(state: &mut ClusterState, lender: &str, report: &RoundResults) {
     for loan in report.loans.iter().filter(|loan| loan.out && loan.is_slot_loan()) {
         if neighbours::is_neighbour(&loan.peer) {
-            let name = for_display::slot_borrower(loan).unwrap_or(&loan.peer);
+            let name = Facts::of_loan(loan, &report.facts).borrower.unwrap_or_else(|| loan.peer.clone());
             state
                 .workers
                 .entry(key_of(loan.worker.as_str()))
-                .and_modify(|it| _ = it.neighbours.insert(quote(name, 64), true));
+                .and_modify(|it| _ = it.neighbours.insert(quote(&name, 64), true));
             continue;
         }
         let borrower = find_or_add_master(state, &loan.peer);
@@ -236,6 +235,7 @@ fn add_workers(state: &mut ClusterState, at: &str, report: &RoundResults, away: 
             state.masters.entry(at.to_owned()).and_modify(|master| master.unlisted = master.unlisted.saturating_add(1));
             continue;
         }
+        let Facts { not_lent, host, .. } = Facts::of_worker(view, &report.facts);
         let takes_jobs = matches!(view.status, WorkerState::Idle | WorkerState::Busy);
         let worker = WorkerOverview {
             id: view.worker.to_string(),
@@ -245,8 +245,8 @@ fn add_workers(state: &mut ClusterState, at: &str, report: &RoundResults, away: 
             status: if takes_jobs { "" } else { view.status.as_str() }.to_owned(),
             running: view.running,
             slots: view.slots,
-            not_lent: for_display::remark(view, NOT_LENT).map(str::to_owned),
-            host: for_display::remark(view, AT_HOST).map(str::to_owned),
+            not_lent,
+            host,
             ..WorkerOverview::default()
         };
         state.workers.insert(key, worker);

@@ -5,7 +5,9 @@
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::EventKind::{self, *};
-use mutirao_wire::message_text::for_display::{self, after, before, between, without_counts};
+use mutirao_wire::facts::Facts;
+use mutirao_wire::message_text::for_display::{before, plain_refusal, without_counts};
+use mutirao_wire::text::counted;
 use mutirao_wire::{Address, HistoryEntry};
 
 use super::summaries::{is_slot_loan, summarise};
@@ -33,76 +35,77 @@ impl EventFormatter {
     }
 
     /// The lines to print for an event of the master that the user reaches at `address`.
-    pub fn master_lines(&mut self, entry: &HistoryEntry, address: &Address) -> Vec<String> {
+    pub fn master_lines(&mut self, entry: &HistoryEntry, facts: &Facts, address: &Address) -> Vec<String> {
         if self.refusals.len() + self.on_loan.len() > MAX_REMEMBERED {
             *self = EventFormatter::default();
         }
         let detail = without_counts(&entry.detail);
+        let why = facts.why.as_deref().unwrap_or(detail);
         let about = entry.about.clone().unwrap_or_default();
         let has_returned = self.returned.take().as_ref() == Some(&about);
-        let is_borrowed = self.expects_borrowed && for_display::lender(entry).is_some();
-        let Some(kind) = EventKind::parse(&entry.state) else { return vec![summarise(entry)] };
+        let is_borrowed = self.expects_borrowed && facts.lender.is_some();
+        let Some(kind) = EventKind::parse(&entry.state) else { return vec![summarise(entry, facts)] };
         let line = match kind {
-            _ if for_display::is_preliminary(entry) => return Vec::new(),
+            _ if facts.is_preliminary => return Vec::new(),
             PeerLearnt => return Vec::new(),
             WorkerJoined | WorkerLeft if has_returned || is_borrowed || self.on_loan.contains(&about) => {
                 return Vec::new();
             }
-            LoanAsked | LoanRefused | LoanAccepted => return self.negotiation(kind, about, &entry.master_name, detail),
+            LoanAsked | LoanRefused | LoanAccepted => {
+                return self.negotiation(kind, about, &entry.master_name, why, facts);
+            }
             WorkerLent | WorkerBorrowed if !is_slot_loan(entry) => {
                 self.on_loan.insert(about);
-                summarise(entry)
+                summarise(entry, facts)
             }
             WorkerReturned | LoanEnded => {
                 self.returned = self.on_loan.remove(&about).then_some(about);
-                if kind == LoanEnded {
-                    format!("{}: {}", summarise(entry), for_display::why_ended(detail))
-                } else {
-                    summarise(entry)
-                }
+                if kind == LoanEnded { format!("{}: {why}", summarise(entry, facts)) } else { summarise(entry, facts) }
             }
             Saturated | Released => {
                 self.refusals.clear();
                 self.expects_borrowed = false;
-                format!("{}: {}", summarise(entry), before(detail, " for "))
+                format!("{}: {why}", summarise(entry, facts))
             }
-            Leader => format!("{} at term {}", summarise(entry), between(detail, " at term ", ";").unwrap_or("?")),
-            QuorumLost => match for_display::missing_voters(detail) {
-                Some(names) => format!("no majority without {}; see mutirao status {address}", names.join(", ")),
-                None => detail.to_owned(),
+            Leader => format!("{} at term {}", summarise(entry, facts), facts.term.unwrap_or_default()),
+            QuorumLost => match facts.missing.as_slice() {
+                [] => detail.to_owned(),
+                names => format!("no majority without {}; see mutirao status {address}", names.join(", ")),
             },
-            GroupLeft => format!("{}: {}", summarise(entry), after(detail, "`: ")),
+            GroupLeft => format!("{}: {why}", summarise(entry, facts)),
             // These events need the user's attention, so include the cause.
-            StoreFailed | WorkerQuarantined => format!("{}: {detail}", summarise(entry)),
-            _ => summarise(entry),
+            StoreFailed | WorkerQuarantined => format!("{}: {detail}", summarise(entry, facts)),
+            _ => summarise(entry, facts),
         };
         vec![line]
     }
 
     /// The line to print for a worker's event. The worker's log already says where it moves and why.
-    pub fn worker_line(entry: &HistoryEntry) -> Option<String> {
+    pub fn worker_line(entry: &HistoryEntry, facts: &Facts) -> Option<String> {
         let own = &entry.master_name;
         match EventKind::parse(&entry.state)? {
             WorkerJoined => Some(format!("{own} {}", before(&entry.detail, ", a native "))),
             WorkerLost => Some(format!("{own} has lost its master, which {}", entry.detail)),
             WorkerLeft | PeerAlive | PeerLearnt => None,
-            _ => Some(summarise(entry)),
+            _ => Some(summarise(entry, facts)),
         }
     }
 
-    fn negotiation(&mut self, kind: EventKind, peer: String, own: &str, detail: &str) -> Vec<String> {
-        if let Some((lender, count)) = for_display::loan_request(detail) {
+    fn negotiation(&mut self, kind: EventKind, peer: String, own: &str, why: &str, facts: &Facts) -> Vec<String> {
+        let lender = facts.lender.as_deref().unwrap_or("another master");
+        let count = counted(facts.workers.unwrap_or_default().into(), "worker");
+        if kind == LoanAsked {
             let line = format!("{own} asks {lender} for {count}");
             let Some((_, pending)) = self.refusals.get_mut(&peer) else { return vec![line] };
             *pending = Some(line);
             return Vec::new();
         }
         let (last, request) = self.refusals.remove(&peer).unwrap_or_default();
-        let requester = for_display::requester(detail);
+        let requester = facts.borrower.as_deref();
         let outcome = if kind == LoanRefused {
-            let reason = for_display::plain_refusal(detail);
+            let reason = plain_refusal(why);
             let line = match requester {
-                Some(requester) => format!("{own} refuses {requester}: {}", after(&reason, ": ")),
+                Some(requester) => format!("{own} refuses {requester}: {reason}"),
                 None => reason,
             };
             self.refusals.insert(peer, (line.clone(), None));
@@ -110,7 +113,7 @@ impl EventFormatter {
         } else {
             self.expects_borrowed |= requester.is_none();
             requester.map_or_else(
-                || before(detail, ", of ").to_owned(),
+                || format!("{lender} has promised {count}"),
                 |requester| format!("{requester} asks for help, and {own} agrees"),
             )
         };
@@ -141,7 +144,11 @@ mod tests {
             detail: detail.into(),
         };
         let mut formatter = EventFormatter::default();
-        events.iter().map(entry).flat_map(|entry| formatter.master_lines(&entry, &"h:1".parse().unwrap())).collect()
+        events
+            .iter()
+            .map(entry)
+            .flat_map(|entry| formatter.master_lines(&entry, &Facts::of_entry(&entry, &[]), &"h:1".parse().unwrap()))
+            .collect()
     }
 
     #[test]

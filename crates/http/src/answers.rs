@@ -117,8 +117,10 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
     // Encode the page to find its last entry, because encoding truncates a page that is too long.
     let mut line = Vec::new();
     encode(&Message::plain(body.clone()), &mut line);
-    (list.is_empty() || line.ends_with(b"\"MORE\":true}\n")).then_some(())?;
+    // Facts follow `MORE`, so a page with facts must be parsed to find it.
+    (list.is_empty() || line.ends_with(b"\"MORE\":true}\n") || !body.facts().is_empty()).then_some(())?;
     let page: serde_json::Value = serde_json::from_slice(&line).ok()?;
+    (page["MORE"] != false).then_some(())?;
     let last = if list.is_empty() { &page[key] } else { &page[list].as_array()?.last()?[key] };
     Some((parameter, last.as_str().map_or_else(|| last.to_string(), str::to_owned)))
 }

@@ -33,6 +33,7 @@ use mutirao_group::{AgreementConfig, GroupStanding};
 use mutirao_loans::whole::LoanConfig;
 use mutirao_state_machine::{Config, ConfigError, FarmView, Identity, StoredGroup, StoredJob};
 use mutirao_store::Writer;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 use ring::rand::{SecureRandom, SystemRandom};
 
@@ -201,7 +202,7 @@ pub trait Watcher {
     }
     /// Replaces [`Watcher::event`] for a live watcher, except for job completions. `entry` adds the names of the nodes.
     #[doc(hidden)]
-    fn named_event(&mut self, event: &Event, _entry: mutirao_wire::HistoryEntry) {
+    fn named_event(&mut self, event: &Event, _entry: (mutirao_wire::HistoryEntry, Facts)) {
         self.event(event);
     }
     /// Reports an event.

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_wire::facts::{EventDetail, Facts};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, EventKind, Message, ServerId};
 
@@ -88,7 +89,7 @@ pub enum Effect<N> {
     /// Flush and close a link, and notify the other state machines.
     Close { link: LinkId },
     /// Publish an event. `detail` is one sentence.
-    Event { kind: EventKind, server_id: Option<ServerId>, address: Option<Address>, detail: String },
+    Event { kind: EventKind, server_id: Option<ServerId>, address: Option<Address>, detail: String, facts: Box<Facts> },
     /// Log a line that remote parties can trigger at will. Lines above the rate limit are only counted, per `subject`.
     LogLimited { level: LogLevel, subject: String, text: String },
     /// Record a decision about a worker, peer or loan in the list that `WHY` shows. If `coalesces` is set on both, it
@@ -138,8 +139,9 @@ impl<N> Outbox<N> {
         self.answer(reply, Body::Error(Box::new(error)));
     }
 
-    pub fn event(&mut self, kind: EventKind, server_id: Option<ServerId>, detail: String) {
-        self.push(Effect::Event { kind, server_id, address: None, detail });
+    pub fn event(&mut self, kind: EventKind, server_id: Option<ServerId>, detail: impl Into<EventDetail>) {
+        let EventDetail { text: detail, facts } = detail.into();
+        self.push(Effect::Event { kind, server_id, address: None, detail, facts });
     }
 
     pub fn log(&mut self, level: LogLevel, text: String) {

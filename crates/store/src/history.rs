@@ -166,7 +166,11 @@ impl RingLog {
             None if state == GUEST => RecordPayload::Guest(Box::new(GuestView::parse(&loan?)?)),
             None => match IncidentKind::parse(&state) {
                 Some(kind) => RecordPayload::Incident { kind, app: ServiceName::new(loan?)? },
-                None => RecordPayload::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
+                None => RecordPayload::Event {
+                    kind: EventKind::parse(&state)?,
+                    loan: loan.and_then(LoanId::new),
+                    facts: None,
+                },
             },
         };
         let at = at.saturating_sub(epoch);
@@ -184,7 +188,7 @@ impl RingLog {
                     owner.as_deref(),
                     Some((number.0, service.as_str(), method.as_str(), *attempt, *took_ms)),
                 ),
-                RecordPayload::Event { kind, loan } => (kind.as_str(), loan.as_ref().map(LoanId::as_str), None),
+                RecordPayload::Event { kind, loan, .. } => (kind.as_str(), loan.as_ref().map(LoanId::as_str), None),
                 RecordPayload::Incident { kind, app } => (kind.as_str(), Some(app.as_str()), None),
             };
             let node = node.as_ref().map(ServerId::as_str);
@@ -236,7 +240,7 @@ mod tests {
     }
 
     fn write(log: &mut RingLog, dir: &Path, seqs: std::ops::Range<u64>) -> io::Result<()> {
-        let what = RecordPayload::Event { kind: EventKind::Hot, loan: None };
+        let what = RecordPayload::Event { kind: EventKind::Hot, loan: None, facts: None };
         let record = |seq| (HistoryRecord { seq, at: 0, node: None, payload: what.clone(), text: "é".into() }, None);
         log.queue(&seqs.map(record).collect::<Vec<_>>(), 0);
         log.write(dir)

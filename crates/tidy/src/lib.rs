@@ -447,7 +447,6 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     ("crates/demo/src/testbed.rs", "dashboard: "),
     // These only compose a message, from a published type that offers nothing but the text.
     ("crates/client/src/ask.rs", "try again"),
-    ("crates/core/src/node/statistics.rs", "HAS_PREFIX"),
     ("crates/service/src/inner_call.rs", "IN_CALL"),
     ("crates/store/src/error.rs", "this version reads"),
     ("src/cli/proxy/backend.rs", "speaks HTTPS"),

@@ -6,7 +6,7 @@
 //! Most published message structs cannot gain fields. A node therefore wraps them in [`Body::Explained`], and a client
 //! reads the extra keys with [`CauseCodes::from_answer`]. Users of the library never see that variant.
 
-use crate::declaration::declare::{FieldValue, Sparse, declare, words};
+use crate::declaration::declare::{FieldValue, MessageText, Sparse, declare, words};
 use crate::needs::WorkerResources;
 use crate::{BatchView, Body, JobRecord, Message, decode, encode, message_text};
 
@@ -130,6 +130,8 @@ declare! {
         pub help: Vec<Cause> = "HELP" as Sparse,
         /// `EXACT_CAUSE`: the real code, where `CAUSE` must be one that earlier releases know.
         pub exact: Option<Cause> = "EXACT_CAUSE",
+        /// `UNMET`: the needs of a job that no worker can satisfy.
+        pub unmet: Option<String> = "UNMET" as MessageText<256>,
     }
 }
 
@@ -158,6 +160,14 @@ impl CauseCodes {
         CauseCodes::read_json(line).filter(|codes| codes.stated.is_some())
     }
 
+    /// A wait reason for people. Earlier releases parse its first clause, so a clearer one is written from the data.
+    pub fn reword(&self, reason: &str) -> String {
+        let (Cause::NeedsUnmet, Some(needs)) = (self.cause(), &self.unmet) else { return reason.to_owned() };
+        let scope = if self.help.contains(&Cause::MayBorrow) { " of this master" } else { "" };
+        let rest = &reason[message_text::for_display::before(reason, "; ").len()..];
+        format!("waits: no worker{scope} has the required resources: {needs}{rest}")
+    }
+
     /// The most specific known cause.
     pub fn cause(&self) -> Cause {
         self.exact.filter(|exact| *exact != Cause::Other).or(self.stated).unwrap_or_default()
@@ -175,6 +185,8 @@ impl From<Cause> for CauseCodes {
 pub enum ExtraKeys {
     /// The cause of a failed attempt, a job's state or an error.
     CauseCodes(CauseCodes),
+    /// `FACTS`. The message inside may have extra keys of its own.
+    Facts(Vec<crate::facts::Facts>),
     /// `JOB_ID` of an event.
     Job(crate::JobId),
     /// The sender of a `CANCEL`.
@@ -208,15 +220,15 @@ impl Body {
     /// This message without its extra keys.
     #[inline]
     pub fn bare(&self) -> &Body {
-        if let Body::Explained(explained) = self { &explained.0 } else { self }
+        if let Body::Explained(explained) = self { explained.0.bare() } else { self }
     }
 
-    /// Removes and returns the extra keys.
+    /// Removes all extra keys, and returns those that were attached last.
     #[inline]
     pub fn take_extra(&mut self) -> Option<ExtraKeys> {
         let Body::Explained(explained) = self else { return None };
-        let (body, extra) = (**explained).clone();
-        *self = body;
+        let extra = explained.1.clone();
+        *self = explained.0.bare().clone();
         Some(extra)
     }
 }

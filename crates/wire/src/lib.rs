@@ -29,6 +29,7 @@ mod decode;
 mod dialect;
 mod encode;
 mod error;
+pub mod facts;
 mod framing;
 mod jobs;
 mod json;

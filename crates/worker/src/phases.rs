@@ -628,7 +628,13 @@ impl WorkerMachine {
         }
         if session.joined {
             let server_id = self.native_owner().cloned();
-            self.out.push(WorkerEffect::Event { kind, server_id, address: Some(session.address), detail });
+            self.out.push(WorkerEffect::Event {
+                kind,
+                server_id,
+                address: Some(session.address),
+                detail,
+                facts: Box::default(),
+            });
         }
     }
 

@@ -739,6 +739,7 @@ impl WorkerMachine {
                 server_id,
                 address: Some(address),
                 detail,
+                facts: Box::default(),
             });
         }
     }

@@ -78,7 +78,7 @@ pub(crate) fn records(
 /// A note about a queued job that no worker can run, unless the reason has already been shown.
 pub(super) fn queued_job_note(connection: &Connection, name: &ServiceName) -> Option<String> {
     newest(connection, name, JobStatus::Queued)
-        .find_map(|job| stuck_job_note(&job.view, job.cause_codes().cause(), connection.masters()))
+        .find_map(|job| stuck_job_note(&job.view, &job.cause_codes(), connection.masters()))
 }
 
 /// The newest job of the batch with this status at each master.

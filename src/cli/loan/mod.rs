@@ -16,8 +16,8 @@ use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::event_stream::{EventStream, StreamEvent};
 use mutirao_client::question::{WithLines, list_workers, question};
-use mutirao_wire::guests::NOT_LENT;
-use mutirao_wire::message_text::for_display::{self, without_counts};
+use mutirao_wire::facts::Facts;
+use mutirao_wire::message_text::for_display::without_counts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
@@ -114,10 +114,11 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
 /// The text below the loan table: neighbours' jobs, and the workers that are not lent, each with the reason.
 fn footer(connection: &mut dyn RequestChannel, style: OutputStyle) -> String {
     let guests = guests::list(connection, false);
-    let workers = list_workers(connection).map(|(_, workers)| workers).unwrap_or_default();
+    let (lines, workers) = list_workers(connection).unwrap_or_default();
+    let facts = Facts::from_lines(&lines);
     let not_lent = workers
         .iter()
-        .filter_map(|it| Some(format!("{} is not lent: {}", it.name, for_display::remark(it, NOT_LENT)?)));
+        .filter_map(|it| Some(format!("{} is not lent: {}", it.name, Facts::of_worker(it, &facts).not_lent?)));
     let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, style)));
     not_lent.map(|line| format!("\n{}", one_line(&line))).chain(table).collect()
 }

@@ -13,8 +13,8 @@ use mutirao_dashboard::{ABSENT, LabPresence, LabRole};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::credit::CreditTotals;
-use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView};
-use mutirao_wire::message_text::for_display;
+use mutirao_wire::facts::Facts;
+use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::shared::{Entry, KeyPage, Keys, Read, TAG_PREFIX};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
@@ -64,6 +64,8 @@ pub(crate) struct MemberListArgs {
 struct MasterListing {
     masters: Vec<NodeEntry>,
     workers: Vec<WorkerView>,
+    /// The facts of the masters and the workers.
+    facts: Vec<Facts>,
     loans: Vec<LoanView>,
     group: Option<ElectAnswer>,
     neighbours: Vec<NeighbourView>,
@@ -158,9 +160,12 @@ fn follow(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>) ->
 }
 
 fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> Result<MasterListing, AskError> {
+    let (worker_lines, workers) = list_workers(connection)?;
+    let (master_lines, masters) = masters::entries(connection, service)?;
     Ok(MasterListing {
-        workers: list_workers(connection)?.1,
-        masters: masters::entries(connection, service)?.1,
+        workers,
+        masters,
+        facts: Facts::from_lines(&[worker_lines, master_lines].concat()),
         loans: loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default(),
         credits: loan::totals::fetch_all(connection).ok().flatten().map(|(_, account)| account).unwrap_or_default(),
         group: elect(connection).ok().map(|(_, group)| group),
@@ -240,7 +245,7 @@ fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) 
             let member = MemberRow {
                 farm: Some(view.owner.as_deref().map_or_else(|| name.clone(), name_of)),
                 lent_to: view.owner.as_ref().map(|_| name.clone()),
-                ..worker(view, &answer.loans)
+                ..worker(view, Facts::of_worker(view, &answer.facts), &answer.loans)
             };
             // A worker that has just moved is still AWAY at its last master.
             if view.status != WorkerState::Away || !workers.contains_key(&view.worker) {
@@ -278,19 +283,21 @@ fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) 
 
 /// The masters known to any queried master. With `absent_ones`, also the group members that none of them has seen.
 fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<MemberRow> {
-    let mut entries: Vec<&NodeEntry> = parts.iter().flat_map(|part| &part.answer.masters).collect();
+    let mut entries = Vec::from_iter(parts.iter().flat_map(|part| {
+        part.answer.masters.iter().map(|entry| (entry, Facts::of_node(entry, &part.answer.facts).is_drained))
+    }));
     // Sort the freshest entries first, so that a master's own entry wins.
-    entries.order_by_key(|entry| entry.last_seen.unwrap_or(Duration::MAX));
+    entries.order_by_key(|(entry, _)| entry.last_seen.unwrap_or(Duration::MAX));
     let mut all = Vec::<MemberRow>::new();
-    for entry in entries.into_iter().filter(|entry| entry.role != Some(Role::Worker)) {
-        let mut member = master(entry);
+    for (entry, is_drained) in entries.into_iter().filter(|(entry, _)| entry.role != Some(Role::Worker)) {
+        let mut member = master(entry, is_drained);
         let is_same = |known: &&mut MemberRow| match entry.server_id {
             Some(_) => known.server_id == member.server_id,
             None => known.address == member.address,
         };
         match all.iter_mut().find(is_same) {
             // A master's drained state only appears in other masters' entries for it.
-            Some(known) if for_display::is_drained(entry) => known.reason = std::mem::take(&mut member.reason),
+            Some(known) if is_drained => known.reason = std::mem::take(&mut member.reason),
             Some(_) => {}
             None => all.push(member),
         }
@@ -317,8 +324,8 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
     all
 }
 
-fn master(entry: &NodeEntry) -> MemberRow {
-    let is_out = entry.status != Status::Alive || for_display::is_drained(entry);
+fn master(entry: &NodeEntry, is_drained: bool) -> MemberRow {
+    let is_out = entry.status != Status::Alive || is_drained;
     let load = entry.load.as_ref().filter(|_| entry.status == Status::Alive);
     MemberRow {
         name: entry.name.clone().unwrap_or_default(),
@@ -349,10 +356,9 @@ fn neighbour(view: &NeighbourView, master: &str) -> MemberRow {
     }
 }
 
-fn worker(view: &WorkerView, loans: &[LoanView]) -> MemberRow {
-    let (why, has) = for_display::reason_and_resources(view);
-    let problem = Some(why).filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
-    let not_lent = for_display::remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
+fn worker(view: &WorkerView, facts: Facts, loans: &[LoanView]) -> MemberRow {
+    let problem = facts.why.as_deref().filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
+    let not_lent = facts.not_lent.map(|why| format!("not lent: {why}"));
     let problem = problem.or(not_lent.as_deref());
     let lent_slots = loans.iter().filter(|loan| loan.is_slot_loan() && loan.worker == view.worker);
     MemberRow {
@@ -360,7 +366,7 @@ fn worker(view: &WorkerView, loans: &[LoanView]) -> MemberRow {
         server_id: view.worker.to_string(),
         role: "worker",
         kind: workers::protocol_label(view),
-        address: for_display::remark(view, AT_HOST).map(str::to_owned),
+        address: facts.host,
         status: view.status.as_str(),
         running: Some(view.running.into()),
         slots: Some(view.slots),
@@ -368,7 +374,7 @@ fn worker(view: &WorkerView, loans: &[LoanView]) -> MemberRow {
         failed: Some(view.failed),
         last_seen_ms: Some(view.last_seen.as_millis() as u64),
         services: view.services.iter().map(ToString::to_string).collect(),
-        has: has.to_owned(),
+        has: facts.resources.unwrap_or_default(),
         reason: problem.into_iter().chain(lent_slots.map(|loan| loan.reason.as_str())).collect::<Vec<_>>().join("; "),
         ..MemberRow::default()
     }

@@ -13,6 +13,7 @@ use mutirao_client::question::{WithLines, all_pages, question};
 use mutirao_os::PROGRAM;
 use mutirao_proxy::discovery::instances;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
 use serde_json::json;
@@ -55,11 +56,13 @@ pub(crate) struct ResolveArgs {
 pub(crate) fn list(args: &NodesArgs) -> u8 {
     let mut node = args.node.to().open();
     let style = OutputStyle::for_stdout(args.json);
-    let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, style.viewport()).get(1..) {
+    let outcome = entries(&mut node, args.service.as_ref());
+    let facts = outcome.as_ref().map(|(lines, _)| Facts::from_lines(lines)).unwrap_or_default();
+    let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, &facts, style.viewport()).get(1..) {
         Some(lines) => lines.join("\n"),
         None => format!("no master offers this service; `{PROGRAM} member resolve` also finds backends"),
     };
-    match entries(&mut node, args.service.as_ref()) {
+    match outcome {
         Ok(_) if args.watch => {
             let row = |it: NodeEntry| ((it.address, it.name.unwrap_or(it.key)), it.status.as_str());
             let poll = || {

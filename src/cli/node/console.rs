@@ -13,6 +13,7 @@ use mutirao_dashboard::EventFormatter;
 use mutirao_group::GroupStanding;
 use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Event, EventKind, HistoryEntry, Iso8601, LoadAnswer, NodeEntry, Status};
@@ -72,7 +73,7 @@ pub(crate) struct Console {
     /// Whether leaders, terms and majorities are shown. They are irrelevant until something uses consensus.
     shows_group: bool,
     /// The latest leader or quorum event that has been held back.
-    deferred_event: Option<(Event, Option<HistoryEntry>)>,
+    deferred_event: Option<(Event, Option<(HistoryEntry, Facts)>)>,
     /// Set if events are described in short sentences. The address is used in the commands that they suggest.
     formatter: Option<(EventFormatter, Address)>,
     /// Whether the node serves other machines without authentication.
@@ -186,7 +187,7 @@ impl Console {
 
     /// Returns whether this is a group event that should be hidden for now. The last one that still describes the
     /// group's state is kept for later.
-    fn defer_group_event(&mut self, event: &Event, entry: &Option<HistoryEntry>) -> bool {
+    fn defer_group_event(&mut self, event: &Event, entry: &Option<(HistoryEntry, Facts)>) -> bool {
         match event.kind {
             // A new member learns of its leader before it knows any names.
             EventKind::Leader if event.server_id.is_none() => {}
@@ -201,7 +202,7 @@ impl Console {
         true
     }
 
-    fn show_event(&mut self, event: &Event, entry: Option<HistoryEntry>) {
+    fn show_event(&mut self, event: &Event, entry: Option<(HistoryEntry, Facts)>) {
         self.condition.on_event(event);
         if self.mode == ConsoleMode::Json {
             return self.sender.try_send(ConsoleItem::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
@@ -225,11 +226,11 @@ impl Console {
         }
         // Losing the quorum is a warning, because the operator has to intervene.
         let level = if event.kind == EventKind::QuorumLost { log::Level::Warn } else { log::Level::Info };
-        if let Some(((story, address), entry)) = self.formatter.as_mut().zip(entry) {
+        if let Some(((story, address), (entry, facts))) = self.formatter.as_mut().zip(entry) {
             let lines = if self.is_worker {
-                Vec::from_iter(EventFormatter::worker_line(&entry))
+                Vec::from_iter(EventFormatter::worker_line(&entry, &facts))
             } else {
-                story.master_lines(&entry, address)
+                story.master_lines(&entry, &facts, address)
             };
             return lines
                 .iter()
@@ -310,7 +311,7 @@ impl Watcher for Console {
         }
     }
 
-    fn named_event(&mut self, event: &Event, entry: HistoryEntry) {
+    fn named_event(&mut self, event: &Event, entry: (HistoryEntry, Facts)) {
         self.show_event(event, Some(entry));
     }
 

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedSet;
-use mutirao_wire::message_text::for_display::failing_workers;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery};
 
@@ -39,9 +39,11 @@ impl FailingWorkers {
         let query = Body::Why(Box::new(WhyQuery::Job(JobRef::Id(job))));
         let answer = question::<WhyAnswer>(&mut exchange.client.duplicate(), query, Duration::ZERO);
         self.queried_at = Some(Instant::now());
-        let why = answer.ok().and_then(|(_, answer)| answer.why).unwrap_or_default();
-        for (worker, reason) in failing_workers(&why) {
-            if self.reported.insert(worker.to_owned()) {
+        let Ok((lines, answer)) = answer else { return };
+        for worker in Facts::of_failing_workers(&answer.why.unwrap_or_default(), Facts::from_lines(&lines)) {
+            if let Some(reason) = &worker.why
+                && self.reported.insert(worker.of)
+            {
                 (exchange.show)(EngineEvent::Explanation(&format!("note: {}", printable(reason))));
             }
         }

@@ -238,12 +238,12 @@ impl StallReporter {
         let answer = question::<JobAnswer>(&mut exchange.client.duplicate(), query, Duration::ZERO);
         self.since = Instant::now();
         let Ok((lines, answer)) = answer else { return };
-        let cause = CauseCodes::from_job(&lines[0], &answer.job).cause();
-        if let Some(line) = stuck_job_note(&answer.job, cause, exchange.masters()) {
+        let codes = CauseCodes::from_job(&lines[0], &answer.job);
+        if let Some(line) = stuck_job_note(&answer.job, &codes, exchange.masters()) {
             (exchange.show)(EngineEvent::Explanation(&line));
         }
         let reason = answer.job.reason.unwrap_or_default();
-        if cause == Cause::AwaitsRetry {
+        if codes.cause() == Cause::AwaitsRetry {
             if self.reported.as_ref() != Some(&reason) {
                 (exchange.show)(EngineEvent::Explanation(&format!("job {job} {}", printable(&reason))));
             }

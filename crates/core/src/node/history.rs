@@ -4,6 +4,7 @@ use mutirao_queue::history::classify;
 use mutirao_queue::history::search::PendingPeer;
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Event, HistoryQuery, Message, Role, ServerId, Status, Unreached};
@@ -17,7 +18,7 @@ impl HistoryHandler<'_> {
     }
 
     /// Adds an event that is not about a job.
-    pub(super) fn record_event(&mut self, event: &Event, loan: Option<mutirao_wire::LoanId>) {
+    pub(super) fn record_event(&mut self, event: &Event, loan: Option<mutirao_wire::LoanId>, facts: Box<Facts>) {
         if self.worker.is_some() {
             return;
         }
@@ -33,7 +34,7 @@ impl HistoryHandler<'_> {
                 self.history.record_name(node, name, is_here);
             }
         }
-        self.history.add_event(event.kind, node, loan, &event.detail, self.own.now);
+        self.history.add_event(event.kind, node, loan, &event.detail, Some(facts), self.own.now);
     }
 
     /// Logs and records an incident of an app, and sends it to the event streams.
@@ -55,7 +56,8 @@ impl HistoryHandler<'_> {
     pub(super) fn search(&mut self, reply: Reply, query: HistoryQuery, now: Time) {
         let page = self.history.page(&query, &self.own.identity, &|number| self.queue.id(number), now);
         if query.local || query.since.is_some() {
-            return self.outbox.reply(&reply, Body::HistoryAnswer(Box::new(page)));
+            let facts = page.entries.iter().filter_map(|entry| self.history.facts_of(entry)).collect();
+            return self.outbox.reply(&reply, Body::HistoryAnswer(Box::new(page)).with_facts(facts));
         }
         let alive = self.registry.masters();
         let peers = self.registry.view(now).into_iter().filter(|peer| peer.role != Some(Role::Worker)).map(|peer| {

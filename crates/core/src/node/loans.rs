@@ -140,7 +140,8 @@ impl Lending<'_> {
                         view.epoch = Some(Epoch { generation: 0, counter: record.loan.assignment_epoch });
                     }
                 }
-                self.outbox.reply(&reply, Body::LoansAnswer(Box::new(answer)));
+                let facts = self.slots.iter().flat_map(|slots| slots.loan_facts(&answer.loans)).collect();
+                self.outbox.reply(&reply, Body::LoansAnswer(Box::new(answer)).with_facts(facts));
             }
             _ => self.outbox.skip_answer(&reply),
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LogLevel, Outbox, StateMachine};
+use mutirao_wire::facts::EventDetail;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, RequestId, ServerId};
 
@@ -188,7 +189,7 @@ impl NodeOutbox {
     }
 
     /// Emits a LOAN_REFUSED event. It is rate-limited, because a peer may keep asking.
-    pub(super) fn emit_loan_refused(&mut self, peer: ServerId, detail: String, now: Time) {
+    pub(super) fn emit_loan_refused(&mut self, peer: ServerId, detail: impl Into<EventDetail>, now: Time) {
         if self.log_limiter.allow(LogCategory::Refusals(peer.clone()), LogLevel::Info, now) {
             self.event(EventKind::LoanRefused, Some(peer), None, detail);
         }

@@ -124,7 +124,9 @@ impl Node {
             }
             Effect::Unanswered { reply } => self.outbox.skip_answer(&reply),
             Effect::Close { link } => self.close(link, now),
-            Effect::Event { kind, server_id, address, detail } => self.outbox.event(kind, server_id, address, detail),
+            Effect::Event { kind, server_id, address, detail, facts } => {
+                self.outbox.event(kind, server_id, address, facts.with_text(detail))
+            }
             Effect::LogLimited { level, subject, text } => self.outbox.log_limited(level, &subject, text, now),
             Effect::Decision { about, text, coalesces: true } => {
                 self.outbox.decisions.record_coalesced(about, text, now)

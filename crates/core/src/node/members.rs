@@ -8,6 +8,7 @@ use mutirao_peers::gossip::GossipMember;
 use mutirao_peers::peer::GossipStatus;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
@@ -106,7 +107,10 @@ impl<'a> ClusterMembers<'a> {
         }
         let more = nodes.len() > NODES_PAGE;
         nodes.truncate(NODES_PAGE);
+        let drained = nodes.iter().filter(|it| it.server_id.as_ref().is_some_and(|id| self.drains.has_master(id)));
+        let facts = drained.map(|it| Facts { of: it.key.clone(), is_drained: true, ..Facts::default() }).collect();
         Body::NodesAnswer(Box::new(NodesAnswer { server_id: self.own.identity.server_id.clone(), nodes, more }))
+            .with_facts(facts)
     }
 
     /// Whether a native master may be down, because gossip suspects it or the connection to it was lost.

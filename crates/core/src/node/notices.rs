@@ -268,9 +268,10 @@ impl Node {
                 self.farm.revoke_move(&worker, epoch, now);
             }
             LoanNotice::Stop { worker, reason } => self.farm.stop_using(&worker, &reason, now),
-            LoanNotice::Changed { kind, worker, peer, loan, detail } => {
+            LoanNotice::Changed { kind, worker, peer, loan, detail, facts } => {
                 let LoanCounts { local, lent, borrowed } = self.roster().counts();
                 let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
+                let detail = facts.with_text(detail);
                 match (kind, worker, peer, loan) {
                     (kind, worker, _, Some(loan)) => {
                         self.outbox.event_about(ExtraKeys::Loan(loan), kind, worker, detail)
@@ -399,7 +400,7 @@ impl Node {
 
     pub(super) fn on_follow_up(&mut self, next: FollowUp, now: Time) {
         match next {
-            FollowUp::Record(event, loan) => self.history_handler().record_event(&event, loan),
+            FollowUp::Record(event, loan, facts) => self.history_handler().record_event(&event, loan, facts),
             FollowUp::Close(link) => self.close(link, now),
             FollowUp::Serve(reply, request) => self.serve(reply, request, now),
             FollowUp::Resume(pending, answer) => self.course.resume(pending, answer),

@@ -11,6 +11,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::{LinkTable, Reply};
 use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_wire::cause::ExtraKeys;
+use mutirao_wire::facts::{EventDetail, Facts};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, LoanId, Message, RequestId, ServerId, Turn,
@@ -44,7 +45,7 @@ pub(super) struct NodeOutbox {
 #[derive(Debug)]
 pub(super) enum FollowUp {
     /// Add this event to the history, with its associated loan.
-    Record(Event, Option<LoanId>),
+    Record(Event, Option<LoanId>, Box<Facts>),
     /// Close this link, and notify the state machines.
     Close(LinkId),
     /// Serve this request, which was translated from a classroom dialect.
@@ -118,27 +119,38 @@ impl NodeOutbox {
         kind: EventKind,
         server_id: Option<ServerId>,
         address: Option<Address>,
-        detail: String,
+        detail: impl Into<EventDetail>,
     ) {
+        let EventDetail { text: detail, facts } = detail.into();
+
         let event = self.events.new_event(kind, server_id, address, detail);
-        self.publish(event, None);
+        self.publish(event, facts, None);
     }
 
     /// Publishes an event about a job or a loan.
-    pub(super) fn event_about(&mut self, about: ExtraKeys, kind: EventKind, worker: Option<ServerId>, detail: String) {
+    pub(super) fn event_about(
+        &mut self,
+        about: ExtraKeys,
+        kind: EventKind,
+        worker: Option<ServerId>,
+        detail: impl Into<EventDetail>,
+    ) {
+        let EventDetail { text: detail, facts } = detail.into();
         let event = self.events.new_event(kind, worker, None, detail);
-        self.publish(event, Some(about));
+        self.publish(event, facts, Some(about));
     }
 
-    fn publish(&mut self, event: Event, about: Option<ExtraKeys>) {
+    fn publish(&mut self, event: Event, facts: Box<Facts>, about: Option<ExtraKeys>) {
+        let sent = (*facts != Facts::default()).then(|| Facts { of: event.seq.to_string(), ..(*facts).clone() });
         // The history gets finished jobs directly from the queue.
         if classify(event.kind).0 != HistoryKind::Job {
             let loan = if let Some(ExtraKeys::Loan(loan)) = &about { Some(loan.clone()) } else { None };
-            self.follow_ups.push_back(FollowUp::Record(event.clone(), loan));
+            self.follow_ups.push_back(FollowUp::Record(event.clone(), loan, facts));
         }
         for link in self.events.streams() {
             let body = Body::Event(Box::new(event.clone()));
             let body = if let Some(about) = &about { body.with(about.clone()) } else { body };
+            let body = body.with_facts(Vec::from_iter(sent.clone()));
             self.outputs.push_back(Output::Send { link, message: Message::plain(body) });
         }
         self.outputs.push_back(Output::Event(event));

@@ -22,7 +22,9 @@ use super::worker_side::{not_a_master, release_as_move};
 impl Node {
     pub(super) fn route_message(&mut self, link: LinkId, message: Message, now: Time) {
         let Message { id, mut body } = message;
-        let details = if let Body::HeartbeatAnswer(_) = body.bare() { body.take_extra() } else { None };
+        // Facts are only for displays, so they are dropped here.
+        let has_details = matches!(body.bare(), Body::HeartbeatAnswer(_)) || !body.facts().is_empty();
+        let details = if has_details { body.take_extra() } else { None };
         if let Body::Course(envelope) = body {
             return self.on_course_message(link, *envelope, now);
         }

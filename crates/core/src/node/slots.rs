@@ -62,8 +62,8 @@ impl JobHandler<'_> {
             SlotNotice::Unfit { worker, attempt, cause, detail } => {
                 self.on_worker_unfit(&attempt, &worker, cause, &detail, now)
             }
-            SlotNotice::Changed { kind, worker, loan, detail } => {
-                return self.outbox.event_about(ExtraKeys::Loan(loan), kind, Some(worker), detail);
+            SlotNotice::Changed { kind, worker, loan, detail, facts } => {
+                return self.outbox.event_about(ExtraKeys::Loan(loan), kind, Some(worker), facts.with_text(detail));
             }
             SlotNotice::Lost { attempt, reason, loss } => {
                 let others = self.alternatives_for(&attempt);

@@ -144,17 +144,11 @@ impl StatusReporter<'_> {
     }
 
     pub(super) fn workers(&mut self, reply: &Reply, after: Option<&ServerId>, now: Time) {
-        let (mut workers, more) = self.farm.view(after, now);
-        for view in &mut workers {
-            if let Some(why) =
-                self.slots.as_ref().and_then(|slots| why_not_offered(slots, self.farm, &view.worker, now))
-            {
-                let at = view.reason.rfind(mutirao_wire::guests::HAS_PREFIX).unwrap_or(view.reason.len());
-                view.reason.insert_str(at, &format!("{}{why}", mutirao_wire::guests::NOT_LENT));
-            }
-        }
+        let not_offered = |worker: &ServerId| why_not_offered(self.slots.as_ref()?, self.farm, worker, now);
+        let (workers, facts, more) = self.farm.view_with_facts(after, &not_offered, now);
         let resources = workers.iter().map(|view| self.farm.resources_of(&view.worker).cloned()).collect();
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
-        self.outbox.reply(reply, Body::WorkersAnswer(Box::new(answer)).with(ExtraKeys::Resources(resources)));
+        let body = Body::WorkersAnswer(Box::new(answer)).with(ExtraKeys::Resources(resources));
+        self.outbox.reply(reply, body.with_facts(facts));
     }
 }

@@ -9,6 +9,7 @@ use mutirao_scheduler::{JobRequirements, WaitReason};
 use mutirao_state_machine::{Config, FarmView, Identity, JobNumber, LinkId};
 use mutirao_wire::apps::Endpoint;
 use mutirao_wire::credit::CreditTotals;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
@@ -148,7 +149,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// Converts a recent event to a history entry, with names in place of ids.
-    pub fn event_entry(self, event: &mutirao_wire::Event) -> mutirao_wire::HistoryEntry {
+    pub fn event_entry(self, event: &mutirao_wire::Event) -> (mutirao_wire::HistoryEntry, Facts) {
         let node = self.node();
         let name = event.server_id.as_ref().and_then(|id| {
             let of_gossip = || Some(node.members().member(id)?.profile.name.as_str());

@@ -10,7 +10,7 @@ use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::time::Seconds;
-use mutirao_wire::{BEFORE_FAILING, ServiceName, message_text};
+use mutirao_wire::{BEFORE_FAILING, FailingWorker, ServiceName, message_text};
 
 use super::slots::masters_offering;
 use super::subjects::WaitExplainer;
@@ -37,10 +37,12 @@ impl<'a> WaitExplainer<'a> {
             _ => self.with_pending_workers(class, here),
         };
         let mut codes = CauseCodes::from(cause);
+        let ready_queue = queue_info_of(self.queue, class);
+        codes.unmet = matches!(cause, Cause::NeedsUnmet | Cause::NoPython).then(|| ready_queue.needs.to_string());
         if self.may_borrow(cause, service) {
             codes.help.push(Cause::MayBorrow);
         }
-        for (cause, clause) in self.why_not_borrowing(&queue_info_of(self.queue, class)) {
+        for (cause, clause) in self.why_not_borrowing(&ready_queue) {
             text = format!("{text}; {clause}");
             codes.help.push(cause);
         }
@@ -125,8 +127,12 @@ impl<'a> WaitExplainer<'a> {
 
     /// A message suffix that lists the workers on which similar jobs are failing. Empty if there are none.
     pub(super) fn describe_failing_workers(&self, number: JobNumber) -> String {
-        let Some((class, ..)) = self.queue.class_of(number) else { return String::new() };
-        let failing = self.scheduler.failing_workers_for(self.queue, class, self.own.now).take(MAX_NAMED);
-        failing.map(|it| BEFORE_FAILING.to_owned() + &it.reason).collect()
+        self.failing_workers(number).iter().map(|it| BEFORE_FAILING.to_owned() + &it.reason).collect()
+    }
+
+    /// The first few workers on which similar jobs are failing.
+    pub(super) fn failing_workers(&self, number: JobNumber) -> Vec<FailingWorker> {
+        let Some((class, ..)) = self.queue.class_of(number) else { return Vec::new() };
+        self.scheduler.failing_workers_for(self.queue, class, self.own.now).take(MAX_NAMED).collect()
     }
 }

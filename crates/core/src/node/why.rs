@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::Identity;
 use mutirao_wire::cause::ExtraKeys;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, WHY_PAGE, WhyAnswer,
@@ -133,10 +134,18 @@ impl Explainer<'_> {
                 let server_id = self.own.identity.server_id.clone();
                 let answer = Body::WhyAnswer(Box::new(WhyAnswer { server_id, why, decisions, more }));
                 let job = if let WhyQuery::Job(job) = query { self.queue.find(job) } else { None };
-                match job.and_then(|number| self.waits().matcher().advice(self.slots.as_deref(), number, now)) {
-                    Some(advice) => answer.with(ExtraKeys::Advice(advice)),
-                    None => answer,
-                }
+                let failing = job.into_iter().flat_map(|number| self.waits().failing_workers(number));
+                let facts = failing.map(|it| Facts {
+                    of: it.worker.to_string(),
+                    why: Some(self.with_names(it.reason, now)),
+                    ..Facts::default()
+                });
+                let answer =
+                    match job.and_then(|number| self.waits().matcher().advice(self.slots.as_deref(), number, now)) {
+                        Some(advice) => answer.with(ExtraKeys::Advice(advice)),
+                        None => answer,
+                    };
+                answer.with_facts(facts.collect())
             }
             Err(detail) => {
                 let mut error = ErrorAnswer::new("WHY", ErrorCode::NotFound, detail);
@@ -179,7 +188,12 @@ impl Explainer<'_> {
                 quote(job, MAX_QUOTE)
             ));
         };
-        let reason = self.waits().why_queued(number).map(|(_, reason)| reason).or(view.reason).unwrap_or_default();
+        let reason = self
+            .waits()
+            .why_queued(number)
+            .map(|(codes, reason)| codes.reword(&reason))
+            .or(view.reason)
+            .unwrap_or_default();
         let worker = view.worker.as_ref().map(|worker| format!(" on worker {worker}")).unwrap_or_default();
         let attempt = view.attempt;
         let past = self.queue.report().describe_wait(number, now).map(|past| format!("; {past}")).unwrap_or_default();

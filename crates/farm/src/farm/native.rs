@@ -162,6 +162,7 @@ impl Farm {
             let names = if worker.services.len() > 8 { names.join(", ") + ", ..." } else { names.join(", ") };
             let slots = counted(slots.into(), "slot");
             let detail = format!("{} from {host}: {slots} for {names}; brings {job_count}{borrowed}", worker.name);
+            let detail = worker.event_facts().with_text(detail);
             self.out.event(EventKind::WorkerJoined, Some(id), detail);
         } else if resumed.is_some() {
             let text = format!("worker {} reconnected with {job_count}", worker.display_name());

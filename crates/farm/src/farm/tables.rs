@@ -174,7 +174,7 @@ impl Farm {
             let borrowed = worker.owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
             let detail = format!("{}: {reason}{had}{borrowed}", worker.name);
             self.out.notice(FarmNotice::WorkerRemoved { worker: worker.id.clone() });
-            self.out.event(kind, Some(worker.id.clone()), detail);
+            self.out.event(kind, Some(worker.id.clone()), worker.event_facts().with_text(detail));
         }
         let loss = match event {
             // A borrowed worker has left as ordered.

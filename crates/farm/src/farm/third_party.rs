@@ -148,6 +148,7 @@ impl Farm {
                 self.set_services(key, vec![offer]);
                 let detail = format!("{id} from {host}: one job at a time, for {QUERY}{borrowed}");
                 self.out.notice(FarmNotice::ThirdPartyJoined { worker: id.clone() });
+                let detail = self.workers.get(&key)?.event_facts().with_text(detail);
                 self.out.event(EventKind::WorkerJoined, Some(id), detail);
                 key
             }

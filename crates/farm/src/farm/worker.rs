@@ -10,6 +10,7 @@ use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate, WorkerProcessHi
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::{AT_HOST, HAS_PREFIX, NOT_LENT};
 use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::time::{Seconds, Time};
@@ -392,20 +393,37 @@ impl FarmWorker {
         self.link.is_none() && self.third_party().is_some() && !self.has_wanted_attempt()
     }
 
-    pub(super) fn view(&self, timeout: Duration, now: Time) -> WorkerView {
+    /// The facts of this worker's arrival or departure.
+    pub(super) fn event_facts(&self) -> Facts {
+        self.owner.as_ref().map(|owner| Facts::lent_by(&quote(owner, 64))).unwrap_or_default()
+    }
+
+    /// The worker's list entry, with facts if it reports resources. `not_offered` is why its master does not lend it.
+    pub(super) fn view(
+        &self,
+        not_offered: Option<String>,
+        timeout: Duration,
+        now: Time,
+    ) -> (WorkerView, Option<Facts>) {
         // An attempt whose assignment has not been sent holds a slot, but is not running.
         let sent = self.running.values().filter(|running| running.gate.is_none()).count();
         // Attempts that are only uploading do not count either, but their worker must not appear idle.
         let sent = sent.saturating_sub(self.upload_count()).max(sent.min(1));
         let running = u32::try_from(sent).unwrap_or(u32::MAX);
         let (status, mut reason) = self.state(timeout, now);
+        let mut facts = Facts { of: self.id.to_string(), ..Facts::default() };
         if let Some(resources) = self.resources() {
             reason.extend(resources.time.map(|time| format!("; ends in {}", mutirao_wire::time::age_text(time.left))));
-            reason.extend((self.name == self.id.short()).then(|| format!("{AT_HOST}{}", self.host)));
-            reason.extend(self.why_not_lendable().map(|why| format!("{NOT_LENT}{why}")));
-            reason = format!("{reason}{HAS_PREFIX}{resources}");
+            facts.host = (self.name == self.id.short()).then(|| self.host.to_string());
+            facts.not_lent = self.why_not_lendable().map(str::to_owned);
+            facts.resources = Some(resources.to_string());
         }
-        WorkerView {
+        reason.extend(facts.host.iter().map(|host| format!("{AT_HOST}{host}")));
+        reason.extend(facts.not_lent.iter().chain(&not_offered).map(|why| format!("{NOT_LENT}{why}")));
+        facts.not_lent = facts.not_lent.or(not_offered);
+        facts.why = (!matches!(status, WorkerState::Idle | WorkerState::Busy)).then(|| reason.clone());
+        reason.extend(facts.resources.iter().map(|resources| format!("{HAS_PREFIX}{resources}")));
+        let view = WorkerView {
             worker: self.id.clone(),
             name: self.name.clone(),
             status,
@@ -418,7 +436,8 @@ impl FarmWorker {
             services: self.services.iter().map(|offer| offer.name.clone()).collect(),
             last_seen: now.since(self.last_seen),
             reason,
-        }
+        };
+        (view, facts.resources.is_some().then_some(facts))
     }
 
     pub(super) fn state(&self, timeout: Duration, now: Time) -> (WorkerState, String) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::{GroupWrite, LinkId, LogLevel, Membership, StoredGroup};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Admission, Admit, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, LEDGER_VERSION, LedgerEntry,
@@ -72,7 +73,7 @@ impl ConsensusGroup {
             active.policy.founders = with.into_iter().collect();
         }
         let detail = format!("this node has founded group {} `{}`", group_id.short(), self.own.group);
-        self.out.event(EventKind::GroupJoined, None, detail);
+        self.out.event(EventKind::GroupJoined, None, Facts { is_founder: true, ..Facts::default() }.with_text(detail));
     }
 
     /// Starts a group with this node as its only voter. Its initial ledger is `ledger` with `command` applied.
@@ -121,7 +122,11 @@ impl ConsensusGroup {
         }
         let detail =
             format!("group {} `{}` has admitted this node as member {raft_id}", group_id.short(), self.own.group);
-        self.out.event(EventKind::GroupJoined, None, detail);
+        self.out.event(
+            EventKind::GroupJoined,
+            None,
+            Facts { is_preliminary: true, ..Facts::default() }.with_text(detail),
+        );
         self.apply_raft_actions(now);
     }
 
@@ -162,7 +167,7 @@ impl ConsensusGroup {
             self.refuse(&pending, ErrorCode::NoGroup, "this node has just left its group");
         }
         let detail = format!("this node has left group {} `{}`: {why}", group_id.short(), self.own.group);
-        self.out.event(EventKind::GroupLeft, None, detail);
+        self.out.event(EventKind::GroupLeft, None, Facts::default().because(why).with_text(detail));
         self.wait_reason = why.to_owned();
         self.poll_soon(now);
     }

@@ -10,6 +10,7 @@ use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{
     FULL_MESH_LIMIT, GroupWrite, LinkId, LogLevel, LogTicket, Outbox, Output, StateMachine, StoredGroup,
 };
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry,
@@ -561,7 +562,8 @@ impl ConsensusGroup {
                 let member = active.ledger.member(*raft_id);
                 let detail = member.map(|it| format!("member {raft_id} is `{}` at {}", it.name, it.address));
                 let server_id = member.map(|it| it.server_id.clone());
-                self.out.event(EventKind::MemberAdmitted, server_id, detail.unwrap_or_default());
+                let facts = Facts { name: member.map(|it| it.name.clone()), ..Facts::default() };
+                self.out.event(EventKind::MemberAdmitted, server_id, facts.with_text(detail.unwrap_or_default()));
                 self.poll_soon(now);
             }
             ApplyResult::AppChanged => self.on_apps_changed(now),
@@ -661,10 +663,12 @@ impl ConsensusGroup {
         let server_id = active.ledger.member(leader).map(|member| member.server_id.clone());
         let detail = match voters {
             // A new member knows its leader before it has the ledger.
-            0 => format!("{who} leads at term {}; the ledger has not arrived yet", status.term),
+            0 => format!("{who} leads at term {}; cluster state is not synchronised yet", status.term),
             _ => format!("{who} leads at term {}; {voters} of {members} vote, {spare} spare", status.term),
         };
-        self.out.event(EventKind::Leader, server_id, detail);
+        let name = Some(self.member_name(leader));
+        let facts = Facts { name, term: Some(status.term), is_preliminary: voters == 0, ..Facts::default() };
+        self.out.event(EventKind::Leader, server_id, facts.with_text(detail));
     }
 
     pub(super) fn answer(&mut self, reply: Reply, body: Body) {
@@ -674,7 +678,11 @@ impl ConsensusGroup {
         }
     }
 
-    /// The name of a member, for messages.
+    pub(super) fn member_name(&self, raft_id: RaftId) -> String {
+        self.ledger().member(raft_id).map_or_else(|| self.member_label(raft_id), |member| member.name.clone())
+    }
+
+    /// The name and address of a member, for messages.
     pub(super) fn member_label(&self, raft_id: RaftId) -> String {
         match self.ledger().member(raft_id) {
             Some(member) => format!("{} at {}", member.name, member.address),

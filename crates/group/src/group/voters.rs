@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LogLevel;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, EventKind, Message, NewMember, RaftId, RequestId, VoterSets};
 
@@ -108,7 +109,11 @@ impl ConsensusGroup {
         match missing {
             Some(missing) if !was => {
                 let text = self.no_quorum_text(&missing);
-                self.out.event(EventKind::QuorumLost, None, text);
+                let mut facts = Facts::default();
+                if self.restore_wait_reason("").is_none() && !self.may_refound(&missing) {
+                    facts.missing = missing.iter().map(|id| self.member_name(*id)).collect();
+                }
+                self.out.event(EventKind::QuorumLost, None, facts.with_text(text));
                 self.dispatch_held(now);
             }
             None if was => self.out.event(EventKind::QuorumBack, None, "a majority is available again".to_owned()),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Outbox;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, LoanId, LoanState, LoanView, ServerId};
@@ -38,6 +39,10 @@ struct SlotLoan {
 impl SlotLoan {
     fn id(&self) -> LoanId {
         LoanId::new(format!("{}{}", LoanView::SLOT_LOAN_PREFIX, self.number)).expect("short and without blanks")
+    }
+
+    fn facts(&self, side: LoanSide) -> Facts {
+        if side == LoanSide::Lender { Facts::lent_to(&self.partner_name) } else { Facts::lent_by(&self.partner_name) }
     }
 
     fn describe(&self, side: LoanSide) -> String {
@@ -98,7 +103,8 @@ impl SlotLoanTable {
         };
         let detail = format!("{detail} on loan {}", loan.id());
         out.decision(worker, detail.clone());
-        out.notice(SlotNotice::Changed { kind, worker: worker.clone(), loan: loan.id(), detail });
+        let facts = Box::new(loan.facts(side));
+        out.notice(SlotNotice::Changed { kind, worker: worker.clone(), loan: loan.id(), detail, facts });
         self.loans.insert(key, loan);
     }
 
@@ -154,7 +160,8 @@ impl SlotLoanTable {
             );
             out.decision(worker, detail.clone());
             let kind = EventKind::WorkerReturned;
-            out.notice(SlotNotice::Changed { kind, worker: worker.clone(), loan: loan.id(), detail });
+            let facts = Box::new(loan.facts(*side));
+            out.notice(SlotNotice::Changed { kind, worker: worker.clone(), loan: loan.id(), detail, facts });
             false
         });
         self.due = self.loans.values().filter(|loan| loan.slots == 0).map(|loan| loan.last_used + LINGER).min();
@@ -185,6 +192,12 @@ impl SlotLoanTable {
     pub(super) fn names_of(&self, worker: &ServerId) -> Option<(&str, &str)> {
         let (_, loan) = self.loans.iter().find(|((side, _, it), _)| *side == LoanSide::Borrower && it == worker)?;
         Some((&loan.worker_name, &loan.partner_name))
+    }
+
+    /// The facts of the loans on a page.
+    pub(super) fn facts(&self, page: &[LoanView]) -> Vec<Facts> {
+        let all = self.loans.iter().map(|((side, ..), loan)| Facts { of: loan.id().to_string(), ..loan.facts(*side) });
+        all.filter(|facts| page.iter().any(|view| view.loan_id.as_str() == facts.of)).collect()
     }
 
     /// The views of the loans that have running jobs.

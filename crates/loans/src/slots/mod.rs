@@ -62,6 +62,7 @@ pub use links::{FileRoute, KnownPeerInfo, LenderCandidate};
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::setup::NeighbourOrigin;
 use mutirao_wire::slots::QualifiedMethod;
 use mutirao_wire::time::Time;
@@ -122,7 +123,7 @@ pub enum SlotNotice {
     /// A lender has abandoned an attempt that this master is not tracking, perhaps because of a restart.
     Abandoned { worker: ServerId, attempt: Attempt },
     /// A loan has begun or ended. The node publishes the event.
-    Changed { kind: EventKind, worker: ServerId, loan: LoanId, detail: String },
+    Changed { kind: EventKind, worker: ServerId, loan: LoanId, detail: String, facts: Box<Facts> },
     /// An attempt on a borrowed slot has ended without a result.
     Lost { attempt: Attempt, reason: String, loss: AttemptLoss },
     /// Output from an attempt on a borrowed slot. Acknowledge it with TAKEN on this link.

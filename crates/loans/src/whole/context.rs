@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{LogLevel, Outbox};
+use mutirao_wire::facts::EventDetail;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{Address, Epoch, EventKind, LoanId, RequestId, ServerId};
@@ -96,15 +97,32 @@ impl LoanContext {
         kind: EventKind,
         worker: Option<&ServerId>,
         peer: Option<&ServerId>,
-        detail: String,
+        detail: impl Into<EventDetail>,
     ) {
-        self.out.notice(LoanNotice::Changed { kind, worker: worker.cloned(), peer: peer.cloned(), loan: None, detail });
+        let EventDetail { text: detail, facts } = detail.into();
+
+        self.out.notice(LoanNotice::Changed {
+            kind,
+            worker: worker.cloned(),
+            peer: peer.cloned(),
+            loan: None,
+            detail,
+            facts,
+        });
     }
 
     /// Publishes an event for the start or end of a loan.
-    pub(super) fn loan_event(&mut self, kind: EventKind, worker: &ServerId, loan: &LoanId, detail: String) {
+    pub(super) fn loan_event(
+        &mut self,
+        kind: EventKind,
+        worker: &ServerId,
+        loan: &LoanId,
+        detail: impl Into<EventDetail>,
+    ) {
+        let EventDetail { text: detail, facts } = detail.into();
+
         let loan = Some(loan.clone());
-        self.out.notice(LoanNotice::Changed { kind, worker: Some(worker.clone()), peer: None, loan, detail });
+        self.out.notice(LoanNotice::Changed { kind, worker: Some(worker.clone()), peer: None, loan, detail, facts });
     }
 
     pub(super) fn record_decision(&mut self, about: impl Into<String>, text: String) {

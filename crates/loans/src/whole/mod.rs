@@ -85,6 +85,7 @@ pub use lender::WorkerOffer;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::LoanPeer;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::slots::LoanSide;
 use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanId, LoanRecord, LoanRequest, Release, ReleaseAnswer, RequestId,
@@ -389,6 +390,8 @@ pub enum LoanNotice {
         loan: Option<LoanId>,
         /// A one-sentence description of the change.
         detail: String,
+        /// The values that `detail` mentions.
+        facts: Box<Facts>,
     },
     /// Log a message between masters, in the log that the course requires.
     Trace {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceName, quote};
@@ -57,6 +58,8 @@ pub enum RecordPayload {
     Event {
         kind: EventKind,
         loan: Option<LoanId>,
+        /// `None` after a restart, because only the sentence is stored.
+        facts: Option<Box<Facts>>,
     },
     Incident {
         kind: IncidentKind,
@@ -172,10 +175,11 @@ impl History {
         node: Option<ServerId>,
         loan: Option<LoanId>,
         detail: &str,
+        facts: Option<Box<Facts>>,
         now: Time,
     ) {
         let loan = loan.or_else(|| self.open_loan(kind, node.as_ref()?));
-        self.add(node, RecordPayload::Event { kind, loan }, one_line_text(detail), now);
+        self.add(node, RecordPayload::Event { kind, loan, facts }, one_line_text(detail), now);
     }
 
     pub fn add_incident(&mut self, Incident { kind, app, worker, detail, .. }: Incident, now: Time) {
@@ -188,7 +192,7 @@ impl History {
         }
 
         self.rings[1].iter().rev().find_map(|record| match &record.payload {
-            RecordPayload::Event { kind, loan: Some(loan) } if record.node.as_ref() == Some(worker) => {
+            RecordPayload::Event { kind, loan: Some(loan), .. } if record.node.as_ref() == Some(worker) => {
                 Some((!matches!(kind, EventKind::WorkerReturned | EventKind::LoanEnded)).then(|| loan.clone()))
             }
             _ => None,

@@ -38,10 +38,15 @@ impl History {
     /// Records that an inbound neighbour has connected or, if `gone` gives a reason, disconnected.
     pub fn add_inbound_neighbour(&mut self, id: ServerId, gone: Option<&str>, now: Time) {
         match gone {
-            Some(reason) => {
-                self.add_event(EventKind::PeerTimeout, Some(id), None, &format!("{DISCONNECTED_PREFIX}{reason}"), now)
-            }
-            None => self.add_event(EventKind::PeerAlive, Some(id), None, CONNECTED_TEXT, now),
+            Some(reason) => self.add_event(
+                EventKind::PeerTimeout,
+                Some(id),
+                None,
+                &format!("{DISCONNECTED_PREFIX}{reason}"),
+                None,
+                now,
+            ),
+            None => self.add_event(EventKind::PeerAlive, Some(id), None, CONNECTED_TEXT, None, now),
         }
     }
 
@@ -76,7 +81,7 @@ mod tests {
         let [rui, peer] = ["rui/1", "peer"].map(|id| ServerId::new(id).unwrap());
         history.record_name(&rui, "rui", |_| true);
         history.record_name(&peer, "peer", |_| true);
-        history.add_event(EventKind::PeerTimeout, Some(peer), None, "no answer", Time::ZERO);
+        history.add_event(EventKind::PeerTimeout, Some(peer), None, "no answer", None, Time::ZERO);
         history.add_inbound_neighbour(rui.clone(), None, Time::ZERO);
         history.add_inbound_neighbour(rui, Some("closed"), Time::ZERO);
         let after =

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::{Identity, JobNumber};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::message_text::for_display;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
@@ -11,7 +12,7 @@ use mutirao_wire::{
     MAX_LINE_BYTES, status_words,
 };
 
-use super::{History, HistoryRecord, RecordPayload, classify, millis};
+use super::{History, HistoryRecord, RecordPayload, classify, millis, one_line_text};
 
 /// The maximum size of a page's content. The rest of the message is reserved for the `ID` and other fields.
 pub(super) const MAX_PAGE_BYTES: usize = MAX_LINE_BYTES - 2048;
@@ -25,6 +26,19 @@ pub(super) fn limit(query: &HistoryQuery) -> usize {
 }
 
 impl HistoryRecord {
+    /// The facts of an event, with the `name` of its node in place of the id.
+    fn facts(&self, name: Option<&str>) -> Option<Facts> {
+        let RecordPayload::Event { facts: Some(facts), .. } = &self.payload else { return None };
+        let mut facts = Facts { of: self.seq.to_string(), ..(**facts).clone() };
+        if let Some(id) = &self.node {
+            let name = facts.name.get_or_insert_with(|| name.unwrap_or(id.tag()).to_owned());
+            for master in facts.lender.iter_mut().chain(&mut facts.borrower).filter(|it| it.as_str() == id.as_str()) {
+                master.clone_from(name);
+            }
+        }
+        Some(facts)
+    }
+
     /// The record's `KIND` and `STATE`, and whether its node is a worker.
     fn class(&self) -> (HistoryKind, &'static str, bool) {
         match self.payload {
@@ -45,17 +59,30 @@ impl History {
         master: &Identity,
         job_id: &dyn Fn(JobNumber) -> JobId,
         now: Time,
-    ) -> HistoryEntry {
+    ) -> (HistoryEntry, Facts) {
         let node = event.server_id.clone().or_else(|| mutirao_wire::ServerId::new(event.address.as_ref()?.to_string()));
-        // The event does not carry the loan id, so look it up in the stored record.
+        // The event does not carry the loan id or the facts, so look them up in its record.
+        let text = one_line_text(&event.detail);
         let is_match = |it: &&HistoryRecord| {
-            it.node == node && matches!(it.payload, RecordPayload::Event { kind, .. } if kind == event.kind)
+            it.node == node
+                && it.text == text
+                && matches!(it.payload, RecordPayload::Event { kind, .. } if kind == event.kind)
         };
-        let recorded = self.rings[1].iter().rev().find(is_match).map(|record| record.payload.clone());
-        let payload = recorded.unwrap_or(RecordPayload::Event { kind: event.kind, loan: None });
+        let ring = &self.rings[if event.kind.is_change() { 1 } else { 2 }];
+        let recorded = ring.iter().rev().find(is_match).map(|record| record.payload.clone());
+        let payload = recorded.unwrap_or(RecordPayload::Event { kind: event.kind, loan: None, facts: None });
         let record =
             HistoryRecord { seq: event.seq, at: millis(now), node, payload, text: event.detail.as_str().into() };
-        History::entry(&record, name, master, job_id, now)
+        let entry = History::entry(&record, name, master, job_id, now);
+        let facts = Facts::of_entry(&entry, record.facts(name).as_slice());
+        (entry, facts)
+    }
+
+    /// The facts of an entry from [`History::page`].
+    pub fn facts_of(&self, entry: &HistoryEntry) -> Option<Facts> {
+        let mut rings = self.rings[1..3].iter();
+        let record = rings.find_map(|ring| ring.get(ring.binary_search_by_key(&entry.seq, |it| it.seq).ok()?))?;
+        record.facts(self.name(record).map(|name| &**name))
     }
 
     /// Answers a `LOCAL` query with one page of entries, which fits in a single message.
@@ -88,7 +115,7 @@ impl History {
             .take(limit)
             .map(|record| History::entry(record, self.name(record).map(|name| &**name), master, job_id, now));
         answer.entries.extend(entries.take_while(|entry| {
-            bytes += entry.size();
+            bytes += entry.size() + self.facts_of(entry).map_or(0, |facts| facts.size());
             bytes <= MAX_PAGE_BYTES
         }));
         if query.since.is_some() {
@@ -165,7 +192,7 @@ impl History {
                 let detail = format!("{service}.{method}{of} {outcome}{on} after {took} s{colon}{text}");
                 (Some(job_id(*number).to_string()), None, (Some(service.clone()), Some(method.clone())), detail)
             }
-            RecordPayload::Event { kind, loan } => {
+            RecordPayload::Event { kind, loan, .. } => {
                 let detail = match (for_display::with_own_name(text, &master.name), named) {
                     (Some(detail), _) if !is_worker => detail,
                     (_, Some((_, name))) if omits_name(*kind, text) => format!("{name}: {text}"),

@@ -198,7 +198,9 @@ impl AccessGate<'_> {
         let rights = self.rights(slot);
         let now = wall_clock().as_secs();
         // The checks below must see these messages without their extra fields.
-        let extra = if matches!(message.body.bare(), Body::Cancel(_) | Body::Result(_) | Body::HeartbeatAnswer(_)) {
+        let extra = if matches!(message.body.bare(), Body::Cancel(_) | Body::Result(_) | Body::HeartbeatAnswer(_))
+            || !message.body.facts().is_empty()
+        {
             message.body.take_extra()
         } else {
             None

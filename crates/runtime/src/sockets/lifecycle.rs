@@ -85,7 +85,7 @@ impl Sockets {
             self.dialects.confirmed(&address)
         };
         let session = outbound_session(link, dialect, self.dialects.is_configured_course(&address));
-        let mut connection = SocketConnection::new(stream, link, session, now);
+        let mut connection = SocketConnection::new(stream, link, session.with_causes(), now);
         connection.outbound =
             Some(Box::new(OutboundState { address, dialect: None, sent_heartbeat: false, has_received: false }));
         let full = || io::Error::other("this node is at its connection limit");

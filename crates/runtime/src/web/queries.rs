@@ -62,7 +62,8 @@ impl MasterQueries {
     pub(crate) fn take_answer(&mut self, link: LinkId, message: &Message, now: Time) -> bool {
         let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(ID_PREFIX)?.parse::<u64>().ok());
         if number.is_some() {
-            self.requests.on_answer(link, Message { id: message.id.clone(), body: message.body.bare().clone() }, now);
+            let body = message.body.bare().clone().with_facts(message.body.facts().to_vec());
+            self.requests.on_answer(link, Message { id: message.id.clone(), body }, now);
         }
         number.is_some()
     }

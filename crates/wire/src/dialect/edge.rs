@@ -12,6 +12,7 @@ use crate::classroom::version1;
 use crate::course::{Envelope, Payload, VERSION};
 use crate::decode::{LineShape, Undecoded, fast_path, guess, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
+use crate::facts::Facts;
 use crate::third_party::{HeartbeatDetails, PeerLoad};
 use crate::time::Time;
 use crate::{
@@ -74,6 +75,7 @@ pub struct Edge {
     held: Option<Box<HeldRegistration>>,
     /// Whether to decode extra keys into [`Body::Explained`]: `CAUSE` in a failed attempt, `BY` in `CANCEL`, and
     /// `READER` in `RESULT`.
+    /// On an outbound link, only the `FACTS` of pages are decoded.
     pub(crate) reads_causes: bool,
     pub(crate) probe: Option<PeerProbe>,
 }
@@ -472,18 +474,28 @@ impl Edge {
                         message.body = message.body.with(ExtraKeys::Heartbeat(details));
                     }
                     if self.reads_causes
+                        && self.is_outbound()
+                        && matches!(
+                            message.body,
+                            Body::HistoryAnswer(_) | Body::WorkersAnswer(_) | Body::LoansAnswer(_)
+                        )
+                    {
+                        message.body = message.body.with_facts(Facts::from_lines(&[String::from_utf8_lossy(line)]));
+                    }
+                    let reads_requests = self.reads_causes && !self.is_outbound();
+                    if reads_requests
                         && matches!(&message.body, Body::WorkerStatus(status) if !status.ok && status.attempt.is_some())
                         && let Some(codes) = str::from_utf8(line).ok().and_then(CauseCodes::from_line)
                     {
                         message.body = message.body.with_cause(codes);
                     }
-                    if self.reads_causes
+                    if reads_requests
                         && matches!(message.body, Body::Cancel(_))
                         && let Some(sender) = str::from_utf8(line).ok().and_then(CancelledBy::from_line)
                     {
                         message.body = message.body.with(ExtraKeys::Sender(sender));
                     }
-                    if self.reads_causes
+                    if reads_requests
                         && matches!(message.body, Body::Result(_))
                         && let Some(cursor) =
                             str::from_utf8(line).ok().and_then(crate::output_cursor::OutputCursor::from_line)

@@ -21,9 +21,12 @@ pub use report::{ReportNames, encode_named_report, encode_report};
 
 use super::message::{declared_message, write_declared};
 use super::{Body, Message, Proof, RequestId};
-use crate::cause::ExtraKeys;
-use crate::declaration::declare::{Codec, Declared, PAGE_END_RESERVE, PlainCodec, TaggedEnum};
+use crate::cause::{CauseCodes, ExtraKeys};
+use crate::declaration::declare::{Codec, Declared, PAGE_END_RESERVE, PlainCodec, Sparse, TaggedEnum};
 use crate::needs::WorkerResources;
+
+/// The maximum size of cause codes with `UNMET`, in bytes.
+const UNMET_RESERVE: usize = 1024;
 
 /// The maximum size of `NON_VOTERS` with one entry, in bytes.
 const NON_VOTER_RESERVE: usize = 4096;
@@ -137,6 +140,17 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
         matches!(extra, ExtraKeys::NonVoters(_)) && out.len() - start > crate::MAX_LINE_BYTES - NON_VOTER_RESERVE;
     let line = ObjectWriter { out, start, page: None };
     match extra {
+        ExtraKeys::Facts(facts) => {
+            let mut length = line.length() + ",\"FACTS\":[]}\n".len();
+            let fitting = facts.iter().take_while(|item| {
+                length += item.size();
+                length <= crate::MAX_LINE_BYTES
+            });
+            Sparse::write(&Vec::from_iter(fitting.cloned()), "FACTS", line).end()
+        }
+        ExtraKeys::CauseCodes(codes) if line.length() > crate::MAX_LINE_BYTES - UNMET_RESERVE => {
+            line.flatten(&CauseCodes { unmet: None, ..codes.clone() }).end()
+        }
         ExtraKeys::CauseCodes(codes) => line.flatten(codes).end(),
         ExtraKeys::Advice(advice) => line.flatten(advice).end(),
         ExtraKeys::Cursor(cursor) => line.flatten(cursor).end(),

@@ -81,8 +81,8 @@ impl Session {
         Session::new(Edge::outbound(dialect))
     }
 
-    /// Enables decoding of the cause codes that workers send. It is off by default, because library users would not
-    /// recognise the resulting messages.
+    /// Enables decoding of the cause codes that workers send, and of the facts in pages. It is off by default, because
+    /// library users would not recognise the resulting messages.
     #[doc(hidden)]
     pub fn with_causes(mut self) -> Session {
         self.edge.reads_causes = true;

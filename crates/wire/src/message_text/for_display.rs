@@ -1,10 +1,13 @@
 //! Extracts parts of message texts, only in order to display them in another form.
 //!
-//! The published list entries and client errors have no fields for these parts, so the texts of all releases are
-//! parsed. Nothing here may decide what happens to a job, or who may see what.
+//! The functions that return [`Facts`] are the fallback for earlier releases and stored history. The public ones serve
+//! callers that have only a log line, or a published event or error.
+//!
+//! Nothing here may decide what happens to a job, or who may see what.
 
 use super::matches_pattern;
-use crate::guests::HAS_PREFIX;
+use crate::facts::Facts;
+use crate::guests::{AT_HOST, HAS_PREFIX, NOT_LENT};
 use crate::{ErrorAnswer, ErrorCode, Event, EventKind, HistoryEntry, LoanView, NodeEntry, WorkerView};
 
 /// Splits a worker's reason into the explanation of its status and its resources. The latter is empty for an older
@@ -15,22 +18,65 @@ pub fn reason_and_resources(worker: &WorkerView) -> (&str, &str) {
 }
 
 /// The failing workers mentioned in a job's explanation: each worker's label, and the whole note about it.
-pub fn failing_workers(why: &str) -> impl Iterator<Item = (&str, &str)> {
+pub(crate) fn failing_workers(why: &str) -> impl Iterator<Item = Facts> {
     why.split(crate::BEFORE_FAILING).skip(1).filter(|note| note.starts_with("worker ")).filter_map(|note| {
         let end = [" failed ", " could not "].iter().filter_map(|verb| note.find(verb)).min()?;
-        Some((&note[..end], note))
+        Some(Facts { of: note[..end].to_owned(), ..Facts::default() }.because(note))
     })
 }
 
-/// The text that follows [`NOT_LENT`](crate::guests::NOT_LENT) or [`AT_HOST`](crate::guests::AT_HOST) in a worker's
-/// reason.
-pub fn remark<'a>(worker: &'a WorkerView, mark: &str) -> Option<&'a str> {
-    Some(before(worker.reason.split_once(mark)?.1, "; "))
+pub(crate) fn worker_facts(worker: &WorkerView) -> Facts {
+    let remark = |mark: &str| Some(before(worker.reason.split_once(mark)?.1, "; ").to_owned());
+    let (why, resources) = reason_and_resources(worker);
+    let resources = Some(resources.to_owned());
+    Facts { host: remark(AT_HOST), not_lent: remark(NOT_LENT), resources, ..Facts::default() }.because(why)
 }
 
-/// Whether an operator has drained this master.
-pub fn is_drained(master: &NodeEntry) -> bool {
-    master.reason.starts_with(crate::DRAINED)
+pub(crate) fn node_facts(master: &NodeEntry) -> Facts {
+    Facts { is_drained: master.reason.starts_with(crate::DRAINED), ..Facts::default() }
+}
+
+pub(crate) fn loan_facts(loan: &LoanView) -> Facts {
+    loan.reason.rsplit_once(" lent to ").map(|(_, name)| Facts::lent_to(name)).unwrap_or_default()
+}
+
+pub(crate) fn entry_facts(entry: &HistoryEntry) -> Facts {
+    use EventKind::*;
+    let detail = without_counts(&entry.detail);
+    let mut facts = Facts::default();
+    match EventKind::parse(&entry.state) {
+        Some(LoanAsked | LoanAccepted | LoanRefused) => {
+            let request =
+                [" is asked for ", " has promised "].iter().find_map(|verb| before(detail, ": ").split_once(verb));
+            if let Some((lender, count)) = request {
+                facts = Facts { workers: before(count, " ").parse().ok(), ..Facts::lent_by(lender) };
+            } else if let Some(name) = requester(detail) {
+                facts = Facts::lent_to(name).because(after(&plain_refusal(detail), ": "));
+            }
+        }
+        Some(WorkerLent | WorkerBorrowed | WorkerRecalled | WorkerReturned) => {
+            facts.borrower = borrower(entry).or_else(|| between(detail, " of ", " goes back: ")).map(str::to_owned);
+        }
+        Some(LoanEnded) => facts.why = detail.rsplit(": ").next().map(str::to_owned),
+        Some(Saturated | Released) => facts.why = Some(before(detail, " for ").to_owned()),
+        Some(Leader) => {
+            facts.name = Some(before(before(detail, " leads at term"), " at ").to_owned());
+            facts.term = between(detail, " at term ", ";").and_then(|term| term.parse().ok());
+            facts.is_preliminary = detail.ends_with(" yet");
+        }
+        Some(GroupJoined) => {
+            facts.is_preliminary = matches_pattern(detail, "group @ `*");
+            facts.is_founder = detail.starts_with(&format!("{} has founded ", entry.master_name));
+        }
+        Some(GroupLeft) => facts.why = Some(after(detail, "`: ").to_owned()),
+        Some(MemberAdmitted) => facts.name = between(detail, "`", "`").map(str::to_owned),
+        Some(QuorumLost) => facts.missing.extend(missing_voters(detail).into_iter().flatten().map(str::to_owned)),
+        _ => {
+            facts.name = Some(before(detail, ": ").to_owned());
+            facts.lender = after_worker(entry).rsplit_once("; borrowed from ").map(|(_, name)| name.to_owned());
+        }
+    }
+    facts
 }
 
 /// The needs listed in the wait reason of a job that no worker can satisfy.
@@ -38,18 +84,8 @@ pub fn unmet_needs(reason: &str) -> Option<&str> {
     Some(before(reason.split_once("what it needs: ")?.1, "; "))
 }
 
-/// The name of the master that borrows the slots of this loan.
-pub fn slot_borrower(loan: &LoanView) -> Option<&str> {
-    Some(loan.reason.rsplit_once(" lent to ")?.1)
-}
-
-/// The lender named in an entry about a borrowed worker that joined, left or was lost.
-pub fn lender(entry: &HistoryEntry) -> Option<&str> {
-    Some(after_worker(entry).rsplit_once("; borrowed from ")?.1)
-}
-
 /// The borrower named in a loan's history entry. `None` if the borrower itself recorded the entry.
-pub fn borrower(entry: &HistoryEntry) -> Option<&str> {
+fn borrower(entry: &HistoryEntry) -> Option<&str> {
     let detail = after_worker(entry);
     let forms = [
         (" goes to ", " on loan "),
@@ -65,21 +101,6 @@ pub fn borrower(entry: &HistoryEntry) -> Option<&str> {
 fn after_worker(entry: &HistoryEntry) -> &str {
     let detail = entry.detail.trim_start_matches("free slots of ").trim_start_matches("the slots of ");
     entry.worker_name.as_ref().and_then(|name| detail.strip_prefix(name)).unwrap_or(detail)
-}
-
-/// Whether a new member recorded this entry before it had the ledger. It and the other members later record the same
-/// event with names.
-pub fn is_preliminary(entry: &HistoryEntry) -> bool {
-    match EventKind::parse(&entry.state) {
-        Some(EventKind::GroupJoined) => matches_pattern(&entry.detail, "group @ `*"),
-        Some(EventKind::Leader) => entry.detail.ends_with("; the ledger has not arrived yet"),
-        _ => false,
-    }
-}
-
-/// Whether the entry records that its master founded the group.
-pub fn is_founding(entry: &HistoryEntry) -> bool {
-    entry.detail.strip_prefix(&entry.master_name).is_some_and(|rest| rest.starts_with(" has founded "))
 }
 
 /// Whether an event about a peer comes from gossip, and not from the node's own heartbeats.
@@ -120,13 +141,8 @@ pub fn is_protocol_line(line: &str) -> bool {
     line.starts_with("loan message ")
 }
 
-/// The lender that a borrower is asking, and the number of workers requested.
-pub fn loan_request(detail: &str) -> Option<(&str, &str)> {
-    before(detail, ": ").split_once(" is asked for ")
-}
-
 /// The borrower named in a lender's event about a loan request.
-pub fn requester(detail: &str) -> Option<&str> {
+fn requester(detail: &str) -> Option<&str> {
     let granted = || Some(detail.split_once(" lent to ")?.1);
     before(detail, ": ").split_once(" asked for ").map(|(name, _)| name).or_else(granted)
 }
@@ -143,11 +159,6 @@ pub fn plain_refusal(detail: &str) -> String {
         Some(who) => format!("{who}it keeps its last workers ({keep}"),
         None => reason.to_owned(),
     }
-}
-
-/// Extracts why a loan ended, dropping the worker and the loan id.
-pub fn why_ended(detail: &str) -> &str {
-    detail.rsplit_once(": ").map_or(detail, |(_, why)| why)
 }
 
 /// Extracts the names of the missing voters from a message about a lost quorum.
@@ -176,11 +187,11 @@ pub fn before<'t>(text: &'t str, end: &str) -> &'t str {
 }
 
 /// The text after the first `start`, or all of `text` if there is none.
-pub fn after<'t>(text: &'t str, start: &str) -> &'t str {
+fn after<'t>(text: &'t str, start: &str) -> &'t str {
     text.split_once(start).map_or(text, |(_, rest)| rest)
 }
 
 /// The text from the first `start` to the next `end`.
-pub fn between<'t>(text: &'t str, start: &str, end: &str) -> Option<&'t str> {
+fn between<'t>(text: &'t str, start: &str, end: &str) -> Option<&'t str> {
     Some(text.split_once(start)?.1.split_once(end)?.0)
 }

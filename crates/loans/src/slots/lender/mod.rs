@@ -20,6 +20,7 @@ use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::files::{FileInstructions, is_fetching};
 use mutirao_wire::guests::{GuestView, is_starvation_report, is_usage_report};
 use mutirao_wire::slots::{
@@ -535,6 +536,7 @@ impl SlotLoans {
         let borrower = &self.lending.borrowers[&self.lending.guests[&key].borrower].partner.name;
         let detail = format!("returning job {} to {borrower}: {reason}", attempt.job_id);
         self.links.out.decision(worker, detail.clone());
+        let detail = Facts::lent_to(borrower).with_text(detail);
         self.links.out.event(EventKind::WorkerRecalled, Some(worker.clone()), detail);
         self.return_guest(key.clone(), Cause::Recalled, reason, now);
         // The node assigns the freed slot, and then reports whether another job is overdue.

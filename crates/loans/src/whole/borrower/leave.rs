@@ -6,6 +6,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED,
@@ -198,7 +199,8 @@ impl WorkerLoans {
         borrowed.reason.clone_from(&reason);
         let peer = borrowed.owner.peer.clone();
         self.ctx.record_decision(worker.as_str(), reason.clone());
-        self.ctx.event(EventKind::LoanEnded, Some(worker), Some(&peer), format!("{worker}: {reason}"));
+        let detail = Facts::default().because(&reason).with_text(format!("{worker}: {reason}"));
+        self.ctx.event(EventKind::LoanEnded, Some(worker), Some(&peer), detail);
         self.ctx.out.notice(LoanNotice::Stop { worker: worker.clone(), reason });
         self.borrower.update_deadline(worker);
         if !was_ordered_home {

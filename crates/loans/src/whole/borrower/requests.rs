@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_state_machine::LogLevel;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{
@@ -283,6 +284,7 @@ impl WorkerLoans {
         let count = format_workers(needed as usize);
         let detail = format!("{name} is asked for {count}: {} waiting, capacity={capacity}", counted(pending, "job"));
         self.ctx.record_decision(target.peer.as_str(), detail.clone());
+        let detail = Facts { workers: Some(needed), ..Facts::lent_by(name) }.with_text(detail);
         self.ctx.event(EventKind::LoanAsked, None, Some(&target.peer), detail);
         self.send_request(target, needed, now);
     }
@@ -372,6 +374,8 @@ impl WorkerLoans {
                     self.borrower.last_outcome = format!("{name} has promised {}", format_workers(promised as usize));
                     let detail = format!("{} ({} requested)", self.borrower.last_outcome, in_flight.needed);
                     self.ctx.record_decision(peer.as_str(), detail.clone());
+                    let detail =
+                        Facts { workers: Some(promised), ..Facts::lent_by(&in_flight.target.name) }.with_text(detail);
                     self.ctx.event(EventKind::LoanAccepted, None, Some(&peer), detail);
                     if let Some(round) = &mut self.borrower.round {
                         round.promised += promised;
@@ -507,7 +511,8 @@ impl WorkerLoans {
             let within = format_seconds(self.ctx.config.match_timeout);
             let text = format!("{} promised this worker, but it did not arrive within {within}", promise.name);
             self.ctx.record_decision(worker.as_str(), text.clone());
-            self.ctx.event(EventKind::LoanEnded, Some(&worker), Some(&promise.owner.peer), format!("{worker}: {text}"));
+            let detail = Facts::default().because(&text).with_text(format!("{worker}: {text}"));
+            self.ctx.event(EventKind::LoanEnded, Some(&worker), Some(&promise.owner.peer), detail);
         }
         if self.borrower.unnamed.until <= now {
             self.borrower.unnamed.lenders.clear();

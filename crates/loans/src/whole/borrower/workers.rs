@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedSet};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -444,7 +445,7 @@ impl WorkerLoans {
         let done = borrowed.done;
         let detail = format!("{worker} of {name}, loan {id}: {reason}, after {stay} and {} here", counted(done, "job"));
         self.ctx.record_decision(worker.as_str(), detail.clone());
-        self.ctx.loan_event(kind, worker, id, detail);
+        self.ctx.loan_event(kind, worker, id, Facts::default().because(reason).with_text(detail));
         self.borrower.history.add(borrowed.view(worker, now), reason, now);
     }
 

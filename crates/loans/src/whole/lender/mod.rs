@@ -29,6 +29,7 @@ use ledger::ProposedChange;
 use lifecycle::IncomingRelease;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Epoch, EventKind, LoanForm, LoanId, RequestId, ServerId, ServiceName};
 pub use offers::WorkerOffer;
@@ -338,6 +339,7 @@ impl WorkerLoans {
             format!("{}: loan {} to {}: {reason}, after {}", worker, loan.loan_id, loan.name, format_seconds(age));
         self.ctx
             .record_decision(worker.as_str(), format!("the loan {} to {} is over: {reason}", loan.loan_id, loan.name));
+        let detail = Facts::lent_to(&loan.name).because(reason).with_text(detail);
         self.ctx.loan_event(kind, worker, &loan.loan_id, detail);
         self.lender.history.add(loan.view(worker, now), reason, now);
         self.schedule_release_report(worker, kind == EventKind::WorkerReturned, now);

@@ -1,6 +1,7 @@
 //! Loans that the borrower must confirm, as in generation 2026/2. The node persists them and expires the offers, so the
 //! group is not involved. Once committed, they are like any other loan to a third-party master.
 
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Epoch, EventKind, LoanId, LoanRequest, NativeLoanRequest, ServerId, ServiceName};
 
@@ -59,7 +60,7 @@ impl WorkerLoans {
         };
         let text = format!("{name} asked for a worker: {}, {why}", chosen.as_ref().err().unwrap_or(&"offered"));
         let kind = if chosen.is_ok() { EventKind::LoanAccepted } else { EventKind::LoanRefused };
-        self.ctx.event(kind, None, Some(peer), text.clone());
+        self.ctx.event(kind, None, Some(peer), Facts::lent_to(name).because(&why).with_text(text.clone()));
         self.ctx.record_repeatable(peer.as_str(), text.clone());
         self.lender.last_request = Some((text, now));
         chosen
@@ -102,6 +103,7 @@ impl WorkerLoans {
     pub fn commit(&mut self, worker: &ServerId, now: Time) {
         let Some(loan) = self.begin_offered(worker, now).cloned() else { return };
         let detail = format!("{worker} goes to {} on loan {}", loan.name, loan.loan_id);
+        let detail = Facts::lent_to(&loan.name).with_text(detail);
         self.ctx.loan_event(EventKind::WorkerLent, worker, &loan.loan_id, detail);
         match loan.native {
             true => self.ctx.out.notice(LoanNotice::MoveWorker {

@@ -2,6 +2,7 @@
 //! request.
 
 use mutirao_sorted::{SliceOrder, SortedSet};
+use mutirao_wire::facts::Facts;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, LoanAction, ServerId, ServiceName};
@@ -93,6 +94,7 @@ impl WorkerLoans {
         let detail =
             format!("{worker} is recalled from {name}: {why}; grace {}", format_seconds(self.ctx.config.grace));
         self.ctx.record_decision(worker.as_str(), detail.clone());
+        let detail = Facts::lent_to(&name).with_text(detail);
         self.ctx.event(EventKind::WorkerRecalled, Some(worker), Some(&borrower), detail);
         self.lender.record_move(worker, epoch, false);
         self.send_recall(worker, now);

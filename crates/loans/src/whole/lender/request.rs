@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, EventKind, LoanAnswer, LoanForm, LoanRequest, MAX_NAME_BYTES, MoveKind, NativeMove, OfferTerms,
@@ -99,7 +100,8 @@ impl WorkerLoans {
                 let same = |(last, at): &(String, Time)| *last == text && now.since(*at) < REFUSAL_EVENT_INTERVAL;
                 if !cooling && !self.lender.last_published_refusal.as_ref().is_some_and(same) {
                     self.lender.last_published_refusal = Some((text.clone(), now));
-                    self.ctx.event(EventKind::LoanRefused, None, Some(&peer), text.clone());
+                    let detail = Facts::lent_to(&name).because(&why).with_text(text.clone());
+                    self.ctx.event(EventKind::LoanRefused, None, Some(&peer), detail);
                 }
                 self.ctx.record_repeatable(peer.as_str(), text.clone());
                 self.lender.last_request = Some((text, now));
@@ -234,6 +236,7 @@ impl WorkerLoans {
         let answer = LoanAnswer::Accepted { master, offered, workers: offers, dialect: None };
         self.ctx.out.answer(reply, Body::LoanAnswer(Box::new(answer)));
         let detail = format!("{} lent to {name}", format_workers(offered as usize));
+        let detail = Facts::lent_to(&name).with_text(detail);
         self.ctx.event(EventKind::LoanAccepted, None, Some(&borrower), detail);
         for (worker, order) in orders {
             let loan = &self.lender.lent[&worker];
@@ -242,6 +245,7 @@ impl WorkerLoans {
             let id = &loan.loan_id;
             let lease = format_seconds(lease);
             let detail = format!("{worker} goes to {name} on loan {id}, epoch {}, lease {lease}, {agreed}", loan.epoch);
+            let detail = Facts::lent_to(&name).with_text(detail);
             self.ctx.loan_event(EventKind::WorkerLent, &worker, id, detail);
             self.ctx.out.notice(LoanNotice::MoveWorker { worker, order });
         }
