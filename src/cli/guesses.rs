@@ -1,6 +1,8 @@
-//! Handles the commands that users of other tools guess. Guesses that only read are run, and the others get a tip.
+//! Handles subcommands that users of other tools may guess. A read-only guess is an alias of the real command, and any
+//! other guess gets a tip.
 //!
-//! Neither changes the meaning of a valid command line. In each table, `|` separates alternatives for one word.
+//! Aliases and tips never change the meaning of a valid command line. In each table, `|` separates alternatives for one
+//! word.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,4 @@
-//! The user's files on disks that are case-insensitive, full, or separate from the state directory's disk.
+//! Tests saving the user's files on disks that are case-insensitive, full, or separate from the state directory's disk.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! A master and its workers are killed at random moments, and no accepted job is lost.
+//! Tests that no accepted job is lost when a master and its workers are killed at random moments.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;

@@ -390,7 +390,7 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
     destructure! {
         let JobOptions { batch, queue, retry_on_exit, copies, local, checkpoint, stop_within, needs, after } =
             &mut options;
-        // The engine or the master sets these. The keys of the others must be in `FIELDS`.
+        // The engine or the master sets the ignored fields. Every other field needs its key in `FIELDS`.
         ignore batch_owner, files, tree, row, owner, identity, variables
     }
     *batch = name("BATCH", parse_batch)?.or(batch.take());

@@ -2,6 +2,8 @@
 //!
 //! The columns are known only once all outputs are, so the outputs are buffered in a `SpillMap`. Cells are escaped so
 //! that a spreadsheet never treats one as a formula.
+//!
+//! A *run* is one submission of jobs by `node each` or `node submit --file`.
 
 use std::cmp::Reverse;
 use std::io::{self, Write};
@@ -42,9 +44,9 @@ fn origin(job: &JobRecord) -> (Option<Uuid>, Option<usize>) {
     (key.map(|(run, _)| run), stated.or_else(|| key?.1.split(['.', '-']).next()?.parse().ok()))
 }
 
-/// Sorts jobs into input order, given each master's jobs in order of acceptance. The jobs of one command stay together.
+/// Sorts jobs into input order, given each master's jobs in order of acceptance. The jobs of one run stay together.
 pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
-    // Later pages of a listing were asked for later, which makes their jobs seem older.
+    // Later pages of a listing were fetched later, so their jobs seem older. Cap each age at that of the previous job.
     let mut youngest = SortedMap::<Address, Duration>::new();
     let mut aged = Vec::new();
     for (master, job) in jobs {
@@ -62,7 +64,7 @@ pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
     }
     placed.order_by_key(|(order, _)| *order);
     let mut jobs = Vec::from_iter(placed.into_iter().map(|(_, job)| job));
-    // After an update, the jobs of several commands form a single list.
+    // After an update, the jobs of several runs form a single list.
     mutirao_wire::batch::sort_by_position(&mut jobs, |job| job.options.identity.as_ref().and(job.options.position()));
     jobs
 }

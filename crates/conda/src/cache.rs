@@ -2,6 +2,8 @@
 //!
 //! Lists and bundles are published by a rename, so readers need no lock. Only one command builds a bundle at a time,
 //! and it reuses the downloads of a failed or interrupted one.
+//!
+//! A *solved list* names the exact packages of an environment. A *bundle* has the files that install them on a worker.
 
 use std::env;
 use std::fs::{self, File, TryLockError};
@@ -99,7 +101,8 @@ impl BundleCache {
     /// Stores a list and the bundle built from it at `made`. The caller must hold the [`BuildLock`].
     pub(super) fn store(&self, key: &str, list: &SolvedList, made: &Path) -> io::Result<CondaBundle> {
         let dir = self.bundles().join(&list.id);
-        // The id does not cover the installer.
+        // The bundle's id does not cover its installer, so replace a cached bundle whose installer needs extra
+        // libraries.
         if !self.bundle(list).is_some_and(|bundle| is_self_contained(&bundle.path.join(INSTALLER))) {
             remove_all(&dir)?;
             fs::create_dir(&dir)?;

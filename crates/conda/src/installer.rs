@@ -13,7 +13,7 @@ const ADVICE: &str = "set MAMBA_EXE to a self-contained build, such as conda-for
 
 /// The shared libraries that a program needs beyond the common ones, and whether each is found on this machine.
 fn libraries(program: &Path) -> Vec<(String, bool)> {
-    // Workers install without these variables.
+    // Remove the loader's variables, because workers run the installer without them.
     let listed = Command::new("ldd").arg(program).env_remove("LD_LIBRARY_PATH").env_remove("LD_PRELOAD").output();
     uncommon(&String::from_utf8_lossy(&listed.map(|listed| listed.stdout).unwrap_or_default()))
 }

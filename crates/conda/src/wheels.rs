@@ -52,7 +52,7 @@ impl PipResolution {
         let needs_no_rebuild = |key: &String| {
             let path = Path::new(key);
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            // A new file may be a new package, but one that the last build has left out is only a script.
+            // A new Python file may be a new package. One that the last build saw but left out is only a script.
             let is_script = name.ends_with(".py")
                 && self.sources.contains_key(key)
                 && !self.shipped.contains(&*name)

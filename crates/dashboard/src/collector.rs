@@ -26,7 +26,7 @@ pub(super) struct RoundResults {
     pub(super) load: Option<LoadAnswer>,
     pub(super) workers: Vec<WorkerView>,
     pub(super) loans: Vec<LoanView>,
-    /// The facts of the workers and the loans.
+    /// The structured details that the master sent with its lists of workers and loans.
     pub(super) facts: Vec<Facts>,
     pub(super) credit: Vec<CreditTotals>,
     pub(super) stats: Option<StatsAnswer>,

@@ -4,7 +4,7 @@ use mutirao_wire::guests::GuestsAnswer;
 
 use super::{ClusterState, NeighbourOverview};
 
-/// Whether the peer of a slot loan is a neighbour. A neighbour's id is prefixed with the name of its grant and a slash.
+/// Whether the peer of a slot loan is a neighbour. A neighbour's id starts with our name for it and a slash.
 pub(super) fn is_neighbour(peer: &str) -> bool {
     peer.contains('/')
 }

@@ -205,7 +205,7 @@ fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
 fn is_stuck(job: &JobRecord) -> bool {
     let codes = job.cause_codes();
     let is_unoffered = codes.cause() == Cause::NotOffered && !codes.help.contains(&Cause::MayBorrow);
-    // A busy lender may have a worker that fits.
+    // A job is not stuck while a lender is merely busy, because that lender may have a worker that fits.
     let is_unfit = codes.cause().is_unplaceable() && !codes.help.contains(&Cause::Busy);
     (is_unoffered || is_unfit) && job.view.age >= Some(STUCK_AFTER)
 }

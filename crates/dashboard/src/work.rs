@@ -95,7 +95,7 @@ pub(super) fn add_jobs<'a>(state: &mut ClusterState, is_lab: bool, masters: impl
     let shared_names = SortedSet::from_iter(views.filter_map(|view| short_name(view.owners.first()?, &view.name)));
     for findings in masters {
         for view in &findings.batches {
-            // All viewers get the same state, so batch names must mean the same to all of them.
+            // All viewers get the same state, so add the owner to a batch name that several users share.
             let full = match view.owners.first() {
                 Some(owner) if is_lab && shared_names.contains(&view.name) => full_name(owner, &view.name),
                 _ => None,

@@ -1,4 +1,6 @@
 //! Plans the nodes of a cluster with their names and options, before anything is started.
+//!
+//! The `Threshold` lending rule (the *threshold rule*) lends whole workers to a master with too many waiting jobs.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};

@@ -114,7 +114,7 @@ impl LabRoster {
         } else if self.inviters.keys().any(|lab| self.outbound_name(lab) == Some(name)) {
             return Err(already_neighbours_message(name));
         }
-        // A user may have the same name as a client and for a desktop, so only other neighbours conflict.
+        // A neighbour may share its name with a client or a machine, so only other neighbours conflict.
         let is_taken = self.names().any(|known| known == (name, MemberRole::Neighbour));
         Ok(if is_taken { self.unused_name(name) } else { name.to_owned() })
     }

@@ -2,6 +2,8 @@
 //!
 //! A master issues its own tokens and certificate, and merges the rosters of the other masters. All other members
 //! request credentials from a master. After an error, the previous files are kept and the caller retries later.
+//!
+//! A member's *profile* has its key and the masters' addresses. A *route* is the address at which it reaches a master.
 
 use std::fs;
 use std::time::Duration;

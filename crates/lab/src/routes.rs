@@ -1,5 +1,7 @@
 //! Tracks masters that change address. A new address is only used once the server there has proved the lab's
 //! fingerprint.
+//!
+//! A *route* is the address at which this machine reaches a master. Routes are stored in the member's *profile*.
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;

@@ -269,8 +269,8 @@ impl MqttJobs {
     }
 
     fn acknowledge(&mut self, outbox: &MqttOutbox) {
-        // Waiting for the outbox must not block reading, because the broker's acknowledgements are queued behind the
-        // jobs.
+        // Acknowledge a refused job only after its error is sent, unless the buffer is nearly full. A full buffer stops
+        // reading from the broker, whose confirmations the outbox needs in order to send more.
         let is_nearly_full = self.is_nearly_full();
         while let Some((number, first)) = self.submitting.pop_first_if(|number, first| {
             first.job.is_none()

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 /// How long new connections wait without any answer before an idle one is closed.
 const CLOSE_AFTER: Duration = Duration::from_millis(25);
 
-/// The longer wait for a server that is seen to serve several connections. A connection is also closed this often for
-/// the health checks of workers and registries, which the proxy cannot see.
+/// Replaces `CLOSE_AFTER` for a server that is seen to serve several connections. An idle connection is also closed
+/// this often to make room for the health checks of workers and registries, which the proxy cannot see.
 const CLOSE_AFTER_LONG: Duration = Duration::from_millis(500);
 
 /// The new connections to one backend that have not been answered yet.

@@ -3,6 +3,8 @@
 //!
 //! Each master of a group lists the instances of `node app run` from its own copy of the ledger, which may lag. The
 //! proxy therefore also queries the leader, and keeps the list from the more up-to-date ledger.
+//!
+//! The *registry* is a node that the proxy asks for the servers of a service.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

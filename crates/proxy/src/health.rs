@@ -2,6 +2,8 @@
 //!
 //! Active checks decide between up and down. Failed requests eject a backend that is up, for a time that doubles while
 //! it keeps failing. A backend that comes back starts slowly. An ejection moves no session, unless there are no checks.
+//!
+//! An *ejected* backend gets requests only if no other is up. A *session* is a client that is pinned to one backend.
 
 use std::time::{Duration, Instant};
 

@@ -45,7 +45,7 @@ pub fn stored_key(directory: &Path, encryption_key: Option<&SealKey>) -> Result<
         let done = if exists { fs::remove_file(&temp_path) } else { fs::rename(&temp_path, &path) };
         done.map_err(|error| failed(&error))?;
     }
-    // Read first, because another proxy may encrypt the file at any moment.
+    // Read the plain text before looking for a keyring, because another proxy may encrypt the file at any moment.
     let plain = fs::read_to_string(&path);
     let found = Keyring::open(directory, KEY_FILE, encryption_key).map_err(|error| failed(&error))?;
     let key = found.as_ref().map_or_else(|| Secret::read(&path), |keyring| Secret::new(keyring.content()));

@@ -1,5 +1,7 @@
 //! The supervisor's main loop. It reports the state of files, locks and child processes to the [`SupervisorPlanner`],
 //! and executes the planner's actions.
+//!
+//! A node's *revision* is a hash of the configuration that it should run with.
 
 use std::fs::File;
 use std::io::Write;

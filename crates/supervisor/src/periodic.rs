@@ -81,7 +81,7 @@ fn renew(home: &LabHome) -> LabResult<()> {
     }
     match renewal::renew(home, machine.role, &request) {
         Ok(()) => clones::rejoin_if_clone(home, &mut home.load()?),
-        // Shut a revoked master down. Its secret is accepted for a little longer, so it would rejoin the group.
+        // Shut a revoked master down. Otherwise it would rejoin the group while its old secret is still accepted.
         Err(error @ CredentialError::Revoked) if machine.role == MemberRole::Master => {
             log(home, &error.to_string());
             home.save(&MachineConfig { is_up: false, ..machine })

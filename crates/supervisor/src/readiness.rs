@@ -1,4 +1,6 @@
 //! Lets `node up` wait for a node to become ready. A node signals readiness by writing its revision to `NODE.ready`.
+//!
+//! The *revision* is a hash of the node's configuration.
 
 use std::path::PathBuf;
 use std::thread;

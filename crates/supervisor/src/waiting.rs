@@ -3,6 +3,8 @@
 //! `NODE.waiting` contains the pending revision, a space, and a message for the owner. A worker writes this file
 //! itself. A 0.3.0 worker cannot wait for its jobs, so the supervisor asks the masters about it and holds back the new
 //! revision.
+//!
+//! A *revision* is a hash of the node's configuration.
 
 use std::fs;
 use std::time::Duration;

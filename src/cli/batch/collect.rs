@@ -1,5 +1,7 @@
 //! Collects job outputs for `node each` and `node batch results`. Each output is either printed without interleaving or
 //! written to a folder named after its job. Failed jobs are reported on standard error.
+//!
+//! A *merge* applies a job's file changes to the user's directory, for `--output .`.
 
 use std::fs;
 use std::io::{self, Write};
@@ -285,7 +287,8 @@ impl<'a> BatchCollector<'a> {
         self.saves_files && total != Some(self.shown)
     }
 
-    /// Warns once about a job that wrote to its parent directory. With a merge, that is an error instead.
+    /// Warns once about a job that wrote to the parent of its working directory. With a merge, that is an error
+    /// instead.
     fn warn_of_parent(&mut self, job: &CollectedJob<'_, JobDescription>) {
         if !self.has_warned_of_parent
             && self.merges.is_empty()

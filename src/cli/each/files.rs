@@ -1,4 +1,6 @@
 //! The file options of `node each`, and the expansion of their placeholders for each job.
+//!
+//! A *run* is one submission of jobs by `node each`. Repeating the command line resumes an interrupted run.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

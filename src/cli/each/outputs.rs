@@ -96,7 +96,7 @@ impl<'a> EachCollector<'a> {
     ) -> Result<(Self, Receiver<CollectorFeedback>), SubmitCommandError> {
         let total = plan.total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
-        // The change log must know the run before the first directory is created.
+        // Register the run first, so that the directories created below are logged as its changes.
         paths.saved.files.start_run(batch, &plan.record.run, is_shared);
         let mut collector =
             BatchCollector::new(&args.request, batch, args.results.as_deref(), paths.saved.clone(), bar)

@@ -1,5 +1,7 @@
 //! Finds the interrupted run that `node each` should resume: one with the same command, options and shared files, and
 //! at least one input in common. Input order and file timestamps are ignored.
+//!
+//! A *run* is one submission of jobs by `node each`. Its stored *record* lets a later invocation continue it.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -94,7 +96,8 @@ pub(super) fn resume(
         if !record.is_old() {
             return ahead.any(|input| record.inputs.contains(&input));
         }
-        // A daily job with different inputs starts afresh. Either run may have read only some of its inputs.
+        // Resume only if the inputs match, so that the same command with other inputs starts afresh. Either run may
+        // have read only some of its inputs.
         let ahead = HashSet::from_iter(ahead);
         let has_no_new = !record.has_all_inputs || ahead.is_subset(&record.inputs);
         has_no_new

@@ -99,7 +99,8 @@ impl<'a> EachJobSource<'a> {
                 self.batch
             );
         }
-        // Postponed paths are kept when leftovers are removed, but the paths of a postponed merge are not known yet.
+        // Removing leftover outputs requires knowing all current ones. The paths of postponed outputs are known, but
+        // those of a postponed merge are not.
         let knows_outputs = is_complete || is_postponed && self.template.paths.merge.is_none();
         if knows_outputs && self.progress.halted.is_none() {
             self.template.paths.saved.remove_leftovers()?;
@@ -248,7 +249,7 @@ impl JobSource for EachJobSource<'_> {
     }
 
     fn on_kept(&mut self, job: &JobId) {
-        // An update only keeps jobs that received the current version of the files.
+        // With `--update`, the merge need not be told: the jobs that are kept had the current version of the files.
         if let (Some(merge), false) = (&self.template.paths.merge, self.template.args.job.update) {
             merge.keep(job);
         }

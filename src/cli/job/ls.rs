@@ -210,7 +210,8 @@ fn show_all(
     let mut all = jobs::records(connection, &args.query(), style.json)?;
     all.found.iter_mut().for_each(|part| part.answer.retain(|job| args.selects(job.view.status)));
     if all.unreachable.is_empty() {
-        // Drop standby replicas: all masters have answered, so the filter must have excluded the job itself.
+        // Drop standby replicas. All masters have answered, so a replica is left only if the filter excluded its
+        // original.
         for part in &mut all.found {
             part.answer.retain(|job| !is_standby(&job.cause_codes()));
         }
@@ -362,7 +363,7 @@ fn summary(answer: &JobsAnswer, retry: &str, style: OutputStyle) -> String {
     let mut lines: Vec<String> = Vec::new();
     for status in JobStatus::ALL {
         let (count, note) = match status {
-            // A terminal has one row for each word.
+            // On a terminal, DELAYED is counted in the row of QUEUED, and BURIED in the row of NOK.
             JobStatus::Delayed | JobStatus::Buried if style.terminal => continue,
             JobStatus::Queued if style.terminal => (delayed + queued, oldest.as_str()),
             JobStatus::Nok if style.terminal => (nok + buried, ""),

@@ -226,7 +226,7 @@ fn format_result(args: &ResultArgs, outcome: Result<NodeReply, AskError>, stream
         let printed = show(true);
         let [out, err] = [(&printed.bytes[0], &printed.out), (&printed.bytes[1], &printed.err)]
             .map(|(bytes, text)| for_terminal(&(readable(bytes) + text)));
-        // This program's exit code is not the command's here, so print the reason, which contains it.
+        // `job show` does not pass on the job's exit code here, so print the failure reason, which contains it.
         let reason = if printed.err.ends_with(&shown.err) { "" } else { &shown.err };
         return CommandOutput { out: out + &err + reason, code: shown.code, ..CommandOutput::default() };
     }

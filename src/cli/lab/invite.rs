@@ -229,7 +229,7 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Lab
     let mut output = request.style().text_or_json(report, &json!({"REVOKED": name}));
     let users = ended.members.values().filter(|member| matches!(member.role, MemberRole::Client | MemberRole::Worker));
     for name in SortedSet::from_iter(users.map(|member| member.name.as_str())) {
-        // Keep the jobs if the name is also that of this account, because they may be the account's own.
+        // Keep the jobs if this machine submits under the revoked name too, because they may be its own.
         output =
             super::revoked_jobs::cancel_or_keep(name, keeps_jobs || name == machine.job_owner(), &request.to, output);
     }

@@ -37,7 +37,7 @@ pub(crate) fn run(args: &LeaveArgs) -> LabResult<String> {
         super::login_node::reject_if_on_other_node(home, "down --leave")?;
         return Ok("this machine is not in a lab".to_owned());
     }
-    // A clone must not end the membership of its original.
+    // A machine cloned from a disk image must not end the membership of the original machine.
     let is_member = role != MemberRole::Master || clones::original_master(home)?.is_none();
     if role != MemberRole::Master {
         change.check_clone()?;

@@ -64,7 +64,7 @@ pub(crate) struct MemberListArgs {
 struct MasterListing {
     masters: Vec<NodeEntry>,
     workers: Vec<WorkerView>,
-    /// The facts of the masters and the workers.
+    /// The structured details that the master sent with its lists of masters and workers.
     facts: Vec<Facts>,
     loans: Vec<LoanView>,
     group: Option<ElectAnswer>,

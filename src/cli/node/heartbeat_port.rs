@@ -142,7 +142,7 @@ fn serve(mut stream: &TcpStream, identity: &Identity) -> io::Result<()> {
 fn answer(request: &Body, identity: &Identity) -> Option<Body> {
     match request {
         Body::Heartbeat(heartbeat) => {
-            // Omit the presence, or the peer would expect this node to take part in elections and loans.
+            // Leave `presence` unset, or the peer would expect this node to take part in elections and loans.
             let alive =
                 Body::HeartbeatAnswer(HeartbeatAnswer { server_id: identity.server_id.clone(), presence: None });
             let details = HeartbeatDetails { name: Some(identity.name.clone()), is_course: false };

@@ -1,4 +1,7 @@
 //! The job options shared by `node submit` and `node each`.
+//!
+//! A *run* is one submission of jobs by either command. Its *record* is stored under a key made from the options, so
+//! that repeating an interrupted command resumes it.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;

@@ -1,4 +1,6 @@
 //! Turns the cluster state into rows of text. All information is in the words, and colours only reinforce it.
+//!
+//! An *HTTP target* is the path and query of a request whose answer explains a row.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Two clusters with different secrets lend to each other. Alpha issues the token, and beta connects with it.
+//! Tests lending between two clusters with different secrets. Master alpha issues a token, and beta connects with it.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};

@@ -1,4 +1,4 @@
-//! Commands cover the whole cluster from any master, while their old spellings cover only one master.
+//! Tests that commands cover the whole cluster from any master, while their old spellings cover only one master.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Lenders whose software differs from the borrower's, or whose setup is slow.
+//! Tests loans from lenders whose software differs from the borrower's, or on which a job's setup is slow.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! `node lock` and `node schedule`.
+//! Tests `node lock` and `node schedule`.
 
 #[cfg(target_os = "linux")]
 mod run;

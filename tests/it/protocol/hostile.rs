@@ -1,4 +1,4 @@
-//! Clients that are slow or numerous, never read, or speak another protocol.
+//! Tests a node against clients that are slow or numerous, never read, or speak another protocol.
 
 use std::io::{ErrorKind, Write};
 use std::process::Command;

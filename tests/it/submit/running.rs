@@ -1,4 +1,4 @@
-//! A running job continues when its limits are raised, and while its client is suspended.
+//! Tests that a running job continues when its limits are raised, and while its client is suspended.
 
 use std::fs;
 

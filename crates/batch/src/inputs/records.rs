@@ -32,8 +32,8 @@ pub(super) fn lines(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, S
             return Err("the input has a NUL byte; add -0 if NUL bytes separate the inputs".to_owned());
         }
         match check_encoding(&line.bytes, line.number) {
-            // A CR shows that the list comes from Windows, so this is a code page. Other lists may name files that only
-            // the workers have.
+            // A CR shows that the list comes from Windows, so the invalid UTF-8 is text in a Windows code page. In
+            // other lists, it may be the name of a file that only the workers have.
             Err(error) if line.end == Some(b'\r') => return Err(error),
             Err(error) if !std::mem::replace(&mut has_warned, true) => {
                 warn(&format!("{error}, unless it names files; its bytes are passed on as they are"));

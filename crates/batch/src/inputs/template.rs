@@ -251,10 +251,11 @@ impl CommandTemplate {
                         quote(&word, 40)
                     ));
                 }
-                // A plain word would become a part of the name in `$NAME{}`, and a file descriptor in `{}>out`.
+                // A value inserted directly would extend the name in `$NAME{}`, or become a file descriptor in
+                // `{}>out`.
                 let would_join =
                     line.trim_end_matches(is_name_char).ends_with('$') || substitution.after.starts_with(['<', '>']);
-                // In a here-document, a plain word could be mistaken for the delimiter.
+                // In a here-document, a value inserted directly could be mistaken for the delimiter.
                 if (is_plain || self.is_inline)
                     && !would_join
                     && !matches!(substitution.within, SyntaxContext::HereDoc | SyntaxContext::LiteralHereDoc)

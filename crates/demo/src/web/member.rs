@@ -1,4 +1,6 @@
 //! Keeps one server or the proxy running: starts it, checks its health, and restarts it with backoff.
+//!
+//! A *member* is one such server or proxy, across all restarts of its process.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::net::{Ipv4Addr, SocketAddr};

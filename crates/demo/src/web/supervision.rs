@@ -2,6 +2,8 @@
 //!
 //! Each procedure blocks only in [`WebCluster::wait_until`], which keeps supervising all processes and handling
 //! signals.
+//!
+//! The servers and the proxy are the cluster's *members*.
 
 use std::net::Ipv4Addr;
 use std::ops::Range;

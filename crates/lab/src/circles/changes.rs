@@ -22,7 +22,7 @@ use crate::roster::LabRoster;
 pub struct CircleInvitation {
     /// The id of the circle.
     pub id: String,
-    /// When the invitation was created. It only undoes earlier revocations.
+    /// When the invitation was created. Redeeming it undoes only the revocations from before that time.
     #[serde(rename = "made")]
     created_at: u64,
 }
@@ -174,7 +174,7 @@ impl LabState {
     /// peering state before the invitation.
     pub(super) fn undo_revocations(&mut self, lab: &str, theirs: PeeringState, now: u64) {
         if theirs == PeeringState::Refuses {
-            // The other lab ended the pairing. Remove its remains here, which would block a new one.
+            // The other lab ended the pairing. Remove it from this roster too, or it would block a new pairing.
             self.roster.unpair(lab);
         }
         if self.refused_at(lab).is_some() {

@@ -1,4 +1,7 @@
 //! Sends a greeting to another circle member and stores the result. No lock is held while a request is in flight.
+//!
+//! A *greeting* is the request by which two labs of a circle pair up as neighbours and compare member lists. A
+//! *profile* has the addresses and the CA fingerprint with which a lab is contacted.
 
 use std::thread;
 

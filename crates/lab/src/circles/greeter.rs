@@ -3,6 +3,8 @@
 //! A master greets all members when it starts or changes address, and greets a member immediately when that member's
 //! state changes. Otherwise it greets one member per circle in each period. Each greeting runs on its own thread, so an
 //! offline member does not delay the others.
+//!
+//! A *greeting* is the request by which two labs of a circle pair up as neighbours and compare member lists.
 
 use std::sync::Arc;
 use std::thread;

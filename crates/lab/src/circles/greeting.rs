@@ -163,7 +163,8 @@ impl LabState {
                 && let Some(since) = reachability.unreachable_since
             {
                 reachability.addresses.clone_from(&contact.addresses);
-                // Ignore older reports, because the two labs may simply have been online at different times.
+                // Ignore reports from before this master started or lost contact with the member. The two labs may
+                // simply have been online at different times.
                 reachability.is_mutually_unreachable |=
                     contact.cannot_reach_you && now.saturating_sub(contact.age) > since.max(started);
             }

@@ -2,6 +2,8 @@
 //!
 //! Only [`LabState::load`] and [`LabState::save`] touch files. Every change ends with [`LabState::reconcile`], which
 //! removes the pairings that are no longer valid.
+//!
+//! The *roster* lists the lab's members and neighbours. A *pairing* makes two labs neighbours.
 
 use std::{fs, io};
 

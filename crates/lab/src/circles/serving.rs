@@ -80,7 +80,7 @@ fn on_greeting(
     if !lab.on_greeting(sender, received, now())? {
         return refusal("the master does not know this lab as a member of that circle");
     }
-    // Keep a connection that has recovered by itself, because it may be carrying jobs.
+    // Probe the route again: if this lab's connection has recovered, it may be carrying jobs and must be kept.
     let is_cut_off = lab.peering(id, sender) == PeeringState::Outbound
         && lab.circles.reachability_mut(sender).unreachable_since.is_some()
         && !routes::is_reachable(&home.neighbour_dir(sender).load()?);

@@ -23,7 +23,7 @@ pub(super) struct StopDeadlines {
     pub(super) term_at: Time,
     /// When the remaining processes get KILL.
     pub(super) kill_at: Time,
-    /// KILL by `node lock run` for the watchdog and all processes below it.
+    /// When `node lock run` itself kills the watchdog and all processes below it.
     pub(super) backstop_at: Time,
 }
 

@@ -7,7 +7,7 @@
 //!       │   │ runner         executes the outputs: threads, clock, signals    limits     when a command must stop
 //!       │                                                                     timetable  which tick is due
 //!       │                                                                     schedule   intervals, cron and zones
-//!       │                                                                     recorder   results for `lease ls`
+//!       │                                                                     recorder   results for `schedule ls`
 //!       │ socket: new deadline, forward a signal, stop
 //!       v
 //!   watchdog ── stops the process tree in time if it gets no new deadline

@@ -1,5 +1,7 @@
 //! The I/O driver for the lock state machine: it executes the candidate's outputs, and feeds events back to it. Each
 //! thread waits for one kind of event.
+//!
+//! The *candidate* is that state machine, which competes for the lease. A *run* is one execution of the user's command.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -241,7 +243,8 @@ impl<'a> CandidateRunner<'a> {
             }
             CandidateOutput::Stop { kill_at } => self.running.iter().for_each(|running| running.tree.stop_by(kill_at)),
             CandidateOutput::Kill => {
-                // Only the watchdog can see when such processes end. Without it, they would count as stopped.
+                // Spare the watchdog while processes that changed their user remain. Only it can see them end, so
+                // without it they would count as stopped.
                 if !self.report_unstoppable(true)
                     && let Some(running) = &mut self.running
                 {

@@ -9,6 +9,9 @@
 //!
 //! A candidate with a time limit lets the master end its wait at that limit. The answer is then either a grant or a
 //! refusal, and no grant is left behind. Only if no answer comes does it exit on its own, which withdraws the request.
+//!
+//! A *candidate* is a process that competes for the lease, and a *grant* is one acquisition of it. A *run* is one
+//! execution of the command, and a *tick* is a time at which a schedule is due.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -73,7 +76,7 @@ pub(super) struct LockCandidate {
     members_fetched_at: Option<Time>,
     /// How long the last ACQUIRE asked the node to wait for the lease.
     wait: Duration,
-    /// The time limit, while the command has not started under this grant.
+    /// The time limit for obtaining the lease. It applies until the command starts.
     limit: Option<AcquireDeadline>,
     outputs: VecDeque<CandidateOutput>,
 }

@@ -61,7 +61,7 @@ impl BackendPool {
         let idle = self.idle.get_mut(&backend.id)?;
         let key = idle.pop()?;
         if !self.connections[key].is_fresher_than(max_idle, now) {
-            // Close it, because the backend may otherwise have no capacity for the new connection that replaces it.
+            // Close the old connection, or the backend may have no capacity for the one that replaces it.
             self.close(key);
             return None;
         }

@@ -133,7 +133,7 @@ impl ProxiedRequest {
         Ok(())
     }
 
-    /// Handles the queue's result for this request. A stale grant for an earlier request is dropped.
+    /// Handles the queue's choice of a backend for this request. A choice made for an earlier request is dropped.
     pub(super) fn on_granted(
         &mut self,
         number: u64,

@@ -1,4 +1,6 @@
 //! The planner's state for one kind of allocation: how many are needed, and whether requests are paused.
+//!
+//! Each value of `--sbatch` defines one *kind*.
 
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
 //! The supervisor's Slurm thread on a login node. It feeds reports from the masters and from Slurm to the
 //! [`SlurmPlanner`], executes its actions, and learns which resources an allocation provides.
+//!
+//! Each value of `--sbatch` defines one *kind* of allocation.
 
 use std::fs::File;
 use std::time::{Duration, Instant};

@@ -2,6 +2,8 @@
 //!
 //! A thread watches the lab directory. It stops the node when the node is no longer wanted, and starts a new supervisor
 //! if none is running. A master also answers `POST /lab`, and connects to the labs that have invited its lab.
+//!
+//! A node's *revision* is a hash of its configuration. A *profile* has the key and addresses for contacting one lab.
 
 mod presence;
 mod reload;
@@ -126,8 +128,8 @@ impl SupervisedNode {
     fn run(mut self, controls: &NodeControls) {
         let started_at = mutirao_os::now();
         let mut errors = ErrorFilter::default();
-        // If the stored options have changed since this process started, it cannot tell what differs, and simply
-        // restarts.
+        // If the stored options have changed since this process started, it does not know its original ones. It then
+        // gets no reloader, and restarts to apply the change.
         let is_own = |machine: &MachineConfig| {
             machine.revision(&self.home, MemberRole::Worker).is_ok_and(|own| own == self.revision)
         };

@@ -1,6 +1,8 @@
 //! Applies new `node up` options to a running worker without stopping any job.
 //!
 //! The lending policy and limits are applied in the running process. Everything else needs a [`PendingRestart`].
+//!
+//! A *revision* is a hash of the worker's configuration.
 
 use mutirao_builders::setup::add_capabilities;
 use mutirao_lab::LabResult;

@@ -1,4 +1,6 @@
 //! Updates a running node when masters are added or their routes change.
+//!
+//! A *route* is the address at which this machine reaches a master. The routes to one lab are stored in a *profile*.
 
 use std::env;
 

@@ -81,8 +81,8 @@ pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Gener
         Err(_) => (listed, false),
         Ok((answer, line)) => (answer.source.clone(), answer.line() == line.trim_end()),
     };
-    // Only query a master whose output matches a native one byte for byte. To any other master, this request looks like
-    // a probe with one extra key.
+    // Send WORKERS only if the master's answer matched a native one byte for byte. Add it as a key to the probe, so
+    // that a third-party master still sees a harmless request.
     let question = probe(&master).line().replacen('{', r#"{"TASK":"WORKERS","#, 1);
     let is_native = may_be_native && connection.ask(&question).is_ok_and(|answer| answer.contains("\"WORKERS\":["));
     connection.disconnect();

@@ -1,4 +1,4 @@
-//! Our master still borrows from other teams' masters whose dialect differs from the course's documents.
+//! Tests that our master borrows from other teams' masters whose dialect differs from the course's documents.
 
 use serde_json::{Value, json};
 
