@@ -13,7 +13,7 @@ RULES = [
     # They depend on the state of the node.
     ("/(jobs|records|batch)$", "expected the JOB_ID of a job of this master"),
     ("/tasks/members", "CONFIRM must be the GROUP_ID"),
-    ("/tasks/publish", "bytes have come on this connection"),
+    ("/tasks/publish", "bytes were received on this connection"),
     # It needs a change of the protocol, which OpenAPI cannot describe.
     ("GET /store", "expected mutirao-files"),
     # They depend on another field.

@@ -317,7 +317,7 @@ fn messages_that_the_broker_refuses_are_named_and_hold_up_no_others() {
     let subscriber = broker.listen();
     let master = TestMaster::start(&["--mqtt", &format!("mqtt://127.0.0.1:{port}")]);
     let _w1 = worker(&master, "w1", &[]);
-    wait_for_stderr(&master.node.process, "master/config will be retried later: the broker refuses it");
+    wait_for_stderr(&master.node.process, "master/config will be retried later: the broker refuses the message");
     subscriber.wait_last(STATUS, "online");
 
     // The job just fits into a packet, and its result does not.

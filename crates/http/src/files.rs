@@ -142,7 +142,7 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
             return Err(invalid("set", set, "a name that does not begin with _"));
         }
         if view.node.file_sets_in_use().any(|used| *used == id) {
-            let detail = format!("a job uses the set `{set}`, so it cannot change; it is deleted with that job");
+            let detail = format!("a job uses the file set `{set}`, so it cannot change; it is deleted with that job");
             return Err(Response::error(ErrorCode::WrongState, detail));
         }
     }

@@ -128,9 +128,9 @@ impl OpenApiBuilder<'_> {
         if note.media.is_empty() {
             let answers = task.answers.iter().filter(|form| shows_usage || form.title != "UsageAnswer");
             let answer = any_of(answers.map(|form| self.answer(form)).collect());
-            note.responses.insert("200".into(), response("The answer of the line protocol.", &answer));
+            note.responses.insert("200".into(), response("The same JSON answer as over TCP.", &answer));
             if !is_get && matches!(task.name, "SUBMIT" | "QUERY") {
-                let accepted = response("The job is accepted and has not ended yet.", &answer);
+                let accepted = response("The job is accepted and has not finished yet.", &answer);
                 note.responses.insert("202".into(), with_location(accepted));
             }
         }

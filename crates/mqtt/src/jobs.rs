@@ -364,7 +364,11 @@ fn bad_field(detail: &str) -> ErrorAnswer {
 /// Decodes a payload as a `SUBMIT` request. It may span several lines and omit `TASK`.
 fn decode(payload: &[u8], key: &mut Option<String>) -> Result<(Submit, JobOptions), ErrorAnswer> {
     if payload.len() > MAX_LINE_BYTES {
-        return Err(ErrorAnswer::new("", ErrorCode::LineTooLong, format!("a job has at most {MAX_LINE_BYTES} bytes")));
+        return Err(ErrorAnswer::new(
+            "",
+            ErrorCode::LineTooLong,
+            format!("a job may have at most {MAX_LINE_BYTES} bytes"),
+        ));
     }
     let mut fields: SortedMap<String, Box<RawValue>> = serde_json::from_slice(payload).map_err(|error| {
         let expected = r#"expected a JSON object such as {"SERVICE":"system.echo","PARAMS":5}"#;

@@ -53,7 +53,7 @@ impl BrokerLimits {
             warnings.push("does not support wildcards, so worker devices from earlier runs are not removed".to_owned());
         }
         if let Some(expiry) = self.expiry.filter(|expiry| *expiry < wanted) {
-            warnings.push(format!("keeps jobs for only {} s while this master is away", expiry.as_secs()));
+            warnings.push(format!("keeps jobs for only {} s while this master is disconnected", expiry.as_secs()));
         }
         warnings
     }

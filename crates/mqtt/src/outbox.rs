@@ -185,7 +185,7 @@ impl MqttOutbox {
         let at = self.unconfirmed.iter().position(|sent| sent.packet == packet);
         let Some(SentPublication { item, .. }) = at.and_then(|at| self.unconfirmed.remove(at)) else { return };
         if code >= 0x80 {
-            let reason = format!("the broker refuses it ({})", packet::reason(code));
+            let reason = format!("the broker refuses the message ({})", packet::reason(code));
             return self.refuse(Publication { is_suspect: false, ..item }, &reason, now);
         }
         self.pending_results -= usize::from(item.kind == PublicationKind::Result);
@@ -207,7 +207,7 @@ impl MqttOutbox {
             && let Some(SentPublication { packet, item, .. }) = self.unconfirmed.pop_front()
         {
             self.abandoned.push(packet);
-            self.refuse(Publication { is_suspect: false, ..item }, "the broker does not confirm it", now);
+            self.refuse(Publication { is_suspect: false, ..item }, "the broker does not confirm the message", now);
         }
         if self.abandoned.len() * 2 >= self.window() {
             self.close(LinkCommand::Reconnect);

@@ -260,7 +260,7 @@ impl Scheduler {
             let text = format!("{} gets no more jobs of {workload} for now: {}", site.label(), failure.1);
             // Use the queue's outbox, so that the log has this line and the job's transitions in order.
             let Some(out) = queue.outbox() else { return };
-            out.log_limited(LogLevel::Info, "workers that are avoided", format!("worker {text}"));
+            out.log_limited(LogLevel::Info, "workers on which jobs keep failing", format!("worker {text}"));
             out.decision(site.worker, text);
         }
     }

@@ -153,7 +153,8 @@ impl<'a> PythonMatcher<'a> {
         if !local.is_empty() {
             notes.extend(excluded.iter().map(|OfferedPython { lender, version, .. }| {
                 format!(
-                    "{lender} cannot help where python3 is Python {version}, because yours is {local}; {CONDA_HINT}"
+                    "{lender} cannot run these jobs on workers whose python3 is Python {version}, because yours \
+                     is {local}; {CONDA_HINT}"
                 )
             }));
         }
@@ -208,7 +209,7 @@ impl<'a> Matcher<'a> {
         let is_command_batch = is_shell(service, method) && self.workloads[class].health.is_batch;
         if is_command_batch && let Some(slots) = self.workloads[class].footprint.suggested_slots {
             notes.insert(format!(
-                "these jobs use far more cores than they have slots; give each its cores with --slots {slots}"
+                "these jobs use far more cores than they have slots; reserve enough cores with --slots {slots}"
             ));
         }
         if !depends_on_software {
@@ -220,8 +221,8 @@ impl<'a> Matcher<'a> {
         }
         for (has, names) in software_mismatches(self.farm, needs) {
             notes.insert(match names.len() - 1 {
-                0 => format!("worker {} cannot help: it has {has}", names[0]),
-                more => format!("worker {} and {more} more cannot help: they have {has}", names[0]),
+                0 => format!("worker {} cannot run these jobs: it has {has}", names[0]),
+                more => format!("worker {} and {more} more cannot run these jobs: they have {has}", names[0]),
             });
         }
         let mut versions = default_pythons(self.farm, needs);

@@ -87,7 +87,7 @@ impl Matcher<'_> {
             }
             NeedsInUse { reserved_on: None } => &format!("it needs {needs}, and the workers that have that are busy"),
             OnlyBorrowedFree { is_busy: true } => "the free workers are borrowed, and this master's own are busy",
-            OnlyBorrowedFree { is_busy: false } => "it may not use borrowed workers, and no other is available",
+            OnlyBorrowedFree { is_busy: false } => "the job may not use borrowed workers, and no other is available",
             NotOffered => &format!("{no_worker} offers the service `{service}`"),
             Unavailable(counts) => &unavailable_text(service, counts),
             Busy(counts) => &busy_text(service, counts, self.queue.jobs_ahead_of(job)?),
@@ -127,7 +127,7 @@ fn time_text(need: TimeRequirement) -> String {
         format!("a job that was already interrupted by a worker's time limit after {}", human_duration(need.lost))
     } else {
         let limit = exact_duration_text(need.limit.as_secs() * 1000);
-        format!("its time limit of {limit} (state a shorter one, or give it a --checkpoint)")
+        format!("its time limit of {limit} (set a shorter one, or give it a --checkpoint)")
     }
 }
 

@@ -184,7 +184,12 @@ impl Config {
         ensure(is_valid, "forget-owner", forget_owner, &format!("{expected}, and at most 48 h"))?;
         ensure(is_valid_name(&self.group), "group", &self.group, "1 to 64 bytes without control characters")?;
         let is_worker = role == Role::Worker;
-        ensure(is_worker == self.worker.is_some(), "role", role, "worker exactly if there are worker settings")?;
+        ensure(
+            is_worker == self.worker.is_some(),
+            "role",
+            role,
+            "worker if worker settings are given, and master otherwise",
+        )?;
         if let Some(supervisor) = &self.supervisor {
             let expected = "no supervisor on a worker, because its master reports for it";
             ensure(!is_worker, "supervisor", format_args!("{supervisor}"), expected)?;

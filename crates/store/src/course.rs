@@ -30,7 +30,7 @@ pub fn load(dir: &DataDir) -> io::Result<CourseState> {
             }
         }
     };
-    let advice = "repair it, or delete it to forget the loans of generation 2026/2";
+    let advice = "repair it, or delete it to forget the loans of protocol 2026/2";
     read().map_err(|why| io::Error::other(format!("cannot read {}: {why}; {advice}", path.display())))
 }
 

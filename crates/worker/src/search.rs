@@ -57,7 +57,7 @@ impl WorkerMachine {
                     // Only third-party course masters expect the backoff to keep growing.
                     let is_third_party = matches!(self.job_owner, Some(AssigningMaster::ThirdParty(_)));
                     let delay = if is_third_party { delay } else { delay.min(self.rng.jittered(CONNECT_TIMEOUT)) };
-                    let text = format!("no master can be reached; all are tried again in {} s", Seconds(delay));
+                    let text = format!("no master can be reached; retrying all of them in {} s", Seconds(delay));
                     self.log_search(LogLevel::Info, text);
                     self.attachment = AttachState::Detached { due: now + delay };
                 }
@@ -95,7 +95,7 @@ impl WorkerMachine {
                 let fallback = discovery.fallback.clone();
                 let meanwhile = fallback.as_ref().map(|it| format!(", unless a master is at {it}")).unwrap_or_default();
                 let text = format!(
-                    "NO_MASTER_FOUND: nobody answered; discovery again in {} s{meanwhile}. Name a master with --master \
+                    "NO_MASTER_FOUND: no master answered; searching again in {} s{meanwhile}. Name a master with --master \
                      HOST:PORT, or start one with --discovery",
                     Seconds(delay)
                 );

@@ -243,7 +243,8 @@ impl WorkerMachine {
         match run {
             Some(run) => self.out.notice(WorkerNotice::Start(Box::new(run))),
             // The master may give the task to another worker.
-            None => self.send(link, self.jobs.refusal(None, Cause::HandedBack, "the worker takes no jobs now").body()),
+            None => self
+                .send(link, self.jobs.refusal(None, Cause::HandedBack, "the worker is not accepting jobs now").body()),
         }
         true
     }

@@ -225,7 +225,7 @@ fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
     // The file takes no disk space, but its copy would.
     let huge = dir.join(format!("files/{MARKER}-a/in.huge.file"));
     fs::File::create(&huge).unwrap().set_len(15 << 40).unwrap();
-    site.fails(&vault.line(KEY), 5, "the disk has no room for a copy");
+    site.fails(&vault.line(KEY), 5, "not enough disk space for a copy");
     fs::remove_file(huge).unwrap();
     assert!(stored(&dir) == plain);
     stop(vault.start(KEY));

@@ -61,7 +61,7 @@ fn jobs_survive_the_loss_of_one_disk_after_the_other() {
     assert_all_succeed(&first, &jobs);
     first_worker.kill();
     jobs.extend(submit_many(&site, &first, "waiting"));
-    assert!(why(&second, &jobs[19]).contains("it is a copy of a job of master"), "{}", why(&second, &jobs[19]));
+    assert!(why(&second, &jobs[19]).contains("this is a copy of a job of master"), "{}", why(&second, &jobs[19]));
     destroy(first);
 
     let third = master("c", Some(&second), &[]);

@@ -208,7 +208,9 @@ fn guest_jobs_continue_through_an_orderly_restart_of_either_master() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_job_that_was_recalled_twice_waits_for_its_own_farm_or_else_pauses() {
-    for (has_home, reason) in [(true, "it stays on workers of this master"), (false, "the job was recalled 2 times")] {
+    for (has_home, reason) in
+        [(true, "the job stays on workers of this master"), (false, "the job was recalled 2 times")]
+    {
         let pair = MasterPair::start(1, &["--grace", "0.1"]);
         let _own = has_home.then(|| {
             let own = worker_in(&pair.dir, &pair.alpha, "a1", "1");

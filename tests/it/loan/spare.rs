@@ -23,7 +23,7 @@ fn a_busy_lender_runs_only_jobs_that_cannot_run_elsewhere() {
     let _owner = on_core(&["sh", "-c", "while :; do :; done"]);
     let program = env!("CARGO_BIN_EXE_mutirao");
     let _desk = on_core(&[program, "worker", "--master", &lender.address(), &secret, "--allow-exec", "--ephemeral"]);
-    let why = "its owner's programs leave no core free";
+    let why = "its owner's programs are using all cores";
     wait_until("the lender to be busy", || lender.node.ok(&format!("member ls {secret}")).contains(why));
 
     let submit = || {

@@ -102,7 +102,7 @@ fn pieces_are_atomic_and_bad_requests_change_nothing() {
 
     assert_eq!(publish(&master, "k", json!({"VALUE": "half", "MORE": true}))["SIZE"], 4);
     for (request, cause) in [
-        (json!({"VALUE": "rest", "OFFSET": 4}), "0 bytes have come"),
+        (json!({"VALUE": "rest", "OFFSET": 4}), "0 bytes were received"),
         (json!({"VALEU": "x"}), "`VALUE` is missing"),
         (json!({"VALUE": "x", "DELETE": true}), "one of them"),
         (json!({"VALUE_BASE64": "!"}), "Base64"),

@@ -83,7 +83,8 @@ impl Arrivals<'_> {
             Body::Register(registration) => self.on_registration(reply, host, *registration, now),
             Body::TaskRequest { worker } => self.on_task_request(reply, host, worker, now),
             Body::ElectionAck { worker, selected } => {
-                let text = format!("worker {worker} has elected `{selected}`, and asks this master");
+                let text =
+                    format!("worker {worker} has elected `{selected}` as its master, and asks this master to confirm");
                 self.outbox.log_limited(LogLevel::Info, "ELECTION_ACK of workers", text, now);
                 let master = self.own.identity.name.clone();
                 self.outbox.reply(&reply, Body::ElectionAccepted { master });

@@ -19,7 +19,8 @@ use super::subjects::CallHandler;
 /// that, the extra hop costs more than it saves.
 const MIN_SCORE_ADVANTAGE: u64 = 10_000;
 
-const NOT_FORWARDED_REASON: &str = "not called: a master that is open to other machines does not pass commands to it";
+const NOT_FORWARDED_REASON: &str =
+    "not called: a master that is open to other machines does not forward commands to this peer";
 
 impl CallHandler<'_> {
     pub(super) fn call(&mut self, reply: Reply, call: Call, now: Time) {

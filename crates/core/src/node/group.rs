@@ -90,7 +90,8 @@ impl GroupHandler<'_> {
         let task = if matches!(peer_message, RaftMessage::Elect(_) | RaftMessage::Vote(_)) { "ELECT" } else { "AGREE" };
         let is_request = matches!(peer_message, RaftMessage::Elect(_) | RaftMessage::Agree(_));
         if !group.on_raft_message(link, peer_message, now) && is_request && !link.is_outbound() {
-            let detail = "only members that have proved on this connection that they know the group key may send this";
+            let detail =
+                "this request is only for members that have authenticated with the group key on this connection";
             let error = ErrorAnswer::new(task, ErrorCode::NotAMember, detail);
             self.outbox.answer(link, id, Body::Error(Box::new(error)));
         }

@@ -63,11 +63,11 @@ impl HistoryHandler<'_> {
         let peers = self.registry.view(now).into_iter().filter(|peer| peer.role != Some(Role::Worker)).map(|peer| {
             let native = alive.iter().find(|it| Some(&it.presence.server_id) == peer.server_id.as_ref());
             let reason = match (peer.status, peer.role) {
-                (Status::Unknown, _) => "it has never answered",
-                (Status::Timeout, _) => "it does not answer heartbeats",
-                (Status::Left, _) => "it has left",
-                (Status::Alive, None) => "it is a third-party program, which keeps no history",
-                (Status::Alive, Some(_)) => "there is no connection to it",
+                (Status::Unknown, _) => "that master has never answered",
+                (Status::Timeout, _) => "that master does not answer heartbeats",
+                (Status::Left, _) => "that master has left",
+                (Status::Alive, None) => "that master is a third-party program, which keeps no history",
+                (Status::Alive, Some(_)) => "there is no connection to that master",
             };
             let name = peer.name.unwrap_or(peer.key);
             let address = peer.address;

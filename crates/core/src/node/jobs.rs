@@ -360,7 +360,7 @@ impl JobHandler<'_> {
 }
 
 fn too_many_waiters(task: &str) -> ErrorAnswer {
-    let detail = format!("{MAX_WAITERS} clients wait for jobs; ask without WAIT_MS, or try again later");
+    let detail = format!("{MAX_WAITERS} clients are already waiting for jobs; ask without WAIT_MS, or try again later");
     ErrorAnswer::new(task, ErrorCode::Busy, detail)
 }
 

@@ -110,7 +110,7 @@ impl Lending<'_> {
             }
             Body::LoanAction(action) => {
                 let Some(peer) = sender else {
-                    let detail = "only a native master that has identified itself on this connection may send this";
+                    let detail = "only a mutirão master that has identified itself on this connection may send this";
                     return self.outbox.reply_error(&reply, ErrorAnswer::new("LOANS", ErrorCode::NotAMember, detail));
                 };
                 let member = self.directory().is_fellow_member(&peer);
@@ -214,8 +214,9 @@ impl Lending<'_> {
                 let error = if self.own.stopped {
                     stopping_error("LOANS")
                 } else {
-                    let none =
-                        || ErrorAnswer::new("LOANS", ErrorCode::NotAMaster, "this node lends and borrows no workers");
+                    let none = || {
+                        ErrorAnswer::new("LOANS", ErrorCode::NotAMaster, "this node does not lend or borrow workers")
+                    };
                     not_a_master(self.worker.as_deref(), "LOANS").unwrap_or_else(none)
                 };
                 self.outbox.reply_error(reply, error);

@@ -182,8 +182,10 @@ impl ControlHandler<'_> {
     pub(super) fn log_duties(&mut self) {
         if !self.own.stopped && !self.maintenance.grace.is_zero() {
             let waits = self.duties().list_duties().join(", ");
-            self.outbox
-                .log(LogLevel::Info, format!("stopping: waiting for {waits}; a second signal ends this at once"));
+            self.outbox.log(
+                LogLevel::Info,
+                format!("stopping: waiting for {waits}; a second signal (Ctrl-C) stops immediately"),
+            );
         }
     }
 }

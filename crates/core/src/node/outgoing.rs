@@ -189,11 +189,13 @@ impl Lending<'_> {
             to.address.clone().or_else(|| self.directory().peer_status(&to.peer).map(|(.., address)| address));
         let purpose = token.map_or(AnswerRecipient::Nobody, AnswerRecipient::Loans);
         let sent = match address {
-            None => Err("its address is unknown"),
-            Some(address) if self.registry.is_refused(&address) => Err("a master of another cluster has its address"),
+            None => Err("that master's address is unknown"),
+            Some(address) if self.registry.is_refused(&address) => {
+                Err("the address now belongs to a master of another cluster")
+            }
             // A loan request does not name its recipient, so whichever master now has this address could grant it.
             Some(address) if matches!(message.body, Body::LoanRequest(_)) && self.registry.is_unconfirmed(&address) => {
-                Err("the connection to it is lost")
+                Err("the connection to that master was lost")
             }
             Some(address) => self.connect_and_send(purpose, address, message, now),
         };

@@ -155,13 +155,13 @@ impl SlotSharing<'_> {
             if self.own.stopped || link.is_outbound() {
                 return self.outbox.skip_answer(reply);
             }
-            let none = || ErrorAnswer::new(TASK, ErrorCode::NotAMaster, "this node lends and borrows no slots");
+            let none = || ErrorAnswer::new(TASK, ErrorCode::NotAMaster, "this node does not lend or borrow slots");
             return self.outbox.reply_error(reply, not_a_master(self.worker.as_deref(), TASK).unwrap_or_else(none));
         };
         self.outbox.skip_answer(reply);
         match (message, known) {
             _ if is_unknown && slots.is_outbound_to_member(link) => {
-                slots.on_error(link, "a master of another cluster has its address".to_owned(), now)
+                slots.on_error(link, "the address now belongs to a master of another cluster".to_owned(), now)
             }
             (SlotMessage::Hello(hello), Some(known)) => slots.on_hello(link, hello, known, now),
             (message, _) => slots.on_message(link, message, now),

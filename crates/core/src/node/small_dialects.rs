@@ -57,7 +57,7 @@ impl DialectHandler<'_> {
         let (sender, message) = line.read();
         if link.is_outbound() {
             self.on_anonymous_peer_answer(link, now);
-            let remark = "it speaks version 1.0, which has no loans".to_owned();
+            let remark = "the peer uses protocol version 1.0, which has no loans".to_owned();
             return self.registry.set_description(link, sender.label, Some(remark));
         }
         let answer = match message {
@@ -123,7 +123,10 @@ impl DialectHandler<'_> {
             return Err(("connection_already_bound", "this connection belongs to another worker; open a new one"));
         }
         if self.farm.is_borrowed(id).is_some() || self.loans.as_ref().is_some_and(|it| it.has_lent_native(id)) {
-            return Err(("duplicate_identity", "a worker with this id is here; try again when it is offline"));
+            return Err((
+                "duplicate_identity",
+                "a worker with this id is already registered; try again when it is offline",
+            ));
         }
         if !self.farm.enrol(link, host, (id.clone(), label.to_owned()), None, None, now) {
             return Err(("unavailable", "this master has too many workers; try again later"));
@@ -133,7 +136,7 @@ impl DialectHandler<'_> {
     }
 
     pub(super) fn on_offline(&mut self, link: LinkId, now: Time) {
-        self.unregister(link, "it has sent no heartbeat for 15 s", now);
+        self.unregister(link, "the worker sent no heartbeat for 15 s", now);
         self.outbox.close(link);
     }
 

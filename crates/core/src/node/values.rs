@@ -252,7 +252,7 @@ impl ValueClients {
         } else if value.is_none() && (is_piece || ttl.is_some()) {
             return bad("`DELETE` takes no `TTL_MS`, `OFFSET` or `MORE`");
         } else if offset != bytes.len() as u64 {
-            return bad(&format!("`OFFSET` is {offset}, but {} bytes have come on this connection", bytes.len()));
+            return bad(&format!("`OFFSET` is {offset}, but {} bytes were received on this connection", bytes.len()));
         } else if bytes.len() + piece.len() > MAX_VALUE_BYTES {
             return bad("the value is longer than 1 MiB");
         }

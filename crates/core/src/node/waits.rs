@@ -73,7 +73,8 @@ impl<'a> WaitExplainer<'a> {
         let mut others = masters_offering(self.registry, service);
         let mut clauses = Vec::from_iter(self.why_slots_lent(ready_queue).map(|clause| (Cause::Other, clause)));
         if JobClassId::new(ready_queue.number).scope() == PlacementScope::LocalOnly {
-            let clause = "it stays on workers of this master, because its attempts elsewhere gave no usable result";
+            let clause =
+                "the job stays on workers of this master, because its attempts elsewhere gave no usable result";
             clauses.push((Cause::Other, clause.to_owned()));
             return clauses;
         }

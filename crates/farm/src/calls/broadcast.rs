@@ -80,7 +80,7 @@ impl CallRouter {
         now: Time,
     ) {
         if self.broadcasts.len() >= MAX_BROADCASTS {
-            let detail = format!("{MAX_BROADCASTS} broadcasts are under way; nothing was called, try again later");
+            let detail = format!("{MAX_BROADCASTS} broadcasts are in progress; nothing was called, try again later");
             return self.out.error(reply, ErrorAnswer::new("BROADCAST", ErrorCode::Busy, detail));
         }
         let answer = BroadcastAnswer { omitted: 0, reason: request.ignored.clone(), results: Vec::new() };

@@ -225,7 +225,7 @@ impl CallRouter {
         now: Time,
     ) -> Option<CallKey> {
         if self.pending.len() >= MAX_CALLS {
-            let detail = format!("{MAX_CALLS} calls are under way; try again later");
+            let detail = format!("{MAX_CALLS} calls are in progress; try again later");
             self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::Busy, detail));
             return None;
         }

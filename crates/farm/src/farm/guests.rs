@@ -115,7 +115,7 @@ impl Farm {
     /// The reason why a worker has no core for sandboxed guests, or `None` if it has one.
     pub fn why_no_core(&self, worker: &ServerId) -> Option<&'static str> {
         let worker = self.get(worker).filter(|worker| worker.why_not_lendable().is_none())?;
-        (worker.free_cores() == Some(0)).then_some("its owner's programs leave no core free")
+        (worker.free_cores() == Some(0)).then_some("its owner's programs are using all cores")
     }
 
     /// Whether no lendable worker has a free core for sandboxed guests.

@@ -208,7 +208,10 @@ impl Farm {
             }
             (None, Some(attempt)) => {
                 // Send no ACK, because the sender would then discard the result.
-                let text = format!("a sender without an id has finished {}: ignored", describe_attempt(&attempt));
+                let text = format!(
+                    "ignored the result of {}, because its sender gave no worker id",
+                    describe_attempt(&attempt)
+                );
                 self.out.log_limited(LogLevel::Warn, "STATUS of a sender without an id", text);
                 self.out.push(FarmEffect::Unanswered { reply });
             }

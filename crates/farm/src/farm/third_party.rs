@@ -76,7 +76,7 @@ impl Farm {
         self.advance(now);
         let here = self.worker_on(reply.link).or_else(|| self.pushed_move_on(reply.link)).cloned();
         let Some(id) = id.or(here) else {
-            let text = "TASK REQUEST of a worker without an id: NO_TASK";
+            let text = "a worker asked for a task without giving its id; answered NO_TASK";
             self.out.log_limited(LogLevel::Info, text, text.to_owned());
             return self.out.answer(reply, Body::NoTask);
         };
@@ -139,7 +139,7 @@ impl Farm {
                 let kind = WorkerKind::ThirdParty(ThirdPartyState::new(self.now));
                 let borrowed = owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
                 let Some(key) = self.join(id.clone(), name, owner, host, kind) else {
-                    let text = format!("this master has too many workers: NO_TASK to {id} at {host}");
+                    let text = format!("this master has too many workers; answered NO_TASK to {id} at {host}");
                     self.out.log_limited(LogLevel::Debug, "workers refused because this master has too many", text);
                     return None;
                 };

@@ -116,7 +116,7 @@ fn validate_spec(name: &AppName, spec: &Spec) -> Result<(), String> {
     } else if !spec.health.iter().all(is_path) {
         "HEALTH: expected a path such as /health".to_owned()
     } else if spec.input.as_ref().is_some_and(|set| !set.starts_with(APP_SET_PREFIX) || AppName::new(set).is_none()) {
-        format!("INPUT: expected the name of a set that begins with {APP_SET_PREFIX}")
+        format!("INPUT: expected the name of a file set that begins with {APP_SET_PREFIX}")
     } else if size > MAX_SPEC_BYTES {
         format!("the command and its environment have {size} bytes; expected at most {MAX_SPEC_BYTES}")
     } else {

@@ -89,7 +89,7 @@ impl IncidentTracker {
             }
             tracked.counts.moves += 1;
             let why = match fences.contains(&old.fence) {
-                false => "the lease on the old worker ended".to_owned(),
+                false => "the old worker no longer holds the instance".to_owned(),
                 true if old.revision != instance.revision => format!("revision {} takes over", instance.revision),
                 true => "the old instance is being replaced".to_owned(),
             };

@@ -332,7 +332,7 @@ impl RaftEngine {
         self.require_leader()?;
         validate_change(&change, self.current_members(), self.me)?;
         if self.raw.raft.has_pending_conf() || !self.raw.raft.apply_to_current_term() {
-            return Err(RaftRefusal::TryLater("another change of voters may be in progress"));
+            return Err(RaftRefusal::TryLater("another change of the voting masters may be in progress"));
         }
         let conf_change = to_conf_change(&change);
         self.append_proposal(LedgerItem::Change(change), |raw| raw.propose_conf_change(Vec::new(), conf_change))
@@ -546,7 +546,7 @@ impl RaftEngine {
         self.stash.insert((index, term), item);
         if propose(&mut self.raw).is_err() {
             self.stash.clear();
-            return Err(RaftRefusal::TryLater("too many proposals are pending"));
+            return Err(RaftRefusal::TryLater("too many changes to the cluster state are pending"));
         }
         self.take_ready_all();
         self.stash.clear();

@@ -265,7 +265,7 @@ pub(super) fn invalid_sets(sets: &VoterSets) -> Option<String> {
 pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId) -> Result<(), RaftRefusal> {
     let VoterChange { add_voters, add_learners, remove } = change;
     if !sets.voters_outgoing.is_empty() {
-        return Err(RaftRefusal::TryLater("another change of voters is in progress"));
+        return Err(RaftRefusal::TryLater("another change of the voting masters is in progress"));
     }
     let mut named = SortedSet::new();
     for id in add_voters.iter().chain(add_learners).chain(remove) {

@@ -103,13 +103,13 @@ impl ConsensusGroup {
                 let lease = self.client_lease(lease.clone());
                 let holder = lease.holder.as_deref().unwrap_or("nobody");
                 let detail = format!(
-                    "the lease has ended for this holder; `{}` is now held by `{holder}` with fence {}",
+                    "the lock expired or was released; `{}` is now held by `{holder}` with fence {}",
                     lease.name, lease.fence
                 );
                 (ErrorCode::Over, detail)
             }
             LedgerRefusal::GrantEnded { lease: None } => {
-                (ErrorCode::Over, "the lease has ended for this holder, and nobody holds it now".to_owned())
+                (ErrorCode::Over, "the lock expired or was released, and nobody holds it now".to_owned())
             }
             LedgerRefusal::Claimed { tick } => {
                 (ErrorCode::Claimed, format!("the scheduled run at tick {tick} was already claimed"))

@@ -99,7 +99,8 @@ impl ConsensusGroup {
     pub fn set_wall_clock(&mut self, unix: Duration, now: Time) {
         let is_plausible = (MIN_PLAUSIBLE_TIME..MAX_PLAUSIBLE_TIME).contains(&unix);
         if !is_plausible && !self.wall.warned {
-            let text = "the clock of this machine is wrong by years; until it is set, a new group may grant smaller fencing numbers than the one \
+            let text = "the clock of this machine is wrong by years; until it is set, a new group may grant smaller \
+                        fencing tokens for locks than the one \
                         before";
             self.out.log(LogLevel::Warn, text.to_owned());
         }
@@ -157,7 +158,7 @@ impl ConsensusGroup {
         match self.active.as_ref().and_then(|active| active.older_member()) {
             None => Ok(()),
             Some(older) => Err(format!(
-                "{} runs version 0.1, which cannot reset a tick: update it first, or use another lease name",
+                "{} runs version 0.1, which cannot reset a schedule; update it first, or use another schedule name",
                 self.member_label(older)
             )),
         }

@@ -75,7 +75,7 @@ impl AgreementConfig {
     pub fn check(&self) -> Result<(), ConfigError> {
         check_range("expect", self.expect.unwrap_or(1) as usize, 1..=mutirao_wire::MAX_VOTERS, "1 to 5 masters")?;
         check_range("election", self.election, Duration::from_millis(20)..=Duration::from_secs(60), "20 ms to 60 s")?;
-        let expected = format!("5 ms to a third of the election time-out of {:?}", self.election);
+        let expected = format!("5 ms to a third of the election timeout of {:?}", self.election);
         check_range("group-heartbeat", self.heartbeat, Duration::from_millis(5)..=self.election / 3, &expected)
     }
 }

@@ -51,7 +51,7 @@ impl ConsensusGroup {
             format!("That group has no leader, so {name} must join this one; its log has the command")
         } else {
             format!(
-                "Neither has a leader. If the missing members never come back, begin on one of the two nodes, here \
+                "Neither group has a leader. If the missing members never come back, begin on one of the two nodes, here \
                  with `mutirao member recover --confirm {own}{here}`; the other then shows how to join it"
             )
         };

@@ -67,7 +67,7 @@ impl ConsensusGroup {
     /// Executes, forwards, queues or refuses a request.
     pub(super) fn dispatch(&mut self, pending: PendingRequest, now: Time) {
         if pending.sender_gone {
-            return self.refuse(&pending, ErrorCode::Held, "the client that requested the lease disconnected");
+            return self.refuse(&pending, ErrorCode::Held, "the client that requested the lock disconnected");
         }
         match &pending.body {
             Body::Settings(query) if query.local && query.value.is_none() => {
@@ -165,7 +165,7 @@ impl ConsensusGroup {
             && !pending.may_have_executed
             && self.exceeds_lease_quota(name)
         {
-            let detail = format!("clients hold {MAX_CLIENT_LEASES} leases, which is the limit; try again later");
+            let detail = format!("clients hold {MAX_CLIENT_LEASES} locks, which is the limit; try again later");
             return self.refuse(&pending, ErrorCode::Busy, &detail);
         }
         let Some(active) = &mut self.active else { return };
@@ -201,8 +201,9 @@ impl ConsensusGroup {
                         if !confirmed {
                             return self.confirm_leadership(pending, now);
                         }
-                        let detail =
-                            format!("`{holder}` does not hold the lease `{name}`, and fence {fence} has expired");
+                        let detail = format!(
+                            "`{holder}` does not hold the lock `{name}`, and its fencing token {fence} has expired"
+                        );
                         return self.refuse(&pending, ErrorCode::Over, &detail);
                     }
                     LeaseAction::Release { fence, .. } => {
@@ -283,7 +284,7 @@ impl ConsensusGroup {
     /// Creates the command that removes a member, or the reason why it cannot be removed.
     fn removal_command(&self, server_id: &ServerId, force: bool) -> Result<Command, (ErrorCode, String)> {
         let Some(active) = &self.active else {
-            return Err((ErrorCode::NoGroup, "there is no group".to_owned()));
+            return Err((ErrorCode::NoGroup, "this node is not in a consensus group".to_owned()));
         };
         // A server that lost its state may briefly have several Raft ids. Remove the unreachable one first.
         let numbers: Vec<_> = active.named(server_id).collect();
@@ -433,7 +434,7 @@ impl ConsensusGroup {
     fn cancel(&mut self, reply: Reply, name: &str, now: Time) {
         if let Some(id) = &reply.id {
             if let Some(pending) = self.requests.cancel(reply.link, id) {
-                self.refuse(&pending, ErrorCode::Held, "the client that requested the lease disconnected");
+                self.refuse(&pending, ErrorCode::Held, "the client that requested the lock disconnected");
             } else if let Some(index) = self.requests.grant_of(name, reply.link, id) {
                 self.revoke_undelivered(name, index, now);
             }
@@ -484,7 +485,7 @@ impl ConsensusGroup {
                         TickClaim::TooFarAhead(detail) => (ErrorCode::BadField, detail),
                         _ => (
                             ErrorCode::Busy,
-                            "the leader's clock changed during the request; claim the tick again".to_owned(),
+                            "the leader's clock changed during the request; request the scheduled run again".to_owned(),
                         ),
                     }
                 }
@@ -493,7 +494,7 @@ impl ConsensusGroup {
                     // A free lease stays in the ledger if it has a claimed tick.
                     match self.ledger().lease(name).filter(|lease| lease.holder.is_some()) {
                         Some(lease) => self.explain(&LedgerRefusal::Held(lease)),
-                        None => (ErrorCode::Busy, "the lease has just become free; try again".to_owned()),
+                        None => (ErrorCode::Busy, "the lock has just become free; try again".to_owned()),
                     }
                 }
             };

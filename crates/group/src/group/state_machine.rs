@@ -262,7 +262,7 @@ impl ConsensusGroup {
             return Some(format!("cannot write to disk: {reason}"));
         }
         if let Some((_, since)) = self.pending_writes.front().filter(|(_, since)| *since + SLOW_WRITE <= now) {
-            return Some(format!("the disk is slow: a write has been under way for {} s", Seconds(now.since(*since))));
+            return Some(format!("the disk is slow: a write has been pending for {} s", Seconds(now.since(*since))));
         }
         let active = self.active.as_ref().filter(|active| active.is_leader())?;
         let last = active.engine.view().last;
@@ -715,7 +715,7 @@ impl ConsensusGroup {
         format!(
             "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, and \
              the group continues. If they never come back: `mutirao member recover --to {here}` lets this node continue \
-             without them, with its settings, leases and jobs{exercise}",
+             without them, with its settings, locks and jobs{exercise}",
             missing.len(),
             who.join(", "),
             needed.saturating_sub(reachable),

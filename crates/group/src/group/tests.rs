@@ -340,7 +340,7 @@ fn a_slow_disk_is_reported_to_waiting_clients() {
         _ => None,
     });
     let refused = refused.expect("nothing was stored, so nothing is committed");
-    assert!(refused.detail.contains("the disk is slow: a write has been under way for"), "{}", refused.detail);
+    assert!(refused.detail.contains("the disk is slow: a write has been pending for"), "{}", refused.detail);
 }
 
 #[test]

@@ -190,7 +190,7 @@ impl ConsensusGroup {
             Ok((index, _)) => active.pending_change = Some(index),
             Err(RaftRefusal::NotLeader | RaftRefusal::TryLater(_)) => {}
             Err(RaftRefusal::Invalid(why)) => {
-                self.out.log(LogLevel::Warn, format!("a change of voters was rejected: {why}"))
+                self.out.log(LogLevel::Warn, format!("a change of the voting masters was rejected: {why}"))
             }
         }
     }

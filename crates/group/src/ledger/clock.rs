@@ -51,10 +51,10 @@ pub(crate) enum RenewError {
     #[error("this node is not the leader")]
     NotLeader,
     /// The grant has ended. The holder must stop.
-    #[error("the lease has ended for this holder")]
+    #[error("the lock expired or was released")]
     GrantEnded,
     /// The lease had expired before the renewal was confirmed, and is about to end. The holder must stop.
-    #[error("the lease has expired for this holder")]
+    #[error("the lock has expired")]
     Expiring,
 }
 

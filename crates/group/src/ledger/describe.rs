@@ -104,7 +104,7 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
             format!("lease `{}` expires unless it was renewed after entry {fence}", short(name))
         }
         Command::Tick { name, fence, tick, back } => {
-            let back = if *back { ", although a wrong clock has claimed a later one" } else { "" };
+            let back = if *back { ", although a machine with a wrong clock claimed a later one" } else { "" };
             format!("tick {tick} of lease `{}`, granted by entry {fence}, is claimed{back}", short(name))
         }
         Command::Adopt { workers } => {

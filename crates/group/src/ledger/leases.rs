@@ -96,7 +96,7 @@ impl LeaseTable {
             }
             Some(_) => Ok(()),
             None if self.0.len() >= MAX_LEASES && self.oldest_free().is_none() => Err(LedgerRefusal::Full(format!(
-                "the group has reached its limit of {MAX_LEASES} leases, and all are held"
+                "the group has reached its limit of {MAX_LEASES} locks, and all are held"
             ))),
             None => Ok(()),
         }
@@ -228,10 +228,10 @@ impl LeaseTable {
                 return wrong("expected a holder or a claimed tick");
             }
             if !(1..=state.updated_index).contains(&state.fence) || state.updated_index > index {
-                return wrong("expected `FENCE` <= `HEARD` <= `INDEX` of the ledger");
+                return wrong("expected `FENCE` <= `HEARD` <= `INDEX` of the cluster state");
             }
             if state.fence_offset > ahead {
-                return wrong("expected at most the `AHEAD` of the ledger");
+                return wrong("expected at most the `AHEAD` of the cluster state");
             }
             if !(LEASE_TTL.0..=LEASE_TTL.1).contains(&state.ttl) {
                 return wrong("expected a valid `TTL_MS`");

@@ -255,12 +255,12 @@ impl CourseProtocol {
         if let Err(why) = result {
             let outcome = if self.sends_if_store_fails {
                 self.held.drain(..).for_each(|(_, effect)| self.out.push(effect));
-                "this worker continues without storing them"
+                "this worker continues without storing its loans"
             } else {
                 "loan messages are delayed until storing succeeds"
             };
-            let text = format!("the loans of 2026/2 cannot be stored: {why}; {outcome}");
-            self.out.log_limited(LogLevel::Warn, "failures to store the loans of 2026/2", text);
+            let text = format!("the loans of protocol 2026/2 cannot be stored: {why}; {outcome}");
+            self.out.log_limited(LogLevel::Warn, "failures to store the loans of protocol 2026/2", text);
             self.store_at = now + STORE_RETRY_DELAY;
             return self.schedule_check(now);
         }

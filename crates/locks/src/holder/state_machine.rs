@@ -341,7 +341,7 @@ impl LockCandidate {
         if let Some(planner) = &mut held.planner {
             planner.on_claimed(tick, now.unix.as_secs());
         }
-        self.print(format!("skipping the run at tick {tick}, which was claimed by another holder"));
+        self.print(format!("skipping the run at tick {tick}, which another process already claimed"));
     }
 
     fn start(&mut self, tick: Option<u64>, now: ClockPair) {

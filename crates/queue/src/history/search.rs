@@ -143,7 +143,7 @@ impl HistorySearches {
         now: Time,
     ) {
         if self.pending.len() >= MAX_SEARCHES {
-            let detail = format!("{MAX_SEARCHES} searches are under way; try again later");
+            let detail = format!("{MAX_SEARCHES} searches are in progress; try again later");
             return self.out.error(reply, ErrorAnswer::new("HISTORY", ErrorCode::Busy, detail));
         }
         self.count += 1;

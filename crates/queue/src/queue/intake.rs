@@ -232,7 +232,9 @@ impl Queue {
         let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
         let open = self.table.unfinished();
         if open >= max_jobs {
-            return full(format!("the queue is full: {open} jobs wait or run, and --max-jobs is {max_jobs}"));
+            return full(format!(
+                "the queue is full: {open} jobs are waiting or running, and --max-jobs is {max_jobs}"
+            ));
         }
         let key = submit.key.as_ref().map_or(0, String::len);
         let name_bytes = name_bytes_of(&submit.service, &submit.method);
@@ -248,7 +250,7 @@ impl Queue {
         {
             let kinds = if needs.is_large() { "methods or different needs" } else { "methods" };
             return full(format!(
-                "the queue is full: jobs of {MAX_READY_QUEUES} {kinds} wait or run, which is the limit"
+                "the queue is full: jobs of {MAX_READY_QUEUES} {kinds} are waiting or running, which is the limit"
             ));
         }
         Ok(())

@@ -638,7 +638,7 @@ impl Job {
             JobState::Running(run) if self.is_exclusive() => format!(
                 "will run alone on worker {} once the other jobs there finish, because {}",
                 run.worker,
-                if self.oom_retry().is_some() { "memory ran out" } else { "a worker went down while running it" }
+                if self.oom_retry().is_some() { "memory ran out" } else { "a worker went down while running the job" }
             ),
             JobState::Running(run) => format!("on worker {} for {} s", run.worker, Seconds(now.since(run.started))),
             JobState::Delayed if self.attempt == 0 => {

@@ -88,13 +88,13 @@ impl Queue {
         let full = |detail: String| Err(refusal(JobTask::Kick, ErrorCode::QueueFull, detail));
         if self.table.unfinished() >= self.config.max_jobs {
             return full(format!(
-                "the queue is full: {} jobs wait or run, as many as --max-jobs allows",
+                "the queue is full: {} jobs are waiting or running, as many as --max-jobs allows",
                 self.config.max_jobs
             ));
         }
         if !self.ready_queues.has_capacity(class) {
             return full(format!(
-                "the queue is full: jobs of {MAX_READY_QUEUES} methods wait or run, which is the limit"
+                "the queue is full: jobs of {MAX_READY_QUEUES} methods are waiting or running, which is the limit"
             ));
         }
         Ok(())

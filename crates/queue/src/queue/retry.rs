@@ -138,7 +138,7 @@ impl Queue {
 fn check_files(set: &str, submit: &Submit) -> Result<(), ErrorAnswer> {
     let has_dir = CommandSummary::of(&submit.params).specifies_dir;
     let detail = if is_optional(set) {
-        "`FILES` begins with _; expected a set with inputs"
+        "`FILES` begins with _; expected the name of an input file set"
     } else if has_dir && is_shell(&submit.service, &submit.method) {
         "the command runs in a directory of its worker and reads the files there, so it takes no new inputs"
     } else {

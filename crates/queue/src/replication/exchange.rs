@@ -148,7 +148,7 @@ impl Replicator {
             partner.advance(*number, SyncStage::Pushing, SyncStage::Dirty);
         }
         if let (id, Err(why)) = (id.clone(), result) {
-            self.on_refusal(&id, format!("its files cannot be copied: {why}"));
+            self.on_refusal(&id, format!("the job's files cannot be copied: {why}"));
         }
     }
 
@@ -159,7 +159,7 @@ impl Replicator {
         let Some(in_flight) = partner.in_flight.take() else { return };
         let (answer, refusal) = match answer {
             Some(Body::CopyAnswer(answer)) if answer.master == *id => (Some(answer.clone()), answer.refused),
-            Some(Body::CopyAnswer(_)) => (None, Some("another master has its address now".to_owned())),
+            Some(Body::CopyAnswer(_)) => (None, Some("the address now belongs to another master".to_owned())),
             Some(Body::Error(error)) if !error.retry => (None, Some(error.detail)),
             _ => (None, None),
         };
@@ -244,7 +244,10 @@ impl Replicator {
         if was_lost && !partner.jobs.is_empty() {
             self.out.log(
                 LogLevel::Info,
-                format!("master {id} is back; comparing {} with it", counted(partner.jobs.len() as u64, "job")),
+                format!(
+                    "master {id} is back; synchronising the copies of {}",
+                    counted(partner.jobs.len() as u64, "job")
+                ),
             );
         }
     }
@@ -259,7 +262,7 @@ impl Replicator {
         } else if known.is_some_and(|partner| seq < partner.remote_seq) {
             return self.answer(reply, &master, Err("a later request has arrived already"));
         } else if known.is_none() && self.partners.len() >= 2 * MAX_MEMBERS {
-            return self.answer(reply, &master, Err("it shares jobs with too many masters"));
+            return self.answer(reply, &master, Err("that master already replicates jobs with too many others"));
         }
         self.partner(&master, &address).address = address.clone();
         self.mark_alive(&master, session, knows_revisions);
@@ -344,7 +347,9 @@ impl Replicator {
             match is_stored(&incoming.jobs, queue) {
                 Ok(false) => _ = self.incoming.insert(id, incoming),
                 Ok(true) => self.answer(incoming.reply, &id, Ok(incoming.fields)),
-                Err(why) => self.answer(incoming.reply, &id, Err(&format!("it cannot write to its disk: {why}"))),
+                Err(why) => {
+                    self.answer(incoming.reply, &id, Err(&format!("that master cannot write to its disk: {why}")))
+                }
             }
         }
     }

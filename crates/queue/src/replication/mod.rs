@@ -44,7 +44,8 @@ use super::queue::{AttemptParity, Queue};
 const REVIEW_BATCH_SIZE: usize = 2000;
 
 /// The error when no other master is new enough to store a job's replica.
-const ONLY_OLDER_MASTERS: &str = "the other masters have an older version, which would ignore some of its options";
+const ONLY_OLDER_MASTERS: &str =
+    "the other masters have an older version, which would ignore some of the job's options";
 
 /// Requests from [`Replicator`] to the node.
 #[derive(Debug)]
@@ -178,7 +179,7 @@ impl Replicator {
         }
         let taken = job.primary.as_ref().map(|id| format!("it was taken over from master {id}; ")).unwrap_or_default();
         Some(match (self.live_primary(job), self.usable_backup(job)) {
-            (Some(id), _) => format!("it is a copy of a job of master {id}"),
+            (Some(id), _) => format!("this is a copy of a job of master {id}"),
             (_, Some(id)) if self.partners[id].is_synced(number) => format!("{taken}master {id} has a copy"),
             (_, Some(id)) => format!("{taken}{BEING_COPIED} to master {id}"),
             _ => format!(

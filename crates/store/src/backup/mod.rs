@@ -78,7 +78,7 @@ fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Resul
     let mut sum = Hasher::new();
     let mut is_in_lab = false;
     for entry in entries {
-        let entry = entry.map_err(|error| invalid(&format!("the backup is damaged or cut short: {error}")))?;
+        let entry = entry.map_err(|error| invalid(&format!("the backup is damaged or truncated: {error}")))?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         if name == CHECKSUM {
             let stated = io::read_to_string(entry.take(MAX_METADATA_BYTES)).unwrap_or_default();

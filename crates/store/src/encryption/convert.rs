@@ -195,7 +195,7 @@ fn check_convertible(dir: &Path) -> io::Result<u64> {
     match files::free_bytes(dir).filter(|free| *free < bytes) {
         Some(free) => {
             let what =
-                format!("the disk has no room for a copy: at least {bytes} bytes are needed, and {free} are free");
+                format!("not enough disk space for a copy: at least {bytes} bytes are needed, and {free} are free");
             Err(io::Error::new(io::ErrorKind::StorageFull, what))
         }
         None => Ok(bytes),

@@ -74,7 +74,7 @@ impl fmt::Debug for SealKey {
 #[non_exhaustive]
 pub enum SealError {
     /// The data is encrypted, and no key was given. Nothing was changed.
-    #[error("key missing: {} is sealed with key {needed}; give it with --seal-key-file. Nothing was changed", file.display())]
+    #[error("key missing: {} is encrypted with key {needed}; give it with --seal-key-file. Nothing was changed", file.display())]
     NoKey {
         /// The path of the keyring.
         file: PathBuf,
@@ -83,7 +83,7 @@ pub enum SealError {
     },
     /// The data is encrypted with another key. Nothing was changed.
     #[error(
-        "wrong key: {} is sealed with key {needed}, and --seal-key-file has key {given}; give the right one, or put it \
+        "wrong key: {} is encrypted with key {needed}, and --seal-key-file has key {given}; give the right one, or put it \
          into the directory FILE.accepted to change to the new one. Nothing was changed", file.display()
     )]
     WrongKey {

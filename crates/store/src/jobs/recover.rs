@@ -113,7 +113,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
             content.add(segment, at, frame)
         })?;
         if found.end != end {
-            return Err(damaged(segment, found.end as usize, "a stored batch is damaged"));
+            return Err(damaged(segment, found.end as usize, "a stored batch of records is damaged"));
         }
         if found.batch.checked_add(1) != Some(next.first_batch) {
             let last = found.batch;

@@ -72,7 +72,7 @@ impl<D: LogDisk, T: Fn(StoreNote)> LogBackend<Ticket, Box<JobWrite>> for JobThre
         }
         self.pending_failure.as_ref()?;
         if let Err(reason) = self.log.finalise_failure() {
-            log::debug!("jobs: cannot begin a new segment after a failed write: {reason}; retrying");
+            log::debug!("jobs: cannot start a new log file after a failed write: {reason}; retrying");
             return Some(RETRY_DELAY);
         }
         self.pending_failure.take().into_iter().for_each(&self.notify);

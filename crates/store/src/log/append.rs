@@ -116,7 +116,9 @@ impl<D: LogDisk> Appender<D> {
     /// The number of the next file.
     pub(crate) fn next_file(&self) -> Result<u32, DiskError> {
         let none_left = || {
-            self.disk.error_context("create a file after", self.file)(io::Error::other("file numbers are exhausted"))
+            self.disk.error_context("create a file after", self.file)(io::Error::other(
+                "the log has run out of file numbers",
+            ))
         };
         self.file.checked_add(1).ok_or_else(none_left)
     }

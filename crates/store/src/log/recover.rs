@@ -46,16 +46,16 @@ pub(crate) fn read_newest<F: LogFormat>(
         for (offset, frame) in F::find(rest) {
             if frame.synced > end.batch {
                 let proof = format!("batch {} at byte {} {}", frame.batch, at + offset, F::PROOF_TEXT);
-                return Err(damaged::<F>(disk, file, at, &format!("a stored batch is damaged; {proof}")));
+                return Err(damaged::<F>(disk, file, at, &format!("a stored batch of records is damaged; {proof}")));
             }
             later += 1;
         }
         let more = if later > 0 { format!(", with {later} batches after it") } else { String::new() };
-        let what = format!("removed a batch that a crash left incomplete{more}, {} bytes", last + 1);
+        let what = format!("removed a batch of records that a crash left incomplete{more}, {} bytes", last + 1);
         torn = Some(format!("{}: at byte {at}: {what}", disk.path(file).display()));
     }
     if claimed > end.batch {
-        return Err(damaged::<F>(disk, file, at, "the file's last batch refers to later batches"));
+        return Err(damaged::<F>(disk, file, at, "the file's last batch of records refers to later ones"));
     }
     let unconfirmed = frames.iter().find(|(batch, _)| *batch > claimed).map_or(end.end, |(_, at)| *at);
     Ok(NewestFile { file, end, size: bytes.len() as u64, unconfirmed, torn })
@@ -94,7 +94,8 @@ pub(crate) fn read_first<'a, F: LogFormat>(
     file: u32,
     bytes: &'a [u8],
 ) -> Result<(Cow<'a, [u8]>, BatchBoundary), StateError> {
-    let first = F::parse(bytes).ok_or_else(|| damaged::<F>(disk, file, 0, "the file's first batch is damaged"))?;
+    let first =
+        F::parse(bytes).ok_or_else(|| damaged::<F>(disk, file, 0, "the file's first batch of records is damaged"))?;
     let records = first.decrypt::<F>(disk.cipher(), file).map_err(|what| damaged::<F>(disk, file, 0, &what))?;
     Ok((records, BatchBoundary { batch: first.batch, end: first.size() as u64 }))
 }

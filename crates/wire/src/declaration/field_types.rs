@@ -72,7 +72,7 @@ texts! {
         Schema::Text("^[!-~]{1,64}$", "3fa9c1d2-7-1");
     ServiceName, SERVICE_FORM, ServiceName::new, Schema::Text("^[A-Za-z0-9_-]{1,64}$", "sleep");
     Role, "master or worker", |text| Role::parse(&text),
-        Schema::Words(&[("master", "Owns a farm and serves clients."), ("worker", "Works for a master.")]);
+        Schema::Words(&[("master", "Schedules jobs and serves clients."), ("worker", "Works for a master.")]);
 }
 
 values! {

@@ -708,7 +708,7 @@ impl Edge {
 
     fn refuse_too_slow(&mut self, out: &mut Vec<u8>) -> Decoded {
         let seconds = LINE_DEADLINE.as_secs();
-        let detail = format!("the line was not ended within {seconds} s of its first byte; the connection is closed");
+        let detail = format!("the line had no newline within {seconds} s of its first byte; the connection is closed");
         self.refuse(ErrorCode::LineTooSlow, detail, CloseReason::LineTooSlow, out)
     }
 

@@ -67,11 +67,11 @@ impl DialectHandler<'_> {
                 let loan_id = loan.loan_id;
                 let stored = self.course.state();
                 let why = if !self.is_target(&loan) {
-                    "its offer names another target_master"
+                    "the lender's offer names another target_master"
                 } else if !self.load.report().saturated {
-                    "its offer came when it was no longer needed"
+                    "the lender's offer came when it was no longer needed"
                 } else if stored.borrowed(loan_id).is_some() || !CourseLoanRecord::has_capacity(&stored.borrowed) {
-                    "its loan_id is not new, or too many loans are open"
+                    "the offer reuses a loan_id, or too many loans are open"
                 } else {
                     self.record_borrowed((*loan).clone(), LoanState::Offered);
                     return self.confirm_offer(&loan, Some(token), 1);
@@ -158,7 +158,7 @@ impl DialectHandler<'_> {
         }
         let Some((token, loans)) = token.zip(self.loans.as_mut()) else { return };
         if !state.is_open() {
-            return loans.on_failed(token, "its offer ended before it was confirmed", now);
+            return loans.on_failed(token, "the lender's offer ended before it was confirmed", now);
         }
         let workers = vec![OfferedWorker { worker: record.worker(), address: None, terms: None }];
         let master = Some(record.loan.home_master.party.server_id());
@@ -310,7 +310,7 @@ impl DialectHandler<'_> {
             if is_here {
                 self.course.missing_since.remove(&loan_id);
             } else if *self.course.missing_since.entry(loan_id).or_insert(now) + ABSENCE_TIMEOUT <= now {
-                let text = format!("abandoned loan {loan_id}: its worker has not been here for ten minutes");
+                let text = format!("abandoned loan {loan_id}: its worker has not been connected for ten minutes");
                 self.outbox.log(LogLevel::Warn, text);
                 self.set_borrowed_state(loan_id, LoanState::Unknown, now);
                 continue;

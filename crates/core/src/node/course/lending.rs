@@ -47,7 +47,10 @@ impl DialectHandler<'_> {
         } else if !self.may_connect(&address, link) {
             let from =
                 self.outbox.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()).unwrap_or_default();
-            let detail = format!("requester_master has the host {}, but calls from {from}; announce that", target.host);
+            let detail = format!(
+                "requester_master has the host {}, but connects from {from}; announce that address",
+                target.host
+            );
             return Payload::error("identity_conflict", &detail);
         }
         if let Some(known) = self.course.settings.master_named(&target.party.node_label).cloned() {

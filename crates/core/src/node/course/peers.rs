@@ -90,7 +90,7 @@ impl DialectHandler<'_> {
                 Some(format!("it is {party} ({}), but the manifest has {listed}", party.node_id))
             }
             (error, _) if was_known && error.is_error("identity_conflict") => Some(format!(
-                "it refuses this master; its list of peers must have exactly {}",
+                "the peer refuses this master; its list of peers must have exactly {}",
                 self.own_master(&local_address)
             )),
             (Payload::Error { error_message, .. }, _) if was_known => {

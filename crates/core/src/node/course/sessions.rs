@@ -79,7 +79,7 @@ impl DialectHandler<'_> {
                 return None;
             }
             Some((_, offer)) if at_home > known => {
-                self.end_offer(offer.loan_id, LoanState::Cancelled, "the worker has a newer epoch", now);
+                self.end_offer(offer.loan_id, LoanState::Cancelled, "the worker has a newer assignment_epoch", now);
             }
             _ => {}
         }

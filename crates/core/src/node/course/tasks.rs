@@ -173,7 +173,7 @@ impl DialectHandler<'_> {
             .and_then(|it| it["sum"].as_u64())
             .filter(|_| reported.status.eq_ignore_ascii_case("ok"));
         let why = match sum {
-            Some(sum) => format!("its sum {sum} is wrong"),
+            Some(sum) => format!("the worker's sum {sum} is wrong"),
             None => {
                 format!(
                     "the worker sent no sum: {}",

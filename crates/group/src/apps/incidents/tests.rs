@@ -118,7 +118,7 @@ fn a_move_is_a_new_lease_on_another_worker_and_only_the_leader_reports_it() {
     member.lead(2);
     assert!(member.reported().is_empty());
     let third = member.instance('a', "9/c");
-    assert_eq!(member.reported(), ["web.0 moves from b to c: the lease on the old worker ended"]);
+    assert_eq!(member.reported(), ["web.0 moves from b to c: the old worker no longer holds the instance"]);
     // A new lease on the same worker after its restart is not a move.
     member.release('a', third);
     member.instance('a', "10/c");

@@ -278,7 +278,7 @@ impl SlotLoans {
         let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.as_mut()) else { return false };
         match known {
             Some(true) => _ = listed.insert(attempt),
-            Some(false) => self.send_stop(id, worker, attempt, "the attempt runs elsewhere".to_owned(), now),
+            Some(false) => self.send_stop(id, worker, attempt, "the job is running on another worker".to_owned(), now),
             None => self.links.out.notice(SlotNotice::Claim { lender: id.clone(), worker, name, attempt }),
         }
         true

@@ -49,7 +49,8 @@ impl SlotLoans {
                 _ => None,
             }
         };
-        let explain = |lender: &LenderState| Some(format!("{} cannot help: it {}", lender.partner.name, why(lender)?));
+        let explain =
+            |lender: &LenderState| Some(format!("{} cannot run these jobs: it {}", lender.partner.name, why(lender)?));
         self.borrowing.lenders.values().filter_map(explain).collect()
     }
 }

@@ -174,7 +174,7 @@ impl SlotLoans {
         for (address, grant, last_error) in self.links.neighbours() {
             if all.iter().all(|(_, it)| !it.is_outbound || it.address.as_ref() != Some(address)) {
                 let reason = last_error
-                    .unwrap_or("it has not answered yet")
+                    .unwrap_or("that master has not answered yet")
                     .trim_start_matches(&format!("{address}: "))
                     .to_owned();
                 let view =

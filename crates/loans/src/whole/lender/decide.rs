@@ -201,7 +201,7 @@ pub(crate) fn why_unlendable(candidate: &LendCandidate, services: &[ServiceName]
         return Some("busy".to_owned());
     }
     if !services.is_empty() && !services.iter().any(|name| candidate.services.contains(name)) {
-        return Some("it offers none of the services that are needed".to_owned());
+        return Some("the worker offers none of the required services".to_owned());
     }
     None
 }
@@ -329,6 +329,6 @@ mod tests {
         assert_eq!(clause(promised).as_deref(), Some("promised to another master"));
         assert_eq!(clause(LendCandidate { idle: false, ..candidate() }).as_deref(), Some("busy"));
         let other = clause(LendCandidate { services: Vec::new(), ..candidate() });
-        assert_eq!(other.as_deref(), Some("it offers none of the services that are needed"));
+        assert_eq!(other.as_deref(), Some("the worker offers none of the required services"));
     }
 }

@@ -360,7 +360,7 @@ impl WorkerLoans {
                             format_seconds(self.ctx.config.match_timeout)
                         )
                     }
-                    false => format!("the worker did not arrive at {} before its lease ran out", loan.name),
+                    false => format!("the worker did not arrive at {} before its lease expired", loan.name),
                 };
                 self.cancel_move(worker, &reason, now);
             }

@@ -300,9 +300,9 @@ impl<'q> BatchReader<'q> {
             format!("this master has no job or batch `{text}`; cancel this job if that dependency is lost")
         } else if self.named_job(name).is_some() {
             // Clients find the end of an unquoted `--after $(mutirao submit ...)` by the word "ended", here and below.
-            format!("job {name} has not ended")
+            format!("job {name} has not finished")
         } else {
-            let state = if *may_fail { "have ended" } else { "have successfully ended" };
+            let state = if *may_fail { "have finished" } else { "have succeeded" };
             format!("{} of the {} jobs of batch `{text}` {state}", progress.ok, progress.jobs)
         };
         Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")))

@@ -127,7 +127,7 @@ fn a_full_queue_names_the_limit_that_was_reached() {
     harness.submit(Submit { delay: SECOND, ..job("query") });
     let error = harness.submit_refused(job("query"));
     assert_eq!((error.code, error.retry), (ErrorCode::QueueFull, true));
-    assert_eq!(error.detail, "the queue is full: 2 jobs wait or run, and --max-jobs is 2");
+    assert_eq!(error.detail, "the queue is full: 2 jobs are waiting or running, and --max-jobs is 2");
     let assignment = harness.start(first, "W1");
     assert_eq!(harness.submit_refused(job("query")).code, ErrorCode::QueueFull);
     harness.finish(&assignment.attempt, "W1", done());

@@ -54,7 +54,7 @@ codec! {
     /// The leader, flattened into the message as fields whose keys begin with `LEADER`.
     LeaderFields for Option<Member> {
         schema(Schema::Optional(&Schema::Flat(&[
-            field("LEADER", ServerId::SCHEMA, "The id of the leader. Absent if the speaker knows of none."),
+            field("LEADER", ServerId::SCHEMA, "The id of the leader. Absent if the sender knows of none."),
             field("LEADER_RAFT_ID", RaftId::SCHEMA, ""),
             field("LEADER_NAME", NAME_SCHEMA, ""),
             field("LEADER_ADDRESS", Address::SCHEMA, ""),
