@@ -35,8 +35,8 @@ pub fn exported_function_name(variable: &str) -> Option<&str> {
     name.strip_suffix("%%").or(name.strip_suffix("()"))
 }
 
-/// Computes a variable's entry in `TerminalSnapshot::settings`. Environment modules are compared by their effect on
-/// the search paths, because a lab stores only that.
+/// Computes a variable's entry in `TerminalSnapshot::settings`. Environment modules (`module load`) are compared by
+/// their effect on the search paths, because a lab stores only that effect.
 pub fn setting_checksum(name: &str, value_of: &dyn Fn(&str) -> Option<OsString>) -> u32 {
     if name == "LANG" {
         // `LANG` is compared only for the sort order, which other variables may override, and which is the same in all

@@ -1,5 +1,7 @@
 //! The stored form of jobs and of the group's state: the contract between core and store.
 //!
+//! A *boot* is one start of a master. Boots are numbered.
+//!
 //! A job is stored as one [`StoredJob`], followed by state updates. The store keeps only the latest state of each job,
 //! and treats both as opaque.
 

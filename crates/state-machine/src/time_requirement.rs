@@ -1,4 +1,6 @@
 //! Decides which jobs may start on a worker with a time limit, such as one in a Slurm allocation.
+//!
+//! A *lost run* is an attempt that a worker's time limit interrupted.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ const MAX_OUTLASTED: u32 = 2;
 pub struct TimeRequirement {
     /// The time limit that the user set, rounded up. 0 if there is none, or if the job has a checkpoint.
     pub limit: Duration,
-    /// The longest run that the job has lost: [`TimeLimitLosses::longest`].
+    /// The longest time that the job has run before a worker's time limit interrupted it: [`TimeLimitLosses::longest`].
     pub lost: Duration,
     /// The typical duration of jobs in the same batch. 0 if unknown, or if the job has a checkpoint.
     pub usual: Duration,
@@ -45,7 +47,7 @@ impl TimeRequirement {
         TimeRequirement { limit: Duration::from_secs(seconds), ..TimeRequirement::default() }
     }
 
-    /// Updates the requirement with the runs that the job has lost.
+    /// Updates the requirement with the job's attempts that workers' time limits have interrupted.
     #[must_use]
     #[inline]
     pub fn after_losses(self, losses: Option<TimeLimitLosses>) -> TimeRequirement {

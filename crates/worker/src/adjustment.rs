@@ -1,4 +1,7 @@
 //! Settings that a machine's owner can change while its worker runs.
+//!
+//! A *run* is one execution of a job or call on this node. A *welcome* is a native master's answer to a native worker's
+//! ALIVE.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! The worker's side of protocol generation 2026/2, with a master that is its owner or its borrower.
 //!
+//! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
+//! be recognised.
+//!
 //! ```text
 //!   get_loan_status, if the master's identity is unknown
 //!   register_worker or register_temporary_worker ──> task_request ── task_assignment ──> task_result ── task_ack ─┐
@@ -420,7 +423,8 @@ impl WorkerMachine {
 
     fn on_registration_refused(&mut self, request: &Payload, refusal: &Payload, now: Time) {
         if let Payload::Register { assignment_epoch, loan_id, .. } = *request {
-            // A worker that lost its state may have missed some loans. At home, its epoch is always even.
+            // A worker that lost its state may have missed some loans, so it guesses its epoch. It tries the next even
+            // number, because the epoch is always even at home.
             let is_behind = refusal.is_error("stale_epoch") || (loan_id.is_some() && refusal.is_error("invalid_state"));
             self.course.epoch_guesses += 1;
             if is_behind && !self.course.epoch_guesses.is_multiple_of(MAX_EPOCH_GUESSES) {

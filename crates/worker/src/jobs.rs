@@ -1,6 +1,8 @@
 //! The work that a worker holds: attempts that are running or not yet acknowledged, calls, and a third-party master's
 //! single task.
 //!
+//! A *run* is one execution of a job or call on this node. Here, a *task* is a piece of work from a third-party master.
+//!
 //! ```text
 //!             accept                 finished                  on_ack
 //!   (nothing) ────> Running(run id) ──────────> Done(STATUS) ───────────────> (nothing)
@@ -67,7 +69,8 @@ impl RunReport {
         let has_cause = !self.status.ok && self.status.attempt.is_some();
         let body = Body::WorkerStatus(Box::new(self.status));
         if matches!(self.cause, Cause::TimeUp | Cause::Outlasted) {
-            // A master of an earlier release would count the attempt as failed if it did not know the cause.
+            // Send `HandedBack` as the main cause. A master of an earlier release does not know the exact one, and
+            // would count the attempt as failed.
             return body.with_cause(CauseCodes { exact: Some(self.cause), ..Cause::HandedBack.into() });
         }
         if has_cause { body.with_cause(self.cause) } else { body }

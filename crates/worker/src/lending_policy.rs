@@ -1,6 +1,9 @@
 //! The lending policy of the machine's owner. The worker enforces it itself, so it holds while the master is
 //! unreachable.
 //!
+//! A *run* is one execution of a job or call on this node. To *hand back* a job is to stop it and let its master
+//! requeue it.
+//!
 //! A *guest* is a job that the master has marked as one, or any job while the worker is lent whole. While lending is
 //! blocked, the worker refuses guests, tells its master why, and leaves any borrower.
 //!
@@ -151,7 +154,7 @@ impl WorkerMachine {
         if !self.lending_block.as_ref().is_some_and(|lending_block| lending_block.evicts) {
             return;
         }
-        // A borrower gets the message text for a move, which all releases recognise.
+        // Tell a borrower that the worker is moving, because masters of all releases recognise that text.
         let (cause, why) =
             if self.is_at_borrower() { (Cause::HandedBack, MOVING) } else { (Cause::NoGuests, NO_GUESTS) };
         for run in Vec::from_iter(self.covered_runs()) {

@@ -1,4 +1,7 @@
 //! The state of a worker's session with its chosen master, and of the link to it.
+//!
+//! A *welcome* is a native master's answer to a native worker's ALIVE. A third-party master *pushes* a task if it sends
+//! one without being asked.
 
 use std::collections::VecDeque;
 use std::time::Duration;

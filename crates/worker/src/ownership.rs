@@ -1,6 +1,9 @@
 //! Tracks which master a worker belongs to (its *owner* or home master) and which it currently works for, along with
 //! its loan and the highest epoch it has seen.
 //!
+//! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
+//! be recognised. A *welcome* is a native master's answer to a native worker's ALIVE.
+//!
 //! ```text
 //!   home ── owner's REDIRECT with a higher epoch ──> moving ──> at the borrower, on a lease ───┐
 //!    ^                                               (running jobs finish first)               │

@@ -1,5 +1,9 @@
 //! Handles workers that connect, ask for work or leave. Decides whether each is borrowed, orphaned or returning from a
 //! loan, and notifies the loans state machine before the farm answers it.
+//!
+//! An *orphan* is a worker that serves a master other than its owner without a loan. A worker's *epoch* is a version
+//! number that rises as the worker is moved between masters, so that stale messages can be recognised. A *welcome* is a
+//! native master's answer to a native worker's ALIVE.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,8 +18,8 @@ use mutirao_wire::{
 
 use super::subjects::Arrivals;
 
-/// The maximum delay of a registration, which is buffered briefly before it is forwarded. It is stale if the worker has
-/// sent a message on another link within this time.
+/// How old a worker's registration can be when it gets here, because its session buffers it briefly. The registration
+/// is stale if the worker has sent a message on another link within this time.
 const MAX_REGISTRATION_AGE: Duration = REGISTER_WAIT.saturating_mul(4);
 
 /// A worker that is waiting for its answer. The loans state machine knows of it, but the farm may not yet.
@@ -42,7 +46,7 @@ struct ArrivalStatus {
     terms: Option<Terms>,
     /// Whether the worker is here under a loan, whose terms it must be sent.
     is_borrowed: bool,
-    /// Whether the loans' effects must be carried out before the worker is answered.
+    /// Whether the effects of the loans state machine must be carried out before the worker is answered.
     waits_for_loans: bool,
 }
 
@@ -107,8 +111,8 @@ impl Arrivals<'_> {
 
     /// The owner of a third-party worker, or `None` if it is this master's own. `claimed` is the owner that it names.
     fn owner_of(&self, worker: &ServerId, claimed: Option<String>, link: LinkId, now: Time) -> Option<String> {
-        // Some programs always name their current master, and some name nobody. A worker promised by a lender counts as
-        // borrowed regardless.
+        // Some programs always claim their current master as their owner, and some claim none. A worker promised by a
+        // lender counts as borrowed regardless.
         claimed.filter(|owner| !self.directory().refers_to_self(owner, link)).or_else(|| {
             let lender = self.loans.as_ref()?.lender_of(worker, self.farm.local_since(worker), now)?;
             Some(lender.to_string())

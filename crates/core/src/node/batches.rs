@@ -22,7 +22,7 @@ const MAX_WAITING: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct BatchSyncState {
-    /// The pending answers to changes, each with the ticket of the queue write that it waits for.
+    /// The pending answers to BATCH changes, each with the ticket of the queue write that it waits for.
     waiting: VecDeque<(Ticket, Reply, BatchAnswer)>,
     /// The sequence number of the last processed change to the shared values.
     last_read: u64,

@@ -1,5 +1,7 @@
 //! Access control for the `shell` service, which runs arbitrary commands as the node's OS user.
 //!
+//! Here, a *command* is a job or call of `shell`. A *welcome* is a native master's answer to a native worker's ALIVE.
+//!
 //! An unauthenticated node that is reachable from other machines does not offer `shell`, and must not expose it through
 //! another node either:
 //!
@@ -34,7 +36,7 @@ pub(super) struct ExecPolicy {
 
 impl NodeOutbox {
     /// Refuses work that arrives on an outbound connection. A node that serves only its own machine still connects to
-    /// others, and they must not gain access that way.
+    /// remote peers, which must not be able to run work here through those connections.
     pub(super) fn refuse_work(&mut self, link: LinkId, id: Option<RequestId>, body: &Body) {
         let task = body.task();
         let detail = format!("{task} is accepted only on a connection that the client has opened");

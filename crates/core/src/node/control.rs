@@ -1,5 +1,7 @@
 //! Handles CONTROL requests, with which an operator drains, resumes or releases a node, or asks whether it can be
 //! switched off. A refused request changes nothing.
+//!
+//! A *drain mark* is the shared value that records that an operator has drained a node.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;

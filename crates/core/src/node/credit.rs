@@ -1,6 +1,8 @@
 //! Maintains the lending credit account: adds loans of whole workers, schedules saving, and answers `LOANS` with
 //! `TOTALS`.
 //!
+//! *Lending credit* is the slot time lent to and borrowed from each other master.
+//!
 //! The account itself belongs to the slot-lending state machine, which counts lent and borrowed slots on its own.
 
 use std::time::Duration;

@@ -18,7 +18,7 @@ pub(super) const POLICY: RequestPolicy =
     RequestPolicy { owner: LinkOwner::Calls, shares_connections: false, timeout: None };
 
 impl<'a> ClusterMembers<'a> {
-    /// The profile of a live master that is known only through gossip. `None` for any other master.
+    /// The self-description of a live master that is known only through gossip. `None` for any other master.
     pub(super) fn distant(self, master: &ServerId) -> Option<&'a Profile> {
         let is_monitored = self.registry.rows_of(master).any(|row| row.status != Status::Unknown);
         let is_other = *master != self.own.identity.server_id;

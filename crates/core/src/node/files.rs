@@ -95,7 +95,7 @@ impl JobHandler<'_> {
             }
             FileEvent::AwaitsSpace => self.files.full_until = now + DISK_FULL_TTL,
             FileEvent::AwaitsCheckpoint => {
-                // Prevent a takeover, because any other worker would have to wait for the checkpoint too.
+                // Keep other workers from taking the job over, because they would have to wait for the checkpoint too.
                 self.queue.on_fetched(attempt);
                 return self.queue.on_assignment_sent(attempt, now);
             }

@@ -1,5 +1,7 @@
 //! Connects the gossip protocol to the node: joining a cluster, answering gossip requests, and keeping this master's
 //! profile up to date.
+//!
+//! A *profile* is the description of itself that a master spreads through gossip.
 
 use mutirao_peers::gossip;
 use mutirao_peers::gossip::Gossip;

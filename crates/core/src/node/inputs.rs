@@ -1,5 +1,5 @@
-//! Routes the inputs and outputs that `interface` adds to the published ones: gossip datagrams, app processes, files,
-//! and persisted state other than jobs.
+//! Implements the inputs and outputs that `CoreInput` and `CoreOutput` add to the library's `Input` and `Output`:
+//! gossip datagrams, app processes, files, and persisted state other than jobs.
 
 use std::net::SocketAddr;
 use std::time::Duration;

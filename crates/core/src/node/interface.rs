@@ -1,5 +1,7 @@
 //! The entry point to the core: [`Core`] and its input and output types.
 //!
+//! A *run* is one execution of a job or call on this node.
+//!
 //! [`Input`] and [`Output`] are part of the published API and cannot gain variants, so [`CoreInput`] and [`CoreOutput`]
 //! wrap and extend them. These are moved for every message, so large variants are boxed.
 
@@ -278,7 +280,7 @@ impl Core {
             CoreInput::WebServers(servers) => self.node.announce_servers(servers, now),
             CoreInput::ValuesStored(result) => {
                 self.node.on_values_stored(&result, now);
-                // Settle again, so that changes which waited for this batch form the next one.
+                // Settle again, so that the value changes that were waiting for this write are written next.
                 self.settle(now);
             }
             CoreInput::WatcherWritable(link) => self.send_change(link, now),

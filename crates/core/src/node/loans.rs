@@ -1,5 +1,8 @@
 //! Connects the whole-worker loans state machine to the node, passing it requests from other masters and updates from
 //! the ledger.
+//!
+//! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
+//! be recognised.
 
 use std::time::Duration;
 

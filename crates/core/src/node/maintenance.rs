@@ -1,5 +1,8 @@
 //! Graceful handover. A master *retires* when it is drained or asked to stop, and gives up its duties in this order:
 //!
+//! An *orphan* is a worker that serves a master other than its owner without a loan. A *drain mark* is the shared value
+//! that records that an operator has drained a node.
+//!
 //! ```text
 //!   immediately                   no new jobs, no new loans; leadership is transferred; lent workers are recalled
 //!   no queued job can run here    borrowed workers are returned, local workers move to other masters of the group

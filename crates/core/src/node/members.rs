@@ -1,6 +1,8 @@
 //! Merges the peers that this node monitors by heartbeat and the members known through gossip into one list, in which
 //! each change produces one event.
 //!
+//! Here, a *member* is a master that takes part in gossip, whether or not it is in this master's consensus group.
+//!
 //! With up to [`FULL_MESH_LIMIT`], heartbeats determine a peer's status, and gossip only adds the masters that get
 //! none. In larger clusters gossip determines it, and members get no regular heartbeats.
 
@@ -57,8 +59,9 @@ impl<'a> ClusterMembers<'a> {
                 entry.reason = self.reason_for(member, now);
             }
         }
-        // A registry row counts once its first connection attempt has an outcome, unless that is a failure which gossip
-        // explains. If several nodes have used one address, only the latest is shown.
+        // A peer from the registry is listed once its first connection attempt has an outcome, unless the attempt
+        // failed and gossip says that the node is gone. If several nodes have used one address, only the latest is
+        // shown.
         let is_gone = |address: &Address| {
             self.other_members().filter(|it| it.profile.address == *address).map(|it| it.state.is_live()).max()
                 == Some(false)

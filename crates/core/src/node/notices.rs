@@ -1,5 +1,7 @@
-//! Handles the notices that concern several subjects. The node's table of state machines names the handlers of all
-//! other notices.
+//! Handles the notices from state machines that need more than one group of handlers (see `subjects`). The table of
+//! state machines in `mod.rs` names the handlers of all other notices.
+//!
+//! A *welcome* is a native master's answer to a native worker's ALIVE.
 
 use mutirao_farm::calls::CallKey;
 use mutirao_farm::farm;
@@ -156,7 +158,7 @@ impl Node {
             && self.farm.is_borrowed(worker) == Some(false)
         {
             let tag = resources.tag.clone().unwrap_or_default();
-            // A worker's permanent departure is never announced, so publish its tag with a TTL.
+            // A worker's permanent departure is never announced, so publish its tag (a display label) with a TTL.
             self.value_requests().publish_tag(worker, &tag, Some(mutirao_wire::shared::MAX_TTL), now);
         }
         // A borrowed worker that sent a registration first reports its slots only now.

@@ -1,5 +1,7 @@
 //! Loan requests that this master sends to other masters and to third-party workers. A request uses the native link to
 //! its receiver if there is one, and otherwise a dedicated connection.
+//!
+//! A *move command* tells a worker to go to another master.
 
 use mutirao_loans::whole::{LoanParty, LoanRequestToken, WorkerLoans};
 use mutirao_state_machine::links::LinkOwner;
@@ -10,7 +12,7 @@ use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, Work
 
 use super::subjects::Lending;
 
-/// These requests have no timeout, because the loans and the farm apply their own.
+/// These requests have no timeout, because the loans state machine and the farm apply their own.
 pub(super) const POLICY: RequestPolicy =
     RequestPolicy { owner: LinkOwner::Worker, shares_connections: false, timeout: None };
 

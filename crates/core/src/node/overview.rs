@@ -1,4 +1,4 @@
-//! Read-only summaries of a node that combine data from several subjects.
+//! Read-only summaries of a node's workers, group, loans and peers, which combine data from several state machines.
 
 use mutirao_group::group::GroupStanding;
 use mutirao_loans::whole::LoanCounts;

@@ -70,8 +70,8 @@ impl JobHandler<'_> {
         self.outbox.reply(reply, Body::JobsAnswer(Box::new(answer)));
     }
 
-    /// Passes the queue shares from the shared values to the queue; call it whenever they have changed. Invalid shares
-    /// are ignored.
+    /// Passes the weights and limits of named queues from the shared values to the job queue, ignoring invalid ones.
+    /// Call it whenever the shared values have changed.
     pub(super) fn read_shares(&mut self) {
         let Some(values) = &self.values else { return };
         let records = values.table().live().range::<str, _>((Bound::Included(SHARE_PREFIX), Bound::Unbounded));

@@ -182,8 +182,8 @@ impl JobHandler<'_> {
         }
     }
 
-    /// Buries a job that has outlasted its worker if no worker will have enough time. Call it after the queue has
-    /// recorded the loss.
+    /// Buries a job that was interrupted by its worker's time limit, if no worker will have enough time for it. Call it
+    /// after the queue has recorded the lost attempt.
     pub(super) fn bury_if_too_long(&mut self, attempt: &Attempt, loss: AttemptLoss, now: Time) {
         if matches!(loss, AttemptLoss::TimeUp { .. }) {
             self.scheduler.sync(self.queue);

@@ -1,5 +1,8 @@
 //! The worker roster: a read-only view of each worker's owner, location, epoch and loan.
 //!
+//! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
+//! be recognised.
+//!
 //! Each fact is stored by the state machine responsible for it, and this module combines them on demand:
 //!
 //! ```text

@@ -22,7 +22,7 @@ use super::worker_side::{not_a_master, release_as_move};
 impl Node {
     pub(super) fn route_message(&mut self, link: LinkId, message: Message, now: Time) {
         let Message { id, mut body } = message;
-        // Facts are only for displays, so they are dropped here.
+        // A message's `Facts` (structured details) are only for display, so they are dropped here.
         let has_details = matches!(body.bare(), Body::HeartbeatAnswer(_)) || !body.facts().is_empty();
         let details = if has_details { body.take_extra() } else { None };
         if let Body::Course(envelope) = body {

@@ -157,7 +157,7 @@ impl Startup {
         self.resources = Some(resources);
     }
 
-    /// Sets the tag that a master publishes. An empty tag removes the one from a previous run.
+    /// Sets the tag (display label) that a master publishes. An empty tag removes the one from before a restart.
     pub fn tag(&mut self, tag: Option<String>) {
         self.tag = tag;
     }

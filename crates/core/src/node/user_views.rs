@@ -41,8 +41,8 @@ impl<'a> CoreView<'a> {
         JobsAnswer { counts, bytes, oldest: None, ..answer }
     }
 
-    /// A page of the queues that `wanted` accepts. It is given each queue's name, and whether the queue is the default
-    /// or has a share.
+    /// A page of the queues that `wanted` accepts. The predicate gets each queue's name, and whether the queue is the
+    /// default or has a configured weight or limit.
     pub fn queues_where(self, query: &NamesQuery, wanted: impl Fn(&ServiceName, bool) -> bool) -> QueuesAnswer {
         self.node().queue.shares().list(query, wanted)
     }

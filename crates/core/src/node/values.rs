@@ -1,5 +1,8 @@
 //! Serves `PUBLISH`, `READ`, `KEYS`, `WATCH` and `REPLICATE`, and connects the shared values with gossip and the disk.
 //!
+//! The node also writes values of its own: *marks*, which record drains and the state of batches, and *tags*, which are
+//! the display labels of nodes.
+//!
 //! Requests on one link take effect in order, so a client can read its own writes without waiting for them to be
 //! acknowledged.
 

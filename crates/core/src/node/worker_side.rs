@@ -1,4 +1,6 @@
 //! Connects the worker state machine to the node, and handles discovery datagrams.
+//!
+//! A *move command* tells a worker to go to another master.
 
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Output};

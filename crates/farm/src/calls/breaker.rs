@@ -1,4 +1,6 @@
 //! A circuit breaker for each instance: one that failed several times in a row is tried last for a while.
+//!
+//! Here, an *instance* is a node that can serve a call: this node, a worker or a peer.
 
 use std::time::Duration;
 

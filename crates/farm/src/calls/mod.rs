@@ -1,6 +1,8 @@
 //! Routes CALL requests, which run a method immediately on one healthy instance. A failed call is retried on another
 //! instance only if that is safe.
 //!
+//! Here, an *instance* is a node that can serve a call: this node, a worker or a peer.
+//!
 //! ```text
 //!   caller ─ CALL ─> router ── dispatch ──> this node, a worker or a peer
 //!                       │  <── result ── returned to the caller

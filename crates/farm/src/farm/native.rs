@@ -1,5 +1,8 @@
 //! The protocol with native workers, which run one job per slot and keep their jobs across reconnections.
 //!
+//! A *welcome* is a native master's answer to a native worker's ALIVE. A worker *claims* an attempt by listing one that
+//! the farm has not assigned to it.
+//!
 //! ```text
 //!   ALIVE on a new link, JOBS [a, b, c]       a is assigned here too   it continues
 //!                                             b is unknown             Claim: kept, or DROP in the welcome
@@ -218,8 +221,8 @@ impl Farm {
         let mut waiting = Vec::new();
         let ordered = if worker.awaits_disk() { None } else { worker.undelivered_move() };
         let down = worker.loss_if_down();
-        // Only a worker that sends this master's id lists its attempts in every ALIVE; others need do so only on a new
-        // link.
+        // A worker whose ALIVE has this master's id as its `ID` lists its attempts every time. Other workers need to
+        // list them only on a new link.
         let lists_always = welcome.reply.id.as_ref().is_some_and(|id| id.as_str() == self.server_id.as_str());
         for (attempt, running) in worker.running.iter_mut().filter(|(attempt, _)| !welcome.jobs.contains(attempt)) {
             match (&running.assignment, welcome.resumed) {

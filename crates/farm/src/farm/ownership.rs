@@ -1,5 +1,8 @@
 //! Worker ownership, and the move commands that send workers to other masters.
 //!
+//! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
+//! be recognised. A *welcome* is a native master's answer to a native worker's ALIVE.
+//!
 //! A move command is kept until the worker's reported epoch shows that it was received, so it survives a dropped
 //! connection.
 

@@ -1,4 +1,7 @@
 //! The farm's state machine: its inputs, and the logic shared by native and third-party workers.
+//!
+//! A *welcome* is a native master's answer to a native worker's ALIVE. A *move command* tells a worker to go to another
+//! master.
 
 use std::net::IpAddr;
 use std::ops::Bound;

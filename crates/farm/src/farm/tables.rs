@@ -1,5 +1,7 @@
 //! The farm's tables: workers by id and by link, and their entries in the service index.
 //!
+//! A *dormant* worker is a third-party one with neither a link nor a job.
+//!
 //! Every change to a worker must end with [`Farm::reindex`], which updates its entries in all tables.
 
 use std::net::IpAddr;

@@ -1,4 +1,8 @@
 //! The farm's record of a single worker, and the properties derived from it.
+//!
+//! A *move command* tells a worker to go to another master. A worker's *epoch* is a version number that rises as the
+//! worker is moved between masters, so that stale messages can be recognised. A job is *pushed* if it is sent to a
+//! third-party worker that has not asked for it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -393,7 +397,7 @@ impl FarmWorker {
         self.link.is_none() && self.third_party().is_some() && !self.has_wanted_attempt()
     }
 
-    /// The facts of this worker's arrival or departure.
+    /// The structured details for the event about this worker's arrival or departure.
     pub(super) fn event_facts(&self) -> Facts {
         self.owner.as_ref().map(|owner| Facts::lent_by(&quote(owner, 64))).unwrap_or_default()
     }

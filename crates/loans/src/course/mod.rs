@@ -1,6 +1,9 @@
 //! A node's support for the course's protocol generation 2026/2: cached answers, request retries, registered workers,
 //! and persistent loans and epochs.
 //!
+//! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
+//! be recognised.
+//!
 //! Nodes are identified by their `node_id`, and loans by their `loan_id`. The message handlers are in `node/course`,
 //! because each also involves the farm, the queue or the loans. The worker side is in `worker/course.rs`.
 //!

@@ -1,5 +1,8 @@
 //! The course protocol's persistent state. These structs define format 1 of `course.json`, so their serialised fields
 //! must not change.
+//!
+//! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
+//! be recognised.
 
 use std::collections::VecDeque;
 

@@ -71,10 +71,12 @@ impl NeighbourGrant {
     pub(super) fn may_lend_for(&self, method: &QualifiedMethod) -> bool {
         match (method.service.as_str(), method.method.as_str()) {
             ("system", "invalidate") => false,
-            // This master could not unwrap the job. A worker of another release might, and find a command in it.
+            // The real method is inside a wrapper that this master could not decode. A worker of another release might
+            // decode it, and run a shell command.
             (WRAPPER_SERVICE, _) => false,
             ("shell", _) if self.sandboxed && self.methods.is_empty() => true,
-            // A command can read the secret of its worker, so the pattern must name `shell`.
+            // A shell command can read the secret of its worker, so a bare `*` is not enough: a pattern in `methods`
+            // must name `shell`.
             ("shell", _) => self.patterns_for(method).any(|pattern| pattern.starts_with("shell.")),
             _ => self.may_borrow_for(method),
         }

@@ -1,5 +1,7 @@
 //! Lending credit: the slot time that this master has lent to and borrowed from each partner.
 //!
+//! A *partner* is a master that this one lends to or borrows from.
+//!
 //! A lent slot counts while a job runs on it. A whole worker counts with all its slots for as long as it is lent,
 //! because the lender cannot use any of them. Each master measures with its own clock, so the two sides' totals differ
 //! slightly.

@@ -1,6 +1,8 @@
 //! The links to other masters (*partners*) for slot lending: connects, exchanges HELLO, sends keepalives and detects
 //! failures.
 //!
+//! A neighbour's *grant* is its permissions on this master.
+//!
 //! A borrower opens a link when it first needs it, and closes it after [`IDLE_TIMEOUT`] without use, so an idle cluster
 //! has none. The two links to a neighbour, one for lending and one for borrowing, are opened by the master that has the
 //! token, and stay open.

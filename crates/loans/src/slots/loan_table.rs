@@ -1,5 +1,8 @@
 //! The user-visible record of slot lending: one loan per worker and partner, its events, and the lending credit.
 //!
+//! A *partner* is a master that this one lends to or borrows from. *Lending credit* is the slot time lent to and
+//! borrowed from each other master.
+//!
 //! A loan starts with the first job, and ends when no job has run for [`LINGER`]. Consecutive jobs therefore form one
 //! loan, although the slot is returned after each. No scheduling decision depends on these records.
 
@@ -194,7 +197,7 @@ impl SlotLoanTable {
         Some((&loan.worker_name, &loan.partner_name))
     }
 
-    /// The facts of the loans on a page.
+    /// The structured details of the slot loans that appear in this page of a `LOANS` answer.
     pub(super) fn facts(&self, page: &[LoanView]) -> Vec<Facts> {
         let all = self.loans.iter().map(|((side, ..), loan)| Facts { of: loan.id().to_string(), ..loan.facts(*side) });
         all.filter(|facts| page.iter().any(|view| view.loan_id.as_str() == facts.of)).collect()

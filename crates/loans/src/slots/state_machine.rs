@@ -1,5 +1,8 @@
 //! The slot lending state machine: its components, and the inputs and queries common to lenders and borrowers.
 //!
+//! A *partner* is a master that this one lends to or borrows from. A neighbour's *grant* is its permissions on this
+//! master.
+//!
 //! The modules `borrower` and `lender` add the role-specific methods.
 
 use std::time::Duration;
@@ -221,7 +224,7 @@ impl SlotLoans {
         }
     }
 
-    /// The facts of the slot loans on a page of `LOANS`.
+    /// The structured details of the slot loans that appear in this page of a `LOANS` answer.
     pub fn loan_facts(&self, page: &[LoanView]) -> Vec<Facts> {
         self.loan_table.facts(page)
     }

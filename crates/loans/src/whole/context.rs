@@ -1,4 +1,7 @@
 //! The state shared by the borrower's and the lender's side: identity, settings, counters and the queue of effects.
+//!
+//! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
+//! be recognised.
 
 use std::time::Duration;
 
@@ -129,7 +132,7 @@ impl LoanContext {
         self.record(about.into(), text, false);
     }
 
-    /// Records a repeatable decision, which replaces the last one about the same subject.
+    /// Records a decision for `WHY` that may recur often. It replaces the last such decision about the same subject.
     pub(super) fn record_repeatable(&mut self, about: impl Into<String>, text: String) {
         self.record(about.into(), text, true);
     }

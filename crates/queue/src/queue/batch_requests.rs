@@ -1,5 +1,7 @@
 //! Carries out BATCH and BATCHES requests, and stores what they change. Even a listing may write to the job log,
 //! because it reviews the versions of the jobs' inputs.
+//!
+//! A *version* identifies the outputs of its dependencies that a job ran with.
 
 use std::collections::BTreeSet;
 

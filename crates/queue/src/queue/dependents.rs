@@ -1,5 +1,8 @@
 //! The transitions of jobs with `AFTER`. [`super::batches`] decides which jobs are blocked, released, cancelled or
 //! pinned, and which version of their inputs they record. This module carries that out.
+//!
+//! A *gate* is where jobs with the same dependencies wait. A *pinned* job is kept past its expiry, because a dependent
+//! job may still need its outputs.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! Removes finished jobs that exceed the age, count or size limits. If no results are kept, a job is removed as soon as
 //! its result has been delivered.
+//!
+//! A *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be
+//! restored.
 
 use std::time::Duration;
 

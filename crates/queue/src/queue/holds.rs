@@ -111,8 +111,8 @@ impl HeldJobs {
         let attempt = job.attempt;
         job.mark_uncounted(attempt);
         job.is_unconfirmed = true;
-        // The other master's attempts are stored without a worker. So is attempt 1, but a replica never starts that
-        // one.
+        // Decide whether this master started the attempt. Attempts of the job's replication partner are stored without
+        // a worker. So is attempt 1, but that one is never started from a replica.
         let is_own = !worker.is_empty() || attempt == 1 && !job.is_replica();
         job.resumable = is_own || !job.has_replicated_files();
         if !self.duration.is_zero() {

@@ -1,4 +1,7 @@
 //! Adds jobs to the queue, either on submission or when restoring them from disk after a restart.
+//!
+//! A *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be
+//! restored.
 
 use std::sync::Arc;
 

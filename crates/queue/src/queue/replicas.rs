@@ -1,5 +1,7 @@
 //! Queue operations on replicated jobs. The `replication` state machine decides when to apply them.
 //!
+//! A job's *primary* is the master that sends its replica, and its *backup* is the master that stores the replica.
+//!
 //! A replica is an ordinary job that keeps the id from its primary. It is *parked* while another master is responsible
 //! for it: it counts as DELAYED, and is not assigned to a worker.
 //!

@@ -1,4 +1,7 @@
 //! Describes jobs to clients and to the rest of the node. `list` and `timeline` add the paged listings.
+//!
+//! A *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be
+//! restored.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

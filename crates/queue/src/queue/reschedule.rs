@@ -43,8 +43,8 @@ impl Job {
 
 impl Queue {
     fn can_reschedule(&self, number: JobNumber, job: &Job) -> bool {
-        // For a replicated job that was retried with changes, the two masters compare its limits, and would stop the
-        // attempt if they differed.
+        // A replicated job that was retried with changes cannot be rescheduled: its two masters compare its limits, and
+        // would stop the attempt if the limits differed.
         let is_compared = job.is_replicated() && job.first_attempt() > 0;
         !matches!(job.state, JobState::Accepting | JobState::Ended(_))
             && !is_compared
@@ -118,7 +118,7 @@ impl Queue {
         let needs = Needs::for_job(&submit, Some(&stored.options));
         let time = self.time_requirement(timeout, &submit.params, Some(&stored));
         let known = self.classes.find(&submit.service, &submit.method, Some(&stored.options), &needs, time);
-        // The second half of the ready queues is subject to per-user quotas, which only submissions check.
+        // Use only half of `MAX_READY_QUEUES`. Beyond that, per-user quotas apply, and only submissions check them.
         if self.ready_queues.remaining_capacity(known).is_some_and(|free| free <= MAX_READY_QUEUES / 2) {
             let detail = "too many unfinished jobs have different resource requirements to update more of them now; \
                 repeat the update";

@@ -1,5 +1,8 @@
 //! The retention policy: which finished jobs are kept, and for how long.
 //!
+//! A *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be
+//! restored. A result is *fetched* once a client has received its outputs.
+//!
 //! - Ordinary finished jobs: at most `keep_results`, for at most `keep_for`.
 //! - Buried jobs, which a user may want to retry: at most the larger of `max_jobs` and `keep_results`, for ten times
 //!   `keep_for`.

@@ -92,7 +92,7 @@ impl Queue {
         let mut options = job.options().cloned().unwrap_or_default();
         options.needs = revision.needs;
         options.tree = revision.tree;
-        // The identity covers the old inputs, so drop it if they change.
+        // The job's `IDENTITY` is a fingerprint that includes the old inputs, so drop it if they change.
         options.identity.take_if(|_| options.files != revision.files);
         if options.files != revision.files
             && let Some(replaced) = std::mem::replace(&mut options.files, revision.files)

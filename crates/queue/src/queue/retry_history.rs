@@ -1,5 +1,7 @@
 //! A job's record of failures that were not clearly its own fault, and the transitions that follow from them. The
 //! scheduler decides which transition applies. The record is not persisted, and ends with the job.
+//!
+//! A failure is *undecided* until the scheduler has attributed it to the job or to the worker.
 
 use std::time::Duration;
 

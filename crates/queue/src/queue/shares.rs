@@ -133,8 +133,8 @@ impl<'a> QueueShares<'a> {
         self.table.subtotals.named[JobStatus::Queued as usize] > 0 || self.settings.contains_key(&None)
     }
 
-    /// A page of the queues that `wanted` accepts. It is given each queue's name, and whether the queue is the default
-    /// or has a share.
+    /// A page of the queues that `wanted` accepts. The predicate gets each queue's name, and whether the queue is the
+    /// default or has a configured weight or limit.
     pub fn list(self, query: &NamesQuery, wanted: impl Fn(&ServiceName, bool) -> bool) -> QueuesAnswer {
         let is_configured =
             |name: &ServiceName| named(name).is_none() || self.settings.contains_key(&named(name).cloned());

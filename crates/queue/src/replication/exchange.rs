@@ -1,5 +1,8 @@
 //! Sends and receives `COPY` requests, which replicate jobs. A request is answered once the receiver has persisted all
 //! its jobs.
+//!
+//! A *partner* is another master that shares jobs with this one. A job's *primary* is the master that sends its
+//! replica, and its *backup* is the master that stores the replica. A *parked* job is not scheduled here.
 
 use std::time::Duration;
 

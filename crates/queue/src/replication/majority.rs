@@ -1,5 +1,7 @@
 //! The majority rule for replicated jobs, in groups of three or more masters.
 //!
+//! A job's *primary* is the master that sends its replica, and its *backup* is the master that stores the replica.
+//!
 //! A master without contact with a majority may be partitioned off, in which case the others take over its jobs. It
 //! therefore *holds* all replicated jobs, whoever their primary is: it starts none and chooses no new backups. Running
 //! attempts continue.
@@ -51,7 +53,8 @@ impl Replicator {
         }
     }
 
-    /// Parks all replicated jobs immediately, because reviews are batched and no job may start before its review.
+    /// Makes all replicated jobs unschedulable immediately. `Replicator::review` reaches only some of them per step,
+    /// and the others must not start meanwhile.
     fn park_all(&self, queue: &mut Queue) {
         self.jobs.keys().for_each(|number| queue.park(*number, None));
     }

@@ -440,7 +440,7 @@ impl StateMachine for Replicator {
             let is_lost = !partner.is_lost && partner.last_seen + self.timeout <= now;
             partner.is_lost |= is_lost;
             if is_lost && !partner.jobs.is_empty() {
-                // The new session tells the partner that its jobs may have been started here.
+                // A new session number tells the partner that its jobs may have been started here.
                 self.seq += 1;
                 partner.session = self.seq;
                 let taken =

@@ -232,7 +232,7 @@ impl DialectHandler<'_> {
         None
     }
 
-    /// Notifies the loans that a borrowed worker has joined the farm.
+    /// Notifies the loans state machine that a borrowed worker has joined the farm.
     pub(super) fn on_borrowed_joined(&mut self, record: &CourseLoanRecord, now: Time) {
         let Some(loans) = &mut self.loans else { return };
         let loan = &record.loan;

@@ -104,7 +104,7 @@ impl DialectHandler<'_> {
         record
     }
 
-    /// Registers an offer with the loans, and starts the timer for the rest of its reservation.
+    /// Registers an offer with the loans state machine, and starts the timer for the offer's expiry.
     fn hold_offer(&mut self, record: &CourseLoanRecord, now: Time) {
         let Master { party, .. } = &record.loan.target_master;
         let worker = record.worker();

@@ -161,7 +161,7 @@ impl Node {
     fn admit(&mut self, admission: Option<AcceptedRegistration>, now: Time) {
         let Some(admission) = admission else { return };
         if self.dialects().end_old_sessions(&admission, now) {
-            // The loans must learn that the old session has ended before the new one begins.
+            // The loans state machine must learn that the worker's old session has ended before the new one begins.
             self.run_follow_ups(now);
             self.carry_out_farm(now);
         }

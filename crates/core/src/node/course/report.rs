@@ -71,7 +71,8 @@ impl DialectHandler<'_> {
             "workers_unavailable": here.away + lost,
             "thresholds": {
                 "saturation_threshold": saturation,
-                // The course releases workers at the threshold, whereas this node does so below `--release`.
+                // Subtract one: the course protocol releases workers at its threshold, but this node only below
+                // `--release`.
                 "release_threshold": config.release.min(saturation).saturating_sub(1),
                 "stable_samples": config.hold.as_secs() + 1,
                 "monitor_interval_ms": 1000,

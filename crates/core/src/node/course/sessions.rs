@@ -1,5 +1,7 @@
 //! Sessions of course protocol workers: registration, heartbeats and move commands. A worker stays in the farm for the
 //! lifetime of its connection. Registering on a new connection replaces the old session.
+//!
+//! A *move command* tells a worker to go to another master.
 
 use mutirao_loans::course::{
     CourseLoanRecord, CourseRequester, CourseSession, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, REQUEST_TIMEOUT,

@@ -1,5 +1,7 @@
 //! The borrower side of slot lending: tracks this master's attempts that run on other masters' slots.
 //!
+//! A borrower requests slots with WANT, gets them in an OFFER, starts a job with RUN, and gets its result in ENDED.
+//!
 //! Each such attempt ends in exactly one [`SlotNotice::Finished`], [`SlotNotice::Unfit`] or [`SlotNotice::Lost`],
 //! unless the node has called [`SlotLoans::cancel_attempt`] first. The module `wants` decides what to request from
 //! lenders, and `explain` describes that to users.
@@ -511,7 +513,8 @@ impl SlotLoans {
             SlotMessage::Run { worker, received: session.stored, is_alone: gate.must_run_alone, needs, user, order },
             now,
         );
-        // A WANT may have been sent meanwhile, and the lender subtracts this RUN from it.
+        // Recompute the demand: a WANT sent while this RUN was waiting no longer counted the job, yet the lender
+        // subtracts the RUN from that count.
         self.shortage.on_queue_changed(true);
         self.needs_flush = true;
     }

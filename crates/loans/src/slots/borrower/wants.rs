@@ -1,5 +1,7 @@
 //! Decides which slots a master with waiting jobs requests, and from which masters.
 //!
+//! WANT is the message that requests slots, and RUN the one that starts a job on an offered slot.
+//!
 //! The master first asks a few others, and doubles their number every [`WIDEN_INTERVAL`] while the shortage lasts, so
 //! that a single job does not make a hundred masters offer a slot each. Neighbours are always asked.
 //!

@@ -42,8 +42,8 @@ impl SlotLoans {
     /// The guests that may be preempted for one of this master's jobs.
     pub(super) fn preemptible_guests(&self) -> impl Iterator<Item = (&GuestKey, &GuestAttempt)> {
         let guests = self.lending.guests.iter();
-        // After a restart, a neighbour has no grant until it reconnects. Its jobs can still be recognised, because only
-        // they have a view.
+        // After a restart, a neighbour looks like a master of this lab until it reconnects. Its guests can still be
+        // recognised, because only neighbours' guests have `view` set.
         guests.filter(|(_, guest)| {
             guest.view.is_some() || !self.is_same_lab(&self.lending.borrowers[&guest.borrower].partner)
         })

@@ -121,7 +121,7 @@ struct BorrowerState {
     /// The number of results acknowledged on the current link.
     confirmed: u64,
     unacked_output: UnackedOutput,
-    /// The turn in which the borrower last got a slot.
+    /// The value of the round-robin counter when the borrower last got a slot.
     last_turn: u64,
     /// Whether the borrower has run a guest since it last held no slots.
     has_run: bool,
@@ -220,7 +220,8 @@ impl SlotLoans {
         borrower.grace_policy = self.grace_policy;
         let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
         let running = guests.map(|((attempt, worker), _)| (attempt, worker, &borrower.shares[worker].worker_name));
-        // In a lab, a listed attempt supersedes its replacement, so a finished one is listed only if it has a result.
+        // In a lab, the borrower stops a job's rerun when the original attempt is listed here. So a finished attempt is
+        // listed only if it has a result.
         let is_listed =
             |ending| self.grace_policy == GracePolicy::Strict || matches!(ending, GuestOutcome::Ok | GuestOutcome::Nok);
         let ended = borrower.results.iter().filter(|(ended, _)| is_listed(ended.ending));
@@ -270,7 +271,8 @@ impl SlotLoans {
             SlotMessage::Want { mut wants, unused, received } => {
                 wants.retain(|want| want.count > 0);
                 wants.truncate(MAX_SLOT_REQUESTS);
-                // New needs start at the lowest existing count, so that they have no turns to catch up on.
+                // A newly requested set of needs starts at the lowest existing count. Starting at zero, it would get
+                // every slot until it had caught up with the others.
                 borrower.slots_by_needs.retain(|needs, _| wants.iter().any(|want| want.needs == *needs));
                 let least = borrower.slots_by_needs.values().copied().min().unwrap_or(0);
                 for want in wants.iter() {

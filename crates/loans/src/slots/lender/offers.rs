@@ -1,5 +1,8 @@
 //! Decides which borrower gets each free slot, and sends the offers.
 //!
+//! A *large* job needs several slots, declared memory or named resources. A *hold* keeps other guests off part of a
+//! worker until such a job fits there.
+//!
 //! An offered slot is reserved until the borrower uses or returns it, which takes one round trip.
 
 use std::cmp::Reverse;

@@ -1,5 +1,7 @@
 //! Decides which borrowed workers are still needed. Each must be able to run some waiting job. With fewer than
 //! `release` jobs pending, only those are kept that can run jobs which this master's own workers cannot.
+//!
+//! `release` is the queue length below which a master stops being saturated (`--release`).
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Borrowed workers: their arrival, the renewal of their leases, and their departure.
+//!
+//! A worker is *promised* from when a lender agrees to send it until it arrives. A *move command* tells a worker to go
+//! to another master.
 
 use std::time::Duration;
 

@@ -1,5 +1,9 @@
 //! The lifecycle of a loan on the lender side: the worker's arrival at the borrower, lease renewals, and the worker's
 //! return.
+//!
+//! A *move command* tells a worker to go to another master. A worker's *epoch* is a version number that rises as the
+//! worker is moved between masters, so that stale messages can be recognised. A *welcome* is a native master's answer
+//! to a native worker's ALIVE.
 
 use std::net::IpAddr;
 use std::time::Duration;

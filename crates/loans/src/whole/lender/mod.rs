@@ -1,5 +1,8 @@
 //! The lender's side: workers of this master that are lent to others.
 //!
+//! A *move command* tells a worker to go to another master. A worker's *epoch* is a version number that rises as the
+//! worker is moved between masters, so that stale messages can be recognised.
+//!
 //! ```text
 //!   Proposed ── agreed, or 1 s ──> Moving ── RENEW, or it has left ──> Active ──> Recalled, Returning
 //!      │ borrower gone, saturated    │ match timeout: CancelMove          │ lease, TIMEOUT      │
@@ -128,7 +131,7 @@ enum LedgerStatus {
     Agreed,
     /// The group has not agreed, and will be asked again.
     RetryDue,
-    /// The node stores this loan itself.
+    /// The loan needs no ledger entry, because the node persists it locally, as in generation 2026/2.
     Unneeded,
 }
 

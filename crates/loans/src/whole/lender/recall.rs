@@ -1,5 +1,7 @@
 //! Recalls lent workers when this master becomes saturated, when it is another borrower's turn, or at an operator's
 //! request.
+//!
+//! A *pending grant* is an accepted loan request that still waits for the group's agreement.
 
 use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::facts::Facts;

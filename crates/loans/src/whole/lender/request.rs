@@ -1,5 +1,8 @@
 //! Handles an incoming loan request: decides on it, seeks the group's agreement, answers the borrower, and then tells
 //! the workers to move.
+//!
+//! A *grant* is an accepted request, with one loan for each of its workers. A worker's *epoch* is a version number that
+//! rises as the worker is moved between masters, so that stale messages can be recognised.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -114,7 +114,8 @@ impl BatchEditor<'_> {
         let (None, Some((started, _))) = (job.version(), job.last_run(SignedTime::at(now))) else {
             return Some((id, self.has_current_outputs(number)?));
         };
-        // A job outside a batch stores no version. The margin covers the rounding of stored times.
+        // A job outside a batch stores no version, so check that its dependencies ended before it started. The margin
+        // of 20 ms covers the rounding of stored times.
         let after = job.after()?;
         let members = Vec::from_iter(after.names.iter().flat_map(|name| self.reader().dependency_jobs(name)));
         let are_older = members.iter().all(|(_, member)| member.since.since(started).as_millis() < 20);

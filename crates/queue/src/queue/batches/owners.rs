@@ -1,4 +1,7 @@
 //! Determines who owns each batch, from its jobs and from the marks set by submitting clients and other masters.
+//!
+//! A *mark* is a shared value that says that a batch is still being submitted, or has jobs on some master. A
+//! *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be restored.
 
 use mutirao_conventions::batch_names::{BatchNameResolver, MAX_LISTED_USERS, full_name, short_name};
 use mutirao_sorted::{SortedMap, SortedSet};

@@ -1,5 +1,8 @@
 //! Per-batch records: a batch's jobs, and which of them are missing or have lost their outputs.
 //!
+//! A *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be
+//! restored.
+//!
 //! A record exists while the batch has a job, a displaced result or a mark. Marks are shared values, passed in by the
 //! node, which say that a batch is still being submitted or has jobs on other masters. The number of expired jobs is
 //! kept in the job log: the first of them stays there as a CANCELLED job whose reason holds the counts. It is written
@@ -31,7 +34,7 @@ pub(super) struct BatchRecord {
     replicas: usize,
     /// How many of `jobs` are not replicated.
     unreplicated: usize,
-    /// The missing parts of the batch, except for `cut` and `is_mixed`, which the subtotals track.
+    /// The missing parts of the batch. The fields `cut` and `is_mixed` are tracked in the module `subtotals` instead.
     pub(super) gaps: Gaps,
     /// The placeholder job in the job log that stores the batch's counts of expired jobs.
     expiry_counter: Option<JobNumber>,

@@ -1,6 +1,8 @@
 //! Determines whether a batch's results were all computed from one version of its dependencies' outputs, and whether
 //! that is the current version.
 //!
+//! A *stamp* is a new value for the version that a job has recorded.
+//!
 //! A batch is *mixed* if successful jobs with the same dependencies ran with different versions. A job whose inputs are
 //! the same in the current version is moved to that version, so changes that it cannot see do not make the batch mixed.
 //! Versions are persisted with the jobs, so a batch stays mixed after its dependencies are gone.
