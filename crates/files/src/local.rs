@@ -1,4 +1,6 @@
 //! Portable functions for hashing, reading and writing local files.
+//!
+//! A file's *stamp* is the metadata by which changes are detected, such as its size and times.
 
 use std::collections::HashMap;
 use std::fs::{self, File};

@@ -42,8 +42,8 @@ impl SupervisorExchange<'_> {
         let read = self.reader.read(&mut input, now, out, |head, body| {
             options = ResponseOptions::from_request(head);
             self.sites.check_origin(head)?;
-            // Guard against DNS rebinding. Such a page has no valid certificate for this port, and its POST carries an
-            // `Origin`.
+            // Guard against DNS rebinding. An attacker's page has no valid certificate for this port, and its POST
+            // carries an `Origin`.
             if !self.encrypted && (head.method != "POST" || head.field("origin").is_some()) {
                 self.sites.check_host(head)?;
             }

@@ -1,5 +1,7 @@
 //! The routes `/store`, `/files`, `/inputs`, `/results` and `/backup`. They validate a request and turn it into a
 //! [`FileRequest`], which the event loop hands to a thread together with the connection.
+//!
+//! A *set* is a file set. A *ticket* is a signed permission to access one set, which nodes present instead of a token.
 
 use std::time::Duration;
 

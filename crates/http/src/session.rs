@@ -342,7 +342,7 @@ impl CurrentRequest {
             return self.check_conditions(head).map(|()| (&ROUTES[number], arguments));
         }
         tokens::authenticate(caller, head, view)?;
-        // Guard against DNS rebinding. Such a page has neither a token nor a certificate for its name.
+        // Guard against DNS rebinding. An attacker's page has neither a token nor a certificate for its host name.
         if !caller.encrypted && matches!(caller.rights, Rights::All | Rights::Open) {
             api.sites.check_host(head)?;
         }

@@ -1,4 +1,5 @@
-//! State of a single run: requests to stop, output and deadline.
+//! The state of a single *run*, which is one execution of a service method for a job or a call: its stop requests,
+//! output and deadline.
 //!
 //! Output is reported with its position, and readers acknowledge it. A run that is [`MAX_UNACKED`] bytes ahead of its
 //! readers blocks, so that no output is lost and memory stays bounded. It resumes when it is told to stop, or when

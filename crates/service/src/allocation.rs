@@ -85,7 +85,7 @@ impl SlurmAllocation {
         let memory = for_each("SLURM_MEM_PER_GPU", gpus.len() as u64)
             .or(for_each("SLURM_MEM_PER_CPU", cores.into()))
             .unwrap_or_else(|| bytes("SLURM_MEM_PER_NODE").unwrap_or_else(all_memory) / u64::from(tasks));
-        // The last task of an array has the id of the whole array.
+        // Name an array task as `ARRAY_TASK`, because the last task's job id also stands for the whole array.
         let task = variable("SLURM_ARRAY_JOB_ID").zip(variable("SLURM_ARRAY_TASK_ID"));
         Some(SlurmAllocation { job: task.map_or(id, |(array, task)| format!("{array}_{task}")), cores, memory, gpus })
     }

@@ -22,7 +22,8 @@ const WINDOWS_PER_PROBE: u32 = 5;
 /// A running transfer that makes no progress for this long stops blocking others.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A local worker that asks this much later than a neighbour no longer takes priority, so the neighbour cannot starve.
+/// Transfers to the master's own workers go before those to neighbours, unless the neighbour asked at least this much
+/// earlier. This keeps neighbours from starving.
 const HEAD_START: Duration = Duration::from_secs(30);
 
 /// A transfer does not wait for another of the same priority whose remaining size is this many times its own.

@@ -19,7 +19,8 @@ use crate::folders::MASTER_SCOPE;
 use crate::grants::to_io_error;
 use crate::{SharedFiles, Transfers};
 
-/// An authorised amendment. Its sets have their stored names.
+/// Permission to replace some inputs of a job. Except in `name`, file sets have the names under which the master stores
+/// them, which may differ from the sender's.
 pub(crate) struct AmendGrant {
     job: JobId,
     /// The set with the newer inputs.
@@ -49,14 +50,15 @@ impl Transfers<'_> {
         let unknown = || io::Error::new(ErrorKind::NotFound, "this master has no such job");
         let (service, method) = view.method_of(&named).filter(|_| is_visible).ok_or_else(unknown)?;
         rights.require_method(service.as_str(), method.as_str()).map_err(to_io_error)?;
-        // Whoever knows the name of the new set can read all inputs of the job.
+        // Check ownership, because the caller learns the new set's name, and can read all of the job's inputs with it.
         if !rights.has_all_methods() && view.owner_of(&named) != rights.owner() {
             return Err(io::Error::new(ErrorKind::PermissionDenied, "only its owner may change the inputs of a job"));
         }
         let options = view.job_options(&job);
         let old_set = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
         let keeps_paths = options.is_some_and(|options| options.row.is_some());
-        // Jobs that share a set also share the new one, but no two share an inherited checkpoint.
+        // Derive the new set's name from the old one's, so that jobs which shared a set still do. A replacement also
+        // inherits a checkpoint, so its set must be unique to the job.
         let mut text = format_stable("% % %", &[&old_set, &keeps_paths, &paths]).0;
         if for_replacement {
             text += job.as_str();

@@ -4,6 +4,8 @@
 //! The client uploads the set to every master that it can reach. Each master keeps the sets that its ledger refers to,
 //! and fetches missing ones from other members. Workers download sets from their own master into their store. Each
 //! instance gets a copy, which survives restarts in place.
+//!
+//! A *ticket* is a signed, expiring permission to access one set.
 
 use std::io::{self, ErrorKind};
 use std::mem;

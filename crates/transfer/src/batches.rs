@@ -41,7 +41,7 @@ impl SharedFiles {
     /// Discards the sets from the object store. Their plain files are deleted by the periodic sweep once no job uses
     /// them.
     fn discard(&self, sets: &HashSet<String>) -> io::Result<()> {
-        // The cached layouts for dependents would keep the outputs pinned in the store.
+        // Drop the cached trees of dependency outputs, which would keep those outputs pinned in the store.
         self.forget_older_than(Duration::ZERO);
         self.store.discard(sets)
     }

@@ -85,7 +85,7 @@ impl mutirao_service::setup::CacheDisk for CacheReclaimer {
     }
 
     fn clear_other_caches(&self) {
-        // No disk has that much space, so this fails after it has deleted all that it can.
+        // Ask for more space than any disk has. The call deletes all that it can, and then fails as expected.
         let _: Option<io::Result<()>> = self.0.upgrade().map(|shared| shared.store.ensure_space(u64::MAX));
     }
 }

@@ -3,6 +3,9 @@
 //! A folder is stored as a record in the object store, inline in its job's result, or as plain files uploaded by curl
 //! or an older release. Each form can be read both as a tree and as plain files, so senders and receivers of all
 //! releases interoperate.
+//!
+//! *Plain files* are stored under their names instead of as hashed objects. A *root* is the hash of a tree's top
+//! directory listing. A *pin* protects objects from eviction.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -121,7 +124,7 @@ impl SharedFiles {
         }
     }
 
-    /// Fails if the set has plain inputs, because the inputs of a set may have only one form.
+    /// Fails if the set's inputs are stored as plain files, because they cannot also be stored as objects.
     pub(crate) fn check_no_plain_inputs(&self, set: &str) -> io::Result<()> {
         if self.sets.has_set(set) && !self.sets.list(set, INPUTS)?.files.is_empty() {
             return Err(mutirao_files::link::HasPlainInputs::error());
@@ -289,7 +292,8 @@ impl SharedFiles {
             let view = transfers.host.view();
             view.after_of(&job).map(|_| mutirao_http::dependencies_of(view, &job, transfers.now))
         })?;
-        // A removed job has no dependencies, and the other jobs with its tag must not get that empty layout.
+        // Fail if the job was removed. It would seem to have no dependencies, and that empty layout would be cached for
+        // all jobs with the same `tag`.
         let found = found.ok_or_else(|| refused("the job has been removed"))?;
         let dependencies = found.map_err(|error| refused(error.detail))?;
         let pin = self.store.pin()?;

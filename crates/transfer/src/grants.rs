@@ -1,5 +1,7 @@
 //! Authorises the requests on a link, on the event loop. Each request is checked anew, so a transfer token expires with
 //! its job, and an access token with its revocation.
+//!
+//! A *grant* is the result of this check: the one operation that the link's thread may then perform.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;

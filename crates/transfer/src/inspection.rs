@@ -77,7 +77,7 @@ impl Transfers<'_> {
 
     pub(crate) fn grant_inspection(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
         let Some((set, JobView { job_id: job, attempt, .. })) = self.authorise_job(rights, request)? else {
-            // A set with this name has no inputs.
+            // The job has no private directory, so answer with a placeholder set that has no inputs.
             return Ok(TransferGrant::Inspect { set: "_".to_owned(), dependency_spec: None, is_exact: true });
         };
         let Some(take) = self.host.view().after_of(&job).map(|after| after.take.clone()) else {

@@ -5,6 +5,10 @@
 //! assignment or result waits behind them. The event loop owns a [`TransferState`], and calls the methods of
 //! [`Transfers`]. This crate reaches the event loop only through [`TransferHost`] and [`TransferMailbox`].
 //!
+//! A *set* is a file set, and a *link* is usually a connection for file transfers. *Plain files* are stored under their
+//! names instead of as hashed objects, for curl and earlier releases. A *hold* keeps a set while no job uses it. A
+//! *ticket* is a signed, expiring permission to access certain files.
+//!
 //! ```text
 //!   lib             settings and shared state;  host: the interface to the event loop
 //!   instructions    adds file instructions to job assignments

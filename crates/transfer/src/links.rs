@@ -228,7 +228,8 @@ impl LinkUpload {
 struct ReadableTrees {
     answer: LinkAnswer,
     dependency_tree: Option<Arc<DependencyTree>>,
-    /// The roots of the checkpoints. The answer names the first, but a reader may have begun with another.
+    /// The roots of the job's checkpoints. `answer` names only the first, but the others stay readable, because a
+    /// download of one may be in progress.
     checkpoints: Vec<Object>,
 }
 

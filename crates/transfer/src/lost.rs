@@ -36,7 +36,7 @@ impl SharedFiles {
         }
         let (files, losses) = self.store.reconcile_with_disk()?;
         if last.as_ref().is_none_or(|last| last.losses != losses) {
-            // The cached layouts for dependents may refer to lost objects too.
+            // Drop the cached trees of dependency outputs, which may refer to lost objects too.
             self.forget_older_than(Duration::ZERO);
             self.check_all_jobs()?;
         }

@@ -112,7 +112,8 @@ pub(crate) fn answer(
         if request.next {
             to.key += " next";
         }
-        // Only releases after 0.4.0 state the size. A newer lender may still have older workers.
+        // Only releases after 0.4.0 set `bytes`. Older workers count waiting towards a job's time limit, so keep
+        // `max_wait` for them, and for neighbours, which may have such workers.
         let is_old = request.bytes == 0;
         if !is_old && !to.is_neighbour {
             to.max_wait = if shared.is_trial(request) { Duration::ZERO } else { Duration::MAX };

@@ -1,4 +1,7 @@
 //! Replicates the files of jobs to the master that stores their replicas. Only missing files are sent.
+//!
+//! A *ticket* is a signed, expiring permission to access one file set. *Plain files* are sent by name over HTTP,
+//! instead of as hashed objects.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;

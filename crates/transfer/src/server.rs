@@ -1,5 +1,7 @@
 //! Serves file requests on connections detached from the event loop. A thread either answers one HTTP request for plain
 //! files or a backup and closes the connection, or upgrades it to a file transfer link.
+//!
+//! *Plain files* are transferred by name instead of as hashed objects, for curl and earlier releases.
 
 use std::collections::HashSet;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};

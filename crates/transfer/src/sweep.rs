@@ -1,5 +1,9 @@
 //! Garbage-collects files that no job needs any more. Plain files are deleted immediately, and objects when they are
 //! evicted from the cache.
+//!
+//! *Plain files* are stored by name, outside the object store. A *hold* is a client's request to keep a file set that
+//! no job uses yet. A *displaced* result is one that an update has removed from its batch, and that a later update may
+//! restore.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -41,7 +45,7 @@ pub(crate) fn evictor(mailbox: Arc<dyn TransferMailbox>) -> EvictResultsFn {
                 transfers.host.notify_core(CoreInput::Files(Box::new(attempt), FileEvent::Evicted));
             }
             if !jobs.is_empty() {
-                // The cached layouts for dependents would keep the outputs pinned in the store.
+                // Drop the cached trees of dependency outputs, which would keep those outputs pinned in the store.
                 transfers.files.shared.forget_older_than(Duration::ZERO);
             }
             jobs
@@ -103,7 +107,8 @@ impl Transfers<'_> {
             let TransferState { claims, released, .. } = transfers.files;
             unused.retain(|set, is_abandoned| {
                 let is_free = claims.begin_deleting(set, &deleted);
-                // The job of a claim may never arrive, so the next sweep checks again.
+                // The set is claimed for a new job, but that job may never arrive, so the next sweep checks the set
+                // again.
                 if !is_free && !*is_abandoned {
                     released.extend(ServiceName::new(set));
                 }

@@ -160,7 +160,8 @@ impl fmt::Display for UpdateReport {
 pub(crate) struct BatchComparison {
     /// The existing jobs. An entry becomes `None` once its job is kept or moved to `to_remove`.
     existing: Vec<Option<BatchJob>>,
-    /// The indexes of the jobs that may be kept, by work key and position. Of two equal jobs, the later comes first.
+    /// The indexes of the jobs that may be kept, by the digests of their input, command and files, and then by
+    /// position. Of two equal jobs, the later comes first.
     keepable: BTreeSet<([u64; 3], Option<u64>, Reverse<usize>)>,
     /// The indexes of the existing jobs that no new job has matched yet, by input.
     unclaimed: BTreeSet<(Option<u64>, Reverse<usize>)>,

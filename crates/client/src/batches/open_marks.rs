@@ -1,4 +1,7 @@
 //! Marks batches as incomplete while one client submits their jobs.
+//!
+//! A *mark* is a shared value that says that a batch is open. A *run* is one submission of jobs, for example by
+//! `node each`.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::sleep;

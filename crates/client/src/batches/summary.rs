@@ -1,4 +1,7 @@
 //! Combines the views that all masters have of a batch, including which jobs are missing.
+//!
+//! A batch's *gaps* say how it is incomplete, for example because jobs have expired. A *part* is the share of its jobs
+//! that one master has accepted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::thread::sleep;

@@ -3,6 +3,8 @@
 //!
 //! The batch is marked as open from before the first change until after the last. So after any interruption, the
 //! mixture of old and new jobs is not mistaken for a complete batch, and the next update reuses all finished work.
+//!
+//! A *run* is one submission of jobs, whose keys share a prefix. A *holder* is a master that has jobs of the batch.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -144,8 +146,8 @@ impl BatchUpdate {
         Ok(())
     }
 
-    /// Removes the jobs that were not kept, and closes the batch. `unsent` is the number of new jobs still to be
-    /// submitted, which is safe only if the batch stays empty until then.
+    /// Removes the jobs that were not kept, and closes the batch. `unsent` is the number of new jobs that will be
+    /// submitted afterwards. Closing before they arrive is safe only if the batch stays empty until then.
     pub(crate) fn finish(&mut self, open: &OpenBatches, unsent: usize) -> Result<UpdateReport, Error> {
         let is_full_update = self.query.key_prefix.is_none();
         let report = self.comparison.finish(is_full_update);

@@ -1,5 +1,5 @@
-//! The plan of a batch run: its settings, and which interrupted run it resumes. Nothing here changes anything on a
-//! master.
+//! The plan of a *run*, which is one submission of jobs: its settings, and which interrupted run it resumes. Nothing
+//! here changes anything on a master.
 //!
 //! Two runs are the same if they have the same first master and the same `work`, a description that the caller
 //! supplies.

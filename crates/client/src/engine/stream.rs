@@ -74,7 +74,8 @@ pub trait JobSource {
 pub struct SubmitSummary<T> {
     /// The error that ended the run early, if any. Jobs that a master refused do not count as errors.
     pub outcome: Result<(), Error>,
-    /// Whether the collected results come from two versions of their dependencies. The user has been told.
+    /// Whether the outputs of the dependencies changed while the jobs ran, so that not all results are based on the
+    /// same version. The user has been told.
     pub is_mixed: bool,
     /// How long submission took.
     pub elapsed: Duration,

@@ -2,6 +2,8 @@
 //!
 //! A full queue is waited for indefinitely. If a master stays unavailable, the jobs that it cannot have received go to
 //! another one. Jobs in the record of an interrupted run are not sent again.
+//!
+//! A job's *verdict* is the final outcome of submitting it: accepted, refused or in doubt.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;

@@ -126,7 +126,8 @@ fn user_file(path: &Path, may_be_directory: bool) -> Option<PathBuf> {
     (has_data && !path.starts_with("/dev") && (is_in_project || !is_installed)).then_some(real)
 }
 
-/// Whether the job writes this path, or may get it from its setup or its dependencies. If it does not, the job fails.
+/// Whether the job writes this path, or may get it from its setup or its dependencies. If the file then turns out to be
+/// missing, the job fails.
 fn is_created_on_worker(name: &TreePath, JobDraft { options, .. }: &JobDraft, spec: &CommandSpec) -> bool {
     let outputs = spec.outputs.iter().filter_map(|path| listing::unescape(path));
     let mut written = outputs.chain(options.checkpoint.iter().chain(&spec.checkpoints).filter_map(TreePath::parse));

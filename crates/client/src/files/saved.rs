@@ -3,6 +3,9 @@
 //!
 //! An identical file is left alone, and an edited one is set aside. A file is removed only if the client itself wrote
 //! it for this batch, and its hash is unchanged.
+//!
+//! A *command* is one invocation of the client. The *journal* records the outputs that commands have saved. To *set
+//! aside* a file is to rename it to a hidden name in the same directory.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
@@ -317,7 +320,8 @@ impl SavedOutputs {
         let entry = self.entry(path);
         let is_edited = match &entry {
             Some(entry) => entry.content != old.content(),
-            // The file may have been saved from another directory, or by an earlier release.
+            // A file that the journal does not know may still be an output, saved from another directory or by an
+            // earlier release. Except in an update, it counts as edited only if it is newer.
             None => self.is_update || is_newer(self.started_at.min(written.unwrap_or(i64::MAX))),
         };
         let source = entry.as_ref().map(|entry| entry.source);

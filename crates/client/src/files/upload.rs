@@ -1,5 +1,8 @@
 //! Uploads the inputs of jobs to a master. Only missing content is sent, so a repeated command resumes where an earlier
 //! one stopped.
+//!
+//! A *hold* keeps a file set on its master while no job uses it. Older masters accept only *plain files*, which are
+//! sent by name instead of as hashed objects.
 
 use std::collections::HashMap;
 use std::fs::{self, File};

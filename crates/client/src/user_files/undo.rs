@@ -4,6 +4,9 @@
 //! the trash like any replaced file, so an undo can itself be undone. All removals happen before any restoration,
 //! because a renamed file exists only under its new name, and a case-insensitive file system may treat both names as
 //! the same.
+//!
+//! A *command* is one invocation of the client, and has one undo log. A *run* is one submission of jobs, and spans
+//! several commands if it was resumed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;

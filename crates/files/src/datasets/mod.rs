@@ -3,6 +3,8 @@
 //! Dataset files bypass the object store, which packs and encrypts its contents and shares them between users. Each is
 //! a plain file named `CONTENT-PLACE`: a hash of its user and bytes, then a hash of its path, mode and time. Versions
 //! of a dataset therefore share their unchanged files, and users share nothing. All of it is a cache.
+//!
+//! A job sees a dataset through a *view*: a tree of read-only directories with hard links to the cached files.
 
 mod copy;
 #[cfg(all(test, unix))]

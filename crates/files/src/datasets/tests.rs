@@ -1,3 +1,5 @@
+//! Tests of a worker's dataset cache.
+
 use std::cell::Cell;
 use std::path::Path;
 use std::process::Command;

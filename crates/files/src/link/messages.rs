@@ -1,4 +1,7 @@
 //! The JSON header lines of the requests and answers on a transfer link. Unknown fields are ignored.
+//!
+//! In the comments on fields, "with `X`" means in a request that has the action or field `X`, and "after `X`" means in
+//! the answer to such a request.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;

@@ -1,3 +1,5 @@
+//! Tests of finding and hashing a user's input files.
+
 use std::os::unix::fs::symlink;
 
 use super::*;

@@ -1,5 +1,6 @@
-//! The checkpoints of a job are a series of folders. They are ordered by name, so a late arrival never replaces a newer
-//! one. Only the newest keep their records, and the next trim deletes the files of the others.
+//! Keeps only the newest checkpoints of each job. A job's checkpoints form a *series* of folders, which are ordered by
+//! name, so a late arrival never replaces a newer one. Older folders lose their records, and the next trim of the cache
+//! deletes their files.
 
 use std::io;
 use std::time::UNIX_EPOCH;
@@ -37,8 +38,8 @@ impl StoreIndex {
 }
 
 impl ObjectStore {
-    /// Renames a new checkpoint so that it outranks the stored ones. This is needed when its attempt has come back
-    /// after a later attempt began.
+    /// Renames a new checkpoint so that it counts as newer than all stored ones. Names are ordered by attempt number,
+    /// so this is needed when an earlier attempt is reinstated after a later one has saved a checkpoint.
     pub fn promote_checkpoint(&self, new: &mut Folder) -> io::Result<()> {
         let Some((series, own)) = rank_of(&new.folder) else { return Ok(()) };
         let stored = self.index()?.series(&new.set, series);

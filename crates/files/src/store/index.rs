@@ -23,7 +23,7 @@ pub(super) const FORMAT: u32 = 1;
 /// submitted.
 const GRACE_PERIOD: Duration = Duration::from_secs(120);
 
-/// The shorter grace period of a record once another job with the same set was removed.
+/// Replaces `GRACE_PERIOD` for a set's folder records once a job that used the set has been removed.
 const GRACE_AFTER_RELEASE: Duration = Duration::from_secs(3);
 
 /// A transfer is resumed at a multiple of this, because an encrypted file can be read back only in whole chunks.

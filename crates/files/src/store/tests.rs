@@ -1,3 +1,5 @@
+//! Tests of the object store.
+
 use std::collections::BTreeMap;
 use std::io::Cursor;
 

@@ -4,6 +4,9 @@
 //! immediately when a new file does not fit.
 //!
 //! No lock is held while a trim determines which files are needed. Files that are used meanwhile are not deleted.
+//!
+//! A file set is *live* while its files are still needed. A *displaced* result is one that an update has removed from
+//! its batch, and that is kept only while there is disk space.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};

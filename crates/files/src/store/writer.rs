@@ -1,4 +1,6 @@
 //! Verifies and stores the objects that are received in one scope. An object is only ever stored under its true hash.
+//!
+//! A *scope* is the user or neighbour that sent the objects. A *pack* is a file that holds many small objects.
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind, Read, Write};

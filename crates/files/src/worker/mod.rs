@@ -3,6 +3,8 @@
 //! Inputs are copied from the store, so a run cannot affect the next one. After a run, its new and modified files are
 //! removed, and the directory is kept as a *spare*. The next run gets the spare that best matches its inputs, and only
 //! the differences are copied.
+//!
+//! A *run* is one attempt of a job on this worker. A file's *stamp* is the metadata by which changes are detected.
 
 mod outputs;
 #[cfg(all(test, unix))]

@@ -1,3 +1,5 @@
+//! Tests of preparing a job's directory and collecting its outputs.
+
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use super::*;

@@ -2,6 +2,8 @@
 //!
 //! The lease and a stop request each have their own schedule, and the earlier times apply. A lease can still be
 //! extended during a stop, so the grace period may be longer than the lease.
+//!
+//! A tree's *lease* is a pair of times for TERM and KILL, which the process that started the tree keeps postponing.
 
 use mutirao_primitives::time::Time;
 

@@ -1,5 +1,7 @@
 //! The owner's side of a process tree on Unix: starts a watchdog, sends it requests, and kills the tree itself if the
 //! watchdog is lost.
+//!
+//! The *owner* is the process that starts the tree. A tree is *measured* if its resource usage is collected.
 
 use std::cell::RefCell;
 use std::fs::File;

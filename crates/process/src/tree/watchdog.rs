@@ -1,5 +1,8 @@
 //! The watchdog, which starts process trees at its owner's request, one at a time, and monitors each until it has
 //! exited.
+//!
+//! The *owner* is the process that started the watchdog. A tree's *lease* is a deadline at which the tree is stopped,
+//! unless the owner extends it.
 
 use std::fs::File;
 use std::io::{self, Read};

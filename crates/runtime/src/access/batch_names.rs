@@ -2,6 +2,8 @@
 //!
 //! Batch names in requests are translated to the stored names, and those in answers to the names that the reader would
 //! type. This prevents accidents, not attacks: `users` restricts untrusted users.
+//!
+//! An *open-batch mark* is a shared value that says that a batch's jobs are still being submitted.
 
 use std::time::Duration;
 
@@ -145,7 +147,7 @@ fn resolve_job(resolver: &BatchNameResolver<'_>, options: &mut JobOptions) -> Re
     }
     if let Some(name) = batch.take() {
         let (stored, owner) = resolve_write_target(resolver, &name)?;
-        // A limit on the queue with this name applies to all users.
+        // Name the queue after the batch as the user typed it, so that a limit on that queue applies to all users.
         if full_name(&owner, &name).as_ref() == Some(&stored) {
             queue.get_or_insert(name);
         }

@@ -157,8 +157,9 @@ impl AccessGate<'_> {
             (None, None) => return,
         };
         let Some(connection) = self.sockets.connections.get(slot) else { return };
-        // An unknown party can be at an address that the operator did not choose, and could relay the challenge to a
-        // real node. Chosen addresses are not named in the challenge, so that they may be forwarded ports.
+        // If the operator did not choose this address, an impostor there could relay the challenge to a real node. The
+        // challenge therefore names the address, so that other nodes reject it. A chosen address is not named, because
+        // it may be a forwarded port that the node does not know as its own.
         let config = self.core.view().config();
         let chosen = config.worker.as_ref().map_or(&config.peers, |worker| &worker.masters);
         let is_listed = connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));

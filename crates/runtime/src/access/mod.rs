@@ -5,6 +5,9 @@
 //! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
 //! spreads revocations. `users` isolates users from each other, and `batch_names` separates the batches of a lab's
 //! users. `renewal` tracks credentials that change or expire.
+//!
+//! A *line connection* speaks the node's own protocol of JSON lines, as opposed to HTTP. A `slot` argument is an index
+//! into the connection table.
 
 mod batch_names;
 mod handshake;

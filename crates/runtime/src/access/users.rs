@@ -4,6 +4,8 @@
 //! the master stores the user's keys, batches and sets, and [`translate_answer`] translates them back. Another user's
 //! job appears not to exist. A user may add to a table only while holding less of it than is still free, so others
 //! always find space.
+//!
+//! An *open-batch mark* is a shared value that says that a batch's jobs are still being submitted.
 
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;

@@ -2,6 +2,9 @@
 //!
 //! Each additional viewer costs only one write, which runs in the event loop's HTTP time slices. A viewer that has not
 //! read its last event skips patches and gets a new snapshot.
+//!
+//! A *patch* is the difference between two published states. A *survey* is a separate series of queries for a master's
+//! slowly changing data, such as its batches and queues.
 
 pub mod class;
 

@@ -2,6 +2,8 @@
 //!
 //! The core does some work only once for a *burst* of inputs, such as assigning jobs. `CoreInput::Settle` ends a burst.
 //!
+//! A *plain heartbeat* is one that a connection's session answers by itself, without the core.
+//!
 //! ```text
 //!   pass_input        a single input
 //!   pass_core_input   a single internal input, which the public `Input` does not cover
@@ -160,8 +162,8 @@ impl Reactor {
                 CoreOutput::StoreCourseState(state) => self.disk.store_course_state(state, &self.scheduler),
                 CoreOutput::StoreCredit(totals) => {
                     self.disk.store_credit(totals);
-                    // The lending credit changes for as long as guests run, so store the guests with it in case of a
-                    // crash.
+                    // Credit is stored repeatedly while guests run. Store the list of guests at the same time, so that
+                    // it is recent after a crash.
                     if self.access.batch_names.is_lab {
                         self.disk.store_guests(self.core.view());
                     }

@@ -1,5 +1,5 @@
-//! The core and its pending inputs. All parts may read the core and defer inputs. Only the event loop passes inputs to
-//! it, in `core_io` and `transfers`.
+//! Owns the core and its pending inputs. Every part of the reactor may read the core and defer inputs for it, but only
+//! the modules `core_io` and `transfers` pass inputs to it.
 
 use std::mem::take;
 
@@ -17,7 +17,7 @@ pub(crate) struct CoreDriver {
     pub(super) is_in_burst: bool,
     /// The core's cached next deadline. Each input resets it to `None`.
     pub(super) deadline: Option<Time>,
-    /// Plain heartbeats that sessions have answered, and that the core has not counted yet.
+    /// The number of heartbeats that sessions have answered by themselves, and that the core has not counted yet.
     pub(super) heartbeats: u64,
     /// Inputs deferred until the end of this loop iteration.
     pub(super) deferred: Vec<Input>,

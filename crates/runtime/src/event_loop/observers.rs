@@ -1,4 +1,7 @@
-//! The observers of a node: the program's watcher, another thread of this process, and the course's supervisor.
+//! Reports a node's events and state to its observers: the `Watcher` that the node was started with, another thread of
+//! this process, and the course's supervisor.
+//!
+//! A *live* watcher displays the current state, so it also gets the registry after each change.
 
 use std::io;
 use std::path::PathBuf;
@@ -128,7 +131,7 @@ impl Observers {
         self.registry_at = (self.registry_at + self.interval).max(scheduler.now + Duration::from_micros(1));
         let may_skip = is_idle_in_large_cluster(node);
         self.sampler.set_slow(may_skip);
-        // In a large cluster, probes wake the loop often enough.
+        // An idle node in a large cluster needs no timer for this, because probes wake its loop often enough.
         if !may_skip {
             scheduler.timers.arm(self.registry_at, TimerOwner::Registry);
         }

@@ -1,4 +1,5 @@
-//! Lets a Slurm login node announce pending workers to the core and query the backlog for them.
+//! Lets a Slurm login node tell the core about *pending workers*, whose allocations have not started yet, and ask for
+//! their *backlog*: the queued work that they could run.
 
 use crossbeam_channel::bounded;
 use mutirao_core::{AllocationBacklog, CoreInput, LoginAnnouncement};

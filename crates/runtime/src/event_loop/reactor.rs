@@ -165,7 +165,7 @@ impl Reactor {
             self.read_mailbox();
             self.fire_timers();
             if self.core_deadline() <= self.scheduler.now {
-                // In a group, the wall clock is thus refreshed several times a second.
+                // Give the core the wall-clock time before each tick. A member of a group ticks several times a second.
                 self.core.node.handle(CoreInput::WallClock(wall_clock()), self.scheduler.now);
                 self.pass_input(Input::Tick);
             }

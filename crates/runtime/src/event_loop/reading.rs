@@ -2,6 +2,9 @@
 //!
 //! This is the hot path. A plain heartbeat costs one read and one write. It causes no allocation, clock reading,
 //! timer, look-up or input to the core.
+//!
+//! A heartbeat is *plain* if the connection's session can answer it by itself. A `slot` argument is an index into the
+//! connection table.
 
 use std::io::ErrorKind;
 

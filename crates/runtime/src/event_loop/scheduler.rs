@@ -1,4 +1,6 @@
 //! Gives event loop handlers the current time, timers and background threads.
+//!
+//! A *step* is a closure that may block, and so runs on a background thread.
 
 use std::time::Duration;
 use std::{io, thread};

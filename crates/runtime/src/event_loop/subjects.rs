@@ -66,8 +66,8 @@ subjects! {
             sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: LoopScheduler;
         uses: writer;
     }
-    /// Responds to the HTTP clients on whose behalf other masters are queried. In `web/queries.rs` and
-    /// `web/roll_calls.rs`.
+    /// Responds to the HTTP clients on whose behalf other masters are queried. Implemented in `web/queries.rs` and
+    /// `web/peer_polls.rs`.
     QueryRelay as relay {
         reads: access: AccessControl;
         changes: queries: MasterQueries,

@@ -1,4 +1,7 @@
 //! The mapping between poll tokens and event sources.
+//!
+//! A *token* is the number by which mio identifies an event's source. A *slot* is an index into the table of
+//! connections, or into that of connection attempts.
 
 use mio::Token;
 

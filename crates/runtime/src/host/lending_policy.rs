@@ -2,6 +2,9 @@
 //!
 //! Once a second the thread checks the pause, the time of day and the load, and measures the guests. It wakes the event
 //! loop only if its verdict or the free cores have changed, guests run, or the owner waits for an answer.
+//!
+//! A *pause* is the owner's request to suspend lending, which the worker answers through a file. The *verdict* is the
+//! reason, if any, why the machine may not be lent now.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -157,7 +160,8 @@ impl LendingPolicy {
                     not_lent,
                     is_desktop: self.owners.is_some(),
                 };
-                // A failed answer is retried. Meanwhile the owner is told that this worker does not respond.
+                // If the answer cannot be written, the next iteration retries. Meanwhile the owner is told that this
+                // worker does not respond.
                 if answered.as_ref() != Some(&answer) && dir.answer(&answer).is_ok() {
                     answered = Some(answer);
                 }

@@ -116,7 +116,7 @@ impl Sockets {
         if wanted < connection.timer_at {
             let owner = timer_owner(slot);
             scheduler.timers.cancel(connection.timer_at, owner);
-            // Later than now, so that `fire_timers` terminates.
+            // The timer must be in the future, or `fire_timers` would keep firing it in an endless loop.
             connection.timer_at = wanted.max(scheduler.now + Duration::from_micros(1));
             scheduler.timers.arm(connection.timer_at, owner);
         }

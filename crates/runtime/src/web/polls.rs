@@ -19,7 +19,7 @@ use crate::event_loop::timers::TimerOwner;
 /// The limit for concurrent polls, and for concurrent look-ups. Each has a thread and a descriptor.
 const MAX_CONCURRENT: usize = 16;
 
-/// The timeout of a poll. A DiNC node takes half a second to respond.
+/// The timeout of a poll. A node of DiNC, a third-party program that may register here, takes half a second to respond.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of the running polls and look-ups.

@@ -81,7 +81,8 @@ impl RedisCache {
             RedisSession { redis, health, connection: None, servers: Vec::new(), is_stale: false, warned_at: None };
         thread::Builder::new().name("redis".into()).spawn(move || {
             session.check();
-            // The previous process of this node may have accepted an invalidation during the same outage.
+            // If Redis is down at the start, treat its entries as stale: this node's previous process may have accepted
+            // an invalidation that never reached Redis.
             session.is_stale = session.connection.is_none();
             drop(tried);
             session.serve(&queue);

@@ -681,8 +681,8 @@ impl ProgramRunner {
         }
     }
 
-    /// Fails the requests of invalid answers. Answers without a known id fail all open requests, once there is one for
-    /// each.
+    /// Fails the requests that got invalid answers. Answers without a known id cannot be matched, so they fail all open
+    /// requests once there are at least as many such answers as requests.
     fn fail_unreadable(&mut self) {
         self.fail_at = None;
         for (id, detail) in mem::take(&mut self.unreadable) {

@@ -345,7 +345,8 @@ impl SetupTable {
 }
 
 impl SetupLease {
-    /// Stores the setup's sandbox violations. If there are none, those of an earlier run are kept, like its files.
+    /// Stores the setup's sandbox violations. If there are none, any from an earlier setup in this directory are kept,
+    /// because its files are kept too.
     pub(crate) fn store_violations(&self, violations: &[SandboxViolation]) -> io::Result<()> {
         if violations.is_empty() {
             Ok(())

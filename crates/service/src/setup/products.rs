@@ -3,6 +3,8 @@
 //! Each job gets its own copies, and unchanged ones are reused for the next job. Two kinds of product are shared
 //! instead, and must be checked after each job: a package environment is symlinked, and the largest files are
 //! hard-linked. Symlinks created by a command are never followed.
+//!
+//! A *product* is a file or directory that the setup command has created or changed.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, Metadata};

@@ -66,7 +66,7 @@ const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct ShellService {
     /// The sandbox policy. With `None`, nothing is sandboxed, and guests that need a sandbox are refused.
     sandbox_policy: Option<SandboxPolicy>,
-    /// The policy for members of circles.
+    /// The policy for the jobs of other labs in a circle. It lacks the extra permissions that the owner has granted.
     without_grants: SandboxPolicy,
     /// The reason why this machine cannot sandbox commands, if any.
     sandbox_error: Option<String>,

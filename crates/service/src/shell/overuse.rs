@@ -11,7 +11,8 @@ use mutirao_wire::usage::busy_cores_report;
 use super::signal_of;
 use crate::{Context, Failure, usable_memory};
 
-/// The OOM killer picks the largest process, so one below both this size and a sixteenth of the memory is ruled out.
+/// The OOM killer picks the largest process. A process that is smaller than both this size and a sixteenth of the
+/// usable memory is therefore assumed not to be its victim.
 const SMALLEST_VICTIM: u64 = 32 << 20;
 
 /// Why the result of a command cannot be trusted, if the OOM killer has or may have hit it.

@@ -144,8 +144,8 @@ impl ResidentPoolState {
     /// Adds an idle process, and returns a process to end, if any. If the pool is full, that is the other process
     /// closest to its idle timeout.
     fn add_idle(&mut self, process: ResidentProcess) -> Option<ResidentProcess> {
-        // A fresh process clears a violation, unless every job causes it again, so replace processes with exponential
-        // backoff.
+        // A violation taints all later jobs of a process, so replace the process. That is futile if every job causes a
+        // violation, so do it only after 1, 2, 4, ... such jobs in a row.
         self.violation_streak = if process.has_violation { self.violation_streak + 1 } else { 0 };
         if self.violation_streak.is_power_of_two() {
             return Some(process);

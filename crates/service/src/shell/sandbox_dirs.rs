@@ -35,7 +35,8 @@ impl SandboxDirs {
         match command.get_current_dir().filter(|dir| *dir != Path::new(".")) {
             None => _ = command.current_dir(files.as_deref().unwrap_or(&dirs.spec.home)),
             Some(dir) if dir.canonicalize().is_ok_and(is_shared) => {}
-            // In any other directory, a command such as `ls` would succeed with a wrong result.
+            // Refuse a directory that is not shared. Running elsewhere instead would let a command such as `ls` succeed
+            // with a wrong result.
             Some(dir) => {
                 let advice = "send it with `--input . --output .`, or use `--workdir .` if it needs none";
                 return Err(io::Error::other(format!("the job's directory {} is not shared; {advice}", dir.display())));

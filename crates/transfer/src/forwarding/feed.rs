@@ -3,6 +3,8 @@
 //!
 //! A second thread reports progress and receives changes of source. The sink sees each object as a single stream, so
 //! nothing is downloaded or hashed twice when the source changes.
+//!
+//! The *sink* is the `ObjectSink` that says which objects are wanted, and stores them.
 
 use std::io::{self, ErrorKind, Read};
 use std::net::{Shutdown, TcpStream};

@@ -7,6 +7,9 @@
 //! Workers report their progress. A worker that may be slowed by its source gets a *trial* further up the chain, and
 //! stays there if that is faster. A source that has failed or was bypassed is *demoted*, and moves to the end of the
 //! chain. Rates are in bytes per second.
+//!
+//! A fetch is one worker's download of a list of objects. Its *origin* is its current source: the master or another
+//! fetch. Its *followers* are the fetches that read from it.
 
 #[cfg(test)]
 mod tests;
@@ -81,8 +84,8 @@ struct TrackedFetch {
     /// While another origin is being tried: the previous origin and its rate.
     trial: Option<(FetchOrigin, u64)>,
     next_trial: Time,
-    /// An origin at which the fetch was just as slow. Its own link is then the limit, and a follower may do better
-    /// there.
+    /// An origin that this fetch tried without getting faster. The bottleneck is then this worker's own network link,
+    /// so a follower may be faster at that origin.
     no_faster_at: Option<FetchOrigin>,
     failures: u32,
 }

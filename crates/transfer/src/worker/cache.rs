@@ -55,7 +55,7 @@ pub(super) fn cache_outputs(run_files: &RunFiles, outputs: &LocalObjects, took: 
 }
 
 fn copy(store: &ObjectStore, scope: AccessScope, files: Vec<(Object, File)>) -> io::Result<()> {
-    // A job that needs a claimed file waits for this copy instead of fetching it.
+    // Claim all objects first, so that a job that needs one waits for this copy instead of downloading it.
     let claims = Vec::from_iter(files.iter().map(|(object, _)| store.claim(scope, &mut vec![*object], u64::MAX)));
     for ((object, mut file), claim) in files.into_iter().zip(claims) {
         let claim = claim?;

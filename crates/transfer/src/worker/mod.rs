@@ -1,5 +1,7 @@
 //! Runs a job with files on a worker: fetches the inputs, runs the service and uploads the outputs. Only then is the
 //! core told that the run has finished, so a finished job's files are durable.
+//!
+//! A *run* is one execution of a service on this worker: here, one attempt of a job.
 
 mod cache;
 mod checkpoint;
@@ -108,8 +110,8 @@ impl RunFiles {
         let template = LinkRequest { token: self.instructions.pass.clone(), ..LinkRequest::default() };
         let timeout = match self.grace_policy {
             GracePolicy::Growing if !self.is_guest() => MAX_GRACE,
-            // A guest that has only just started is better returned to its master, where that does not count as an
-            // attempt.
+            // The timeout may depend on how long the job has run. A guest that has only just started loses little by
+            // being returned to its own master, which does not count that as an attempt.
             timeout => timeout.rerun_after(self.started_at.elapsed()).max(RECONNECT_TIMEOUT),
         };
         let progress = &|bytes| self.meter.advance(bytes);

@@ -1,3 +1,5 @@
+//! Tests of the TLS layer.
+
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::path::Path;

@@ -1,5 +1,7 @@
-//! Serves the requests `UPLOAD`, `INHERIT`, `DOWNLOAD`, `COLLECT` and `INSTALL`. Each gets one answer, with `ERROR` if it
-//! has failed.
+//! Serves the file requests of a program that uses the relay, such as the Python package: `UPLOAD`, `INHERIT`,
+//! `DOWNLOAD`, `COLLECT` and `INSTALL`. Each gets one answer, with `ERROR` if it has failed.
+//!
+//! A *set* is a file set. A *hold* keeps it on its master while no job uses it.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -61,7 +63,8 @@ struct RelayUpload {
     with: Option<String>,
     /// The user's project files, uploaded instead of `paths`.
     project: Option<ProjectFiles>,
-    /// Distinguishes this set from others with the same files, whose holds may be released earlier.
+    /// A random id that gives this upload its own set. Otherwise another upload of the same files could release the
+    /// hold too early.
     #[serde(skip, default = "mutirao_auth::nonce")]
     run: String,
 }

@@ -9,6 +9,9 @@
 //!
 //! After an unfinished run, a merged job that only wrote outputs is skipped too, provided that nothing has changed
 //! except files which only the failed jobs name.
+//!
+//! Here a *command* is what the user typed, such as a `node each` line, and a *run* is one submission of its jobs. An
+//! *input* is usually the set of values from which one job is made.
 
 mod edit_log;
 

@@ -1,6 +1,9 @@
 //! Records what a merging run has sent and changed, so that a later command can continue it or merge its retried jobs.
 //!
 //! Each run has a file of JSON lines. A change is logged before it is made, so a killed client leaves none unrecorded.
+//!
+//! A *run* is one submission of jobs with `--output .`. A *command* is one invocation of the client, so a run that was
+//! resumed spans several.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};

@@ -4,6 +4,9 @@
 //! that cannot be merged go to [`CONFLICTS_DIR`]. Results are untrusted: nothing is changed in `.git`, or through a
 //! symlink that a job created.
 //!
+//! The *project* is the current directory. A *run* is one submission of jobs, which a later invocation may resume. A
+//! *local loop* is a shell loop that would run the same commands in the project, one after another.
+//!
 //! ```text
 //!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan
 //!   log      what the run has sent and changed

@@ -141,7 +141,8 @@ impl<'a> MergePlanner<'a> {
         self.plan.removals.sort_by(|one, other| one.name.cmp(&other.name));
         self.check_removed_directories();
         self.find_renames();
-        // `git status` also rewrites the index, but removes no file.
+        // Report a changed Git index only if files were removed too, as by `git mv`. A harmless `git status` also
+        // rewrites the index.
         if has_new_index && !self.plan.removals.is_empty() {
             self.add_difference(MergeDifference::GitIndex, ".git/index".into());
         }

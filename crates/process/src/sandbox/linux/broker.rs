@@ -1,5 +1,5 @@
-//! The seccomp broker. It handles the system calls that are harmless on a command's own files and processes, but
-//! harmful on any others.
+//! The *broker*: a thread of the watchdog that answers the system calls which the seccomp filter intercepts. These
+//! calls are harmless on a sandboxed command's own files and processes, but harmful on any others.
 //!
 //! A call continues in the kernel only if its integer arguments are enough to check it, or if Landlock checks it there.
 //! Otherwise the broker emulates or refuses it. Without the broker, all these calls fail.

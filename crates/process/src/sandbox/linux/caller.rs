@@ -3,6 +3,8 @@
 //! The command can change its memory and its symlinks at any time. So each argument is read once, a file is opened
 //! before it is checked, and the broker acts only on that descriptor. The caller may also die and its pid be reused, so
 //! anything opened by pid is used only if the notification is still valid afterwards.
+//!
+//! The *caller* is the sandboxed thread that made the call. The *broker* is the watchdog's thread that answers it.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

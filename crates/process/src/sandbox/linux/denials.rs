@@ -3,6 +3,8 @@
 //!
 //! The broker sees each file that is opened, and records the first such path in [`SandboxSpec::scratch`]. The job then
 //! fails. Any other denied path is only a [`SandboxViolation`]. This module only reports denials, and enforces nothing.
+//!
+//! A *private directory* is the command's own `/tmp` or `/dev/shm`, which is mounted over the host's.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -68,7 +70,8 @@ fn is_owner_data(sandbox: &SandboxSpec, path: &Path) -> bool {
         let name = name.to_string_lossy();
         name.starts_with('.') || name.starts_with("hsperfdata_") || name.split('.').skip(1).any(|part| part == "so")
     };
-    // Ignore ancestors shared with the command's directories: a hidden name there does not make the path optional.
+    // A component such as `.cache` marks a path as optional. Skip the components that the path has in common with the
+    // command's own directories, which may themselves be below such a name.
     let mut own_part = path.ancestors().take_while(|ancestor| !granted().any(|dir| dir.starts_with(ancestor)));
     path.is_absolute()
         && !is_system

@@ -1,5 +1,7 @@
 //! The broker's handling of `open` and of lookups such as `stat`. Most calls continue in the kernel, where Landlock
 //! checks them.
+//!
+//! A *private directory* is the command's own `/tmp` or `/dev/shm`, which is mounted over the host's.
 
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};

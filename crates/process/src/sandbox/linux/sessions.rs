@@ -1,4 +1,4 @@
-//! Keeps a guest's sessions at the lowest scheduling weight.
+//! Keeps the Unix sessions (see `setsid`) of a guest's processes at the lowest scheduling weight.
 //!
 //! With autogroups, Linux shares the CPU among sessions before it considers process priorities, and a new session has
 //! the full weight. Unprivileged users can change weights only ten times a second on the whole machine.

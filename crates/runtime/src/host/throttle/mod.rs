@@ -20,7 +20,7 @@ use super::activity::{own_process_tree, runnable_threads, total_cpu_time};
 use super::cores::{CpuReading, has_cgroup_weight};
 use crate::event_loop::mailbox::MailboxSender;
 
-/// How long guests pause for a trial: two typical periods of a cgroup CPU quota.
+/// How long guests are paused to measure the load without them: two typical periods of a cgroup CPU quota.
 const TRIAL_TIME: Duration = Duration::from_millis(200);
 
 /// Below this total load, in cores, it is not worth attributing the load to processes.

@@ -117,8 +117,8 @@ impl ThrottleRules {
             _ => Some((COOLDOWN_SAMPLES, (self.guests.len() - starved) as u32)),
         };
         let sustained_load = sample.others.min(std::mem::replace(&mut self.others_before, sample.others));
-        // The master counts a core for each guest, but a guest that only waits needs none. Using two samples covers the
-        // gap between such a guest and the next.
+        // The master counts a core for each guest, but a sleeping guest needs none, so report an extra free core for
+        // each. Take the higher count of two samples, in case one guest has just ended and the next has not started.
         let sleeping = self.guests.values().filter(|guest| guest.wanted_cores < NEGLIGIBLE_CORES).count() as u32;
         let sleeping = sleeping.max(std::mem::replace(&mut self.sleeping_before, sleeping));
         let unused =

@@ -165,7 +165,8 @@ impl PreparedCommand {
         for (name, dir) in variables.filter(|(name, _)| name.contains("TMP") || name.contains("SCRATCH")) {
             let is_temporary = matches!(name.as_str(), "TMPDIR" | "SLURM_TMPDIR");
             let has_id = dir.split(|letter: char| !letter.is_alphanumeric()).any(|part| part == id);
-            // `/tmp` may be private to the allocation too, but scripts may also count on sharing it.
+            // Replace only directories that clearly belong to the allocation. `/tmp` may be private to it too, but
+            // scripts may count on sharing `/tmp`.
             if (has_id || name.starts_with("SLURM_")) && is_used(&name) && Path::new(&dir).is_dir() {
                 let own = tempfile::Builder::new().prefix("job-").disable_cleanup(!is_temporary).tempdir_in(dir)?;
                 self.command.env(name, own.path());
