@@ -25,7 +25,7 @@ RULES = [
     ("POST /tasks/fleet", "^COMMAND: expected a program"),  # Only an update may leave it out.
     ("/tasks/why", "conflicts with another field"),
     ("POST /tasks/settings", "`VALUE`"),
-    ("/auth/token", "a worker token takes no method patterns"),
+    ("/auth/token", "a worker token cannot be limited to certain methods"),
     ("POST", "`NEEDS`: .* (repeats a name|is one name too many|has a reserved name)"),
     ("POST", "a list of at most 32 of them|would wait for its own batch"),
     # Addresses, durations and tokens have more structure than their patterns.

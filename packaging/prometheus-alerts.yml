@@ -14,7 +14,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reaches no majority of its group."
+          summary: "{{ $labels.instance }} cannot reach a majority of its group."
           description: "Settings, locks and members cannot change. `mutirao member ls` shows which voters are missing."
       - alert: MutiraoNoLeader
         expr: mutirao_consensus_has_leader == 0 and mutirao_consensus_has_quorum == 1

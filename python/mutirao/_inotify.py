@@ -67,7 +67,7 @@ class Watcher:
         for spare in set(instances) - {self._queue, -1}:
             os.close(spare)
         if self._queue < 0:
-            raise OSError("no inotify instance is free")
+            raise OSError("cannot watch files: the inotify instance limit was reached")
         self._project = project
         self._lock = threading.Lock()
         # Links can give one watch several paths.

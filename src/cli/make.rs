@@ -87,7 +87,7 @@ fn exec_command(command: &mut Command) -> io::Error {
     #[cfg(unix)]
     return std::os::unix::process::CommandExt::exec(command);
     #[cfg(not(unix))]
-    io::Error::other(format!("this system cannot replace a process with {:?}", command.get_program()))
+    io::Error::other(format!("this system does not support exec, which is needed to run {:?}", command.get_program()))
 }
 
 fn omitted() -> impl Iterator<Item = (String, String)> {
@@ -136,7 +136,9 @@ impl MakeTarget {
     /// Returns the target if the command should run as a job. Otherwise executes the command locally, replacing this
     /// process.
     pub(crate) fn target_or_exec(command: &[String]) -> io::Result<MakeTarget> {
-        let [program, flags @ .., line] = command else { return Err(io::Error::other("expected a shell and a line")) };
+        let [program, flags @ .., line] = command else {
+            return Err(io::Error::other("expected a shell and a recipe line from make"));
+        };
         let projects =
             Vec::from_iter(env::var_os(TOP_DIR_VARIABLE).map(PathBuf::from).into_iter().chain(env::current_dir()));
         // Make normally bypasses its default shell for simple commands. Mimic that for `echo`, whose shell builtin

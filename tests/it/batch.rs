@@ -184,7 +184,7 @@ fn a_batch_of_many_pages_is_cancelled_and_others_stay() {
     assert_eq!(fixture.node("batch cancel big"), "1500 cancelled\n");
     assert_eq!((fixture.master.count("QUEUED"), fixture.jobs("--queue q").len()), (1, 1));
     assert_contains(&fixture.node("batch ls"), "big 1500");
-    assert_contains(&fixture.exits(6, "batch results other", "").1, "1 have not ended");
+    assert_contains(&fixture.exits(6, "batch results other", "").1, "1 have not finished");
     fixture.exits(1, "batch big --wait", "");
 }
 

@@ -53,7 +53,7 @@ const DIFFERENT: [(&str, &str); 10] = [
     ("P echo {.} ::: .rc", ".profile"),
     ("touch 1..3; P echo ::: 1..3", "./1..3"),
     (r#"P 'sh -c "printf %s, {}"' ::: 'a b'"#, "second shell"),
-    ("P echo -j 2 ::: a", "takes `-j 2` for itself"),
+    ("P echo -j 2 ::: a", "reads `-j 2` as its own option"),
     ("P echo x < 'b c.txt'", "blank lines"),
     (r#"P echo x ::: "$(cat list)""#, "line breaks"),
     ("P --results out echo ::: a; ls out", "DIR/JOB_ID/stdout"),

@@ -73,7 +73,7 @@ impl TokenRequest {
         } else if methods.len() > MAX_PATTERNS {
             format!("there are {} method patterns; expected at most {MAX_PATTERNS}", methods.len())
         } else if role == TokenRole::Worker && !methods.is_empty() {
-            "a worker token takes no method patterns, because its services decide what they call".to_owned()
+            "a worker token cannot be limited to certain methods".to_owned()
         } else if !(Duration::from_secs(1)..=MAX_TTL).contains(&ttl) {
             format!("the lifetime is {ttl:?}; expected 1 s to 3650 days")
         } else if !subject.as_deref().is_none_or(is_valid_name) {

@@ -49,7 +49,7 @@ impl UserClaims {
         if let Some(prefix) = prefixes.iter().find(|prefix| !is_valid_key(prefix) || is_reserved(prefix)) {
             let prefix = quote(prefix, MAX_QUOTE);
             return Err(TokenError(format!(
-                "the prefix `{prefix}` is invalid; expected one like {name}/, which covers no name that begins with {RESERVED}"
+                "the prefix `{prefix}` is invalid; expected one like {name}/, outside the reserved prefix {RESERVED}"
             )));
         }
         if prefixes.len() > MAX_PREFIXES {

@@ -130,7 +130,7 @@ impl TeamManifest {
             }
         }
         for Master { party, host, .. } in self.listeners().filter(|it| it.address().is_loopback()) {
-            let fix = "write its address in the network, or add --local if all teams share this machine";
+            let fix = "write its network address, or add --local if all teams share this machine";
             require(local, format!("{party}: other machines cannot reach {host}; {fix}"));
         }
         for (it, home) in &self.workers {

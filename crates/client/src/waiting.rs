@@ -58,9 +58,9 @@ fn no_worker_note(job: &JobView, codes: &CauseCodes) -> Option<String> {
     let fits_nowhere = cause.is_unplaceable() || cause == Cause::FailsHere;
     let may_borrow = codes.help.contains(&Cause::MayBorrow) && !codes.help.contains(&Cause::StaysHere);
     let until = match may_borrow {
-        _ if cause == Cause::AwaitsAllocation => "a worker comes",
-        true if fits_nowhere => "one comes or is borrowed",
-        false if fits_nowhere || cause == Cause::NotOffered => "one comes",
+        _ if cause == Cause::AwaitsAllocation => "a worker connects",
+        true if fits_nowhere => "a suitable worker connects or is borrowed",
+        false if fits_nowhere || cause == Cause::NotOffered => "a suitable worker connects",
         _ => return None,
     };
     let why = printable(codes.reword(job.reason.as_deref()?).trim_start_matches("waits: "));

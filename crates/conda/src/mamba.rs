@@ -117,7 +117,9 @@ impl Micromamba {
             answer = self.reporter.run(&what, command.arg("--dry-run").stdout(Stdio::null())).and(answer);
         }
         let answer: Value = parse(&answer.map_err(|error| environment.explain(error))?)?;
-        let packages = answer["actions"].get("LINK").ok_or_else(|| io::Error::other("the solver chose no package"))?;
+        let packages = answer["actions"]
+            .get("LINK")
+            .ok_or_else(|| io::Error::other("the conda environment resolved to no packages"))?;
         Ok(in_install_order(Vec::deserialize(packages)?))
     }
 

@@ -159,7 +159,9 @@ impl Pip<'_> {
         let what = format!("the pip section needs {pin} in place of conda's {name}");
         if self.environment.requests(name) && !self.environment.pip.wanted.iter().any(|line| package_name(line) == name)
         {
-            return Err(io::Error::other(format!("{what}; ask conda for that version, or name it for pip too")));
+            return Err(io::Error::other(format!(
+                "{what}; pin that version in the conda dependencies, or add it to the pip section"
+            )));
         }
         (self.mamba.reporter.line)(&format!("note: {what}"));
         Ok(())

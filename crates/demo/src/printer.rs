@@ -109,7 +109,7 @@ impl Presenter for Printer {
             OutputItem::Submitting => {
                 let rule = match plan.rule {
                     DemoLendingRule::Slots => "it borrows free slots as soon as a job waits".to_owned(),
-                    DemoLendingRule::Threshold => format!("it is saturated when more than {} wait", plan.capacity),
+                    DemoLendingRule::Threshold => format!("it is saturated when more than {} jobs wait", plan.capacity),
                 };
                 let name = plan.name(NodeIndex(0));
                 self.cluster_line(

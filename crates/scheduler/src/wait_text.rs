@@ -67,7 +67,7 @@ impl Matcher<'_> {
                 "the free slots have too little memory, because earlier runs suggest that it needs {} (--memory overrides that)",
                 bytes_text(estimate)
             ),
-            ReservedForOthers => "the free slots are reserved for a larger job that is ahead in the queue",
+            ReservedForOthers => "the free slots are kept for a larger job that is ahead in the queue",
             TooOld { is_busy: true } => "the free workers are too old for its options, and the others are busy",
             TooOld { is_busy: false } => {
                 &format!("{no_worker} can run it, because those that offer `{service}` are too old for its options")
@@ -83,7 +83,7 @@ impl Matcher<'_> {
                 "the workers that could run it are disconnected, draining, quarantined or promised to other masters"
             }
             NeedsInUse { reserved_on: Some(name) } => {
-                &format!("it needs {needs}, which is being reserved on worker {name}")
+                &format!("it needs {needs}, which is being kept for it on worker {name}")
             }
             NeedsInUse { reserved_on: None } => &format!("it needs {needs}, and the workers that have that are busy"),
             OnlyBorrowedFree { is_busy: true } => "the free workers are borrowed, and this master's own are busy",

@@ -416,7 +416,7 @@ impl ActiveRun {
         // Report under the lock, so that positions stay in order and nothing follows the end of the run.
         let mut state = self.state();
         let waits = !state.is_nonblocking;
-        let mut why = "the clients that watch it are too far behind";
+        let mut why = "the clients that follow the output are too far behind";
         while waits && state.must_wait() {
             let acked = state.acked;
             state.waiting += 1;
@@ -427,7 +427,7 @@ impl ActiveRun {
             state = changed;
             state.waiting -= 1;
             if time.timed_out() {
-                why = "the clients that watch it read nothing for 5 min";
+                why = "the clients that follow the output read nothing for 5 min";
                 break;
             }
         }

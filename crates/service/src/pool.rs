@@ -66,7 +66,7 @@ impl ServicePool {
             return Err("this node is shutting down".to_owned());
         }
         if state.waiting.len() >= MAX_WAITING {
-            return Err(format!("{MAX_WAITING} other runs are already waiting for a thread"));
+            return Err(format!("{MAX_WAITING} jobs or calls are already waiting for a thread"));
         }
         state.waiting.push_back(job);
         if state.idle >= state.waiting.len() {

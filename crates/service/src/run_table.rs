@@ -232,7 +232,7 @@ impl RunTable {
     fn abandon(&self, running: &ActiveRun) {
         if running.abandon() {
             let run = &running.run;
-            log::warn!("{}.{} did not stop when told to; giving up its thread", run.service, run.method);
+            log::warn!("{}.{} did not stop on request; abandoning its thread", run.service, run.method);
             self.pool.abandon();
         }
         self.finish(

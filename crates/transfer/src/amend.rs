@@ -113,7 +113,7 @@ fn replace(tree: &mut Tree, newer: &Tree, paths: &[String], keeps_paths: bool) -
     let mut targets = Vec::new();
     for path in paths {
         let found = listing::unescape(path).and_then(|name| Some((newer.get(&name)?, name)));
-        let (node, name) = found.ok_or_else(|| refused("expected PATHS that the set FROM has"))?;
+        let (node, name) = found.ok_or_else(|| refused("PATHS must name files of the file set in FROM"))?;
         let target = if keeps_paths { name.clone() } else { target_path(&name, tree) };
         placed.insert(target.clone(), node.clone())?;
         for (below, node) in newer.descendants(&name) {

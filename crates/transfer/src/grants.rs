@@ -238,7 +238,7 @@ impl Transfers<'_> {
         if is_speculative {
             job.worker = Some(self.host.view().speculating_worker(&attempt).ok_or_else(ended)?.clone());
             if request.saving.is_some() {
-                return Err(forbidden("a speculative attempt saves no checkpoints"));
+                return Err(forbidden("the second copy of a slow job cannot save checkpoints"));
             }
             if request.action == LinkAction::Put {
                 // Use the folder that clients read if the speculative attempt wins. A guest's folder is named after
@@ -297,7 +297,10 @@ impl Transfers<'_> {
             Some((TransferGrant::Inputs(set, dependency_spec, _), params)) => {
                 Ok(TransferGrant::Prefetch(set, dependency_spec, params))
             }
-            _ => Err(io::Error::new(ErrorKind::NotFound, "no job waits for this worker")),
+            _ => Err(io::Error::new(
+                ErrorKind::NotFound,
+                "no job is queued for this worker, so there are no inputs to prefetch",
+            )),
         }
     }
 

@@ -102,7 +102,7 @@ impl TokenFile {
         let mut state = self.state();
         state.is_refused = state.newest == *token && state.accepted != *token;
         if state.is_refused && !std::mem::replace(&mut state.is_refusal_logged, true) {
-            self.warn_unusable(&format!("a node refuses the new token: {why}"));
+            self.warn_unusable(&format!("a node rejected the new token: {why}"));
         }
     }
 

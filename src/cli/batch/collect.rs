@@ -46,7 +46,7 @@ pub(crate) fn report(counts: OutcomeCounts) -> u8 {
 /// Prints the job counts and returns the exit code. `unsaved` is the number of successful jobs whose outputs were not
 /// saved or merged.
 fn report_with_unsaved(OutcomeCounts { ok, failed, unfinished }: OutcomeCounts, unsaved: usize) -> u8 {
-    let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
+    let rest = if unfinished > 0 { format!(", {unfinished} have not finished yet") } else { String::new() };
     let not_saved = if unsaved > 0 { format!(" ({unsaved} not saved)") } else { String::new() };
     eprintln!("{ok} {}{not_saved}, {failed} failed{rest}", status_words::label("OK", stderr::is_terminal()));
     match (failed + unsaved, unfinished) {

@@ -97,7 +97,10 @@ fn create(path: &Path) -> Result<File, u8> {
 
 fn record(args: &ListenArgs, to: Address) -> Result<Vec<TrafficRecord>, u8> {
     if !args.host.is_loopback() && !args.insecure {
-        return Err(exit::error(exit::USAGE, format!("this --host opens {to} to other machines; add --insecure")));
+        return Err(exit::error(
+            exit::USAGE,
+            format!("this --host exposes {to} to other machines; add --insecure to allow that"),
+        ));
     }
     // If the target host can be bound, it is this machine.
     if to.port == args.port && TcpListener::bind(format!("{}:0", to.host)).is_ok() {

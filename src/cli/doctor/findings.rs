@@ -186,7 +186,7 @@ pub(super) fn address(
 ) -> DoctorFinding {
     let advertised = format!("advertises {}", node.address);
     if node.address.is_wildcard() || (node.address.is_loopback() && is_on_network) {
-        let solution = "set --host or --advertise to its address in the network";
+        let solution = "set --host or --advertise to the node's network address";
         return problem(format!("{advertised}, which other machines cannot use"), solution);
     }
     match fetch_id(&node.address) {

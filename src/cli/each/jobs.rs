@@ -61,8 +61,9 @@ impl<'a> JobTemplate<'a> {
     /// same batch.
     pub(super) fn name_batch(&mut self, plan: &mut BatchPlan) -> Result<BatchName, SubmitCommandError> {
         let batch = plan.options.batch.take().or(BatchName::new(format!("each-{}", plan.record.short_id())));
-        let batch = batch
-            .ok_or_else(|| SubmitCommandError::Other("the record of this run is damaged; add --again".to_owned()))?;
+        let batch = batch.ok_or_else(|| {
+            SubmitCommandError::Other("the saved progress of this run is damaged; add --again to start over".to_owned())
+        })?;
         plan.batches = vec![batch.clone()];
         plan.options.batch = Some(batch.clone());
         self.options.batch = Some(batch.clone());

@@ -280,7 +280,7 @@ impl EachArgs {
             let (line, row, values) = spill
                 .take(number)
                 .map_err(|error| error.to_string())?
-                .ok_or("cannot read back an input; repeat the command")?;
+                .ok_or("cannot read an input from its temporary file; repeat the command")?;
             Ok(EachInput { number, line, row: Json::trusted(row), values })
         };
         Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok(), paths))

@@ -83,7 +83,7 @@ impl RetryArgs {
     pub(crate) fn retry_many(&self, to: &ToArgs, mut jobs: Vec<(Address, JobRecord)>) -> BulkChange {
         let left_out = jobs.extract_if(.., |(_, job)| is_cancelled(job) && !self.cancelled).count();
         if left_out > 0 {
-            eprintln!("note: cancelled jobs are left out ({left_out}); --cancelled retries them too");
+            eprintln!("note: cancelled jobs were skipped ({left_out}); --cancelled retries them too");
         }
         self.note_unchanged_files(jobs.iter().map(|(_, job)| job));
         BulkChange::per_master(jobs, |master, jobs, count| self.retry_at(to, master, &jobs, count))

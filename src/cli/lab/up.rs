@@ -404,7 +404,7 @@ fn renamed_host_hint(home: &LabHome, command: &str) -> Option<String> {
     let name = if hosts.len() > 1 { "NAME" } else { hosts.first()? };
     let hosts = hosts.join(", ");
     Some(format!(
-        "this home directory has the lab of {hosts}. If this machine was called {name}, type `{HOST_VARIABLE}={name} node {command}`"
+        "this home directory has the lab of {hosts}. If this machine was called {name}, type `{HOST_VARIABLE}={name} {PROGRAM} {command}`"
     ))
 }
 

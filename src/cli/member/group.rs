@@ -141,7 +141,7 @@ fn recovery_warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
     let text = format!(
         "Group {group_id} has lost its majority. Missing: {}.\n\
          \n\
-         Recovery is the last resort. This node continues alone, with a new group id and its own copy of the ledger:\n\
+         Recovery is the last resort. This node continues alone, with a new group id and its own copy of the cluster state:\n\
          - Decisions that had not reached this node are lost, including locks and settings.\n\
          - The missing members must not return with their old state. Start them once with --fresh and a --peer for this node.\n\
          - If another member is recovered as well, there are two groups, and both grant the same locks.\n\

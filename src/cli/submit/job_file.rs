@@ -44,10 +44,11 @@ use crate::cli::batch::collect::{exit_code_for, report};
 use crate::cli::exit;
 
 /// How to continue after an interruption.
-const RESUME_HINT: &str = "submit the same file again within 20 h to send only the others";
+const RESUME_HINT: &str = "submit the same file again within 20 h to send only the remaining jobs";
 
 /// How to continue after an interruption, with `--wait`.
-const RESUME_AND_WAIT_HINT: &str = "run the same command within 20 h to send only the others and wait for all results";
+const RESUME_AND_WAIT_HINT: &str =
+    "run the same command within 20 h to send only the remaining jobs and wait for all results";
 
 /// Time between two progress messages if there is no terminal for a progress bar.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -466,7 +467,7 @@ fn summary(jobs: &SendWindow, unsure: usize, before: usize, bad: usize, took: Du
     }
     // Don't report duplicate keys after an interruption, because they come from the same file.
     if jobs.known > 0 && before == 0 {
-        text += &format!(", {} were known by their keys", jobs.known);
+        text += &format!(", {} already submitted with the same key", jobs.known);
     }
     if bad > 0 {
         text += &format!(", {bad} invalid lines skipped");
@@ -489,6 +490,9 @@ mod tests {
         assert_eq!(summary(&jobs, 0, 0, 0, Duration::from_millis(500)), "1 accepted in 0.50 s (2/s), 1 refused");
         jobs.on_answer(2, SubmitOutcome::Accepted { known: true });
         let text = summary(&jobs, 0, 0, 4, Duration::from_millis(500));
-        assert_eq!(text, "2 accepted in 0.50 s (4/s), 1 refused, 1 were known by their keys, 4 invalid lines skipped");
+        assert_eq!(
+            text,
+            "2 accepted in 0.50 s (4/s), 1 refused, 1 already submitted with the same key, 4 invalid lines skipped"
+        );
     }
 }

@@ -90,7 +90,7 @@ fn a_worker_moves_its_connection_to_a_new_token_and_survives_wrong_ones() {
     fs::write(site.path("token"), "").unwrap();
     wait_for_stderr(&worker.process, "is not a JWT");
     SecuredDir::new().token(site.path("token").to_str().unwrap(), "--role worker");
-    wait_for_stderr(&worker.process, "a node refuses the new token");
+    wait_for_stderr(&worker.process, "a node rejected the new token");
     site.ok(&format!("submit {to} --wait system.echo 1"));
 
     site.token("token", "--role worker");

@@ -68,7 +68,7 @@ fn a_worker_of_another_master_is_listed_explained_and_drained() {
     assert_eq!(names, ["m0", "m1", "far"]);
     assert_eq!(members[2]["FARM"], "m1");
     assert!(here.ok("why far").starts_with("worker: "));
-    assert!(exits(1, &mut here.command("drain far")).1.contains("`node member ls` lists them"));
+    assert!(exits(1, &mut here.command("drain far")).1.contains("`mutirao member ls` lists them"));
     assert!(here.ok("member drain far --wait").contains("can be switched off"));
     assert!(here.ok("member ls").contains("DRAINING"));
     assert!(here.ok("member resume far").contains("is resumed"));

@@ -56,7 +56,9 @@ pub(super) fn names(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, S
             Err(error) => return Some(Err(format!("the input cannot be read: {error}"))),
         }
         if name.len() > MAX_JSON_BYTES {
-            return Some(Err(format!("an input is longer than {MAX_JSON_BYTES} bytes; with -0, NUL ends each")));
+            return Some(Err(format!(
+                "an input is longer than {MAX_JSON_BYTES} bytes; with -0, separate inputs with NUL bytes"
+            )));
         }
         // PowerShell puts a byte order mark before whatever it writes into a pipe.
         let unmarked = if is_first { name.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec) } else { None };

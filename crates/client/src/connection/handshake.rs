@@ -14,7 +14,7 @@ use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token,
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
 
-const OTHER_SECRET: &str = "the token was made with a secret that it does not have";
+const OTHER_SECRET: &str = "the token was made with a secret that the node does not have";
 
 /// The error for a node that has a different cluster secret.
 #[derive(Debug, thiserror::Error)]

@@ -53,7 +53,9 @@ impl AppArchive {
         for (member, _) in others.filter(|(member, _)| member.status == Status::Alive) {
             match self.send_to(master, &member.address) {
                 Ok(hold) => holds.push(hold),
-                Err(error) => note(&format!("a master has to fetch the inputs from the others later: {error}")),
+                Err(error) => {
+                    note(&format!("cannot send the inputs to one master, which will fetch them later: {error}"))
+                }
             }
         }
         Ok(holds)

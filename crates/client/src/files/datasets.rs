@@ -53,7 +53,7 @@ impl JobDatasets {
             }
             let name = name_of(typed, path, InputNaming::AsTyped)?;
             if name.is_empty() {
-                return Err(wrong("something inside the current directory, because jobs write in theirs"));
+                return Err(wrong("a path inside the current directory, because a dataset is read-only"));
             }
             self.sent.push(listing::escape(&top.join(&name)));
         }

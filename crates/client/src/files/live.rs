@@ -99,7 +99,9 @@ impl JobDirectory {
                 JobStatus::Running if started_at.elapsed() < DIRECTORY_TIMEOUT => {
                     answer.map(|_| sleep(POLL_INTERVAL))?
                 }
-                JobStatus::Running => answer.and(Err(io::Error::other("the job has no directory at the moment")))?,
+                JobStatus::Running => {
+                    answer.and(Err(io::Error::other("the job's working directory is not available; try again")))?
+                }
                 _ => answer.and(Err(io::Error::other(format!(
                     "the job is not running: {}",
                     job_line(&self.job, io::IsTerminal::is_terminal(&io::stderr()))

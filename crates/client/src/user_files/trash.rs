@@ -77,7 +77,7 @@ pub(super) fn prepare(trash: &Path) -> io::Result<()> {
     let is_own = found.owner.0 == user_id() || FileStamp::at(trash.join("..")).is_ok_and(|it| it.owner == found.owner);
     let is_trusted = is_home || (found.kind.is_dir() && is_own);
     if !is_trusted {
-        return Err(with_path(trash)(io::Error::other("expected a directory of your own")));
+        return Err(with_path(trash)(io::Error::other("the trash must be a directory that you own")));
     }
     if !trash.join(GIT_IGNORE).exists() {
         fs::write(trash.join(GIT_IGNORE), "*\n").map_err(with_path(trash))?;

@@ -164,9 +164,10 @@ impl WebCluster<'_> {
         let limit = self.options.start_timeout.0 + 3 * self.options.health_interval.0;
         match self.wait_until(limit, |it| it.status().is_ok_and(|status| it.is_active(index, &status)))? {
             true => Ok(()),
-            false => {
-                Err(WebClusterError::Failed(format!("the proxy does not find {} healthy", self.members[index].name())))
-            }
+            false => Err(WebClusterError::Failed(format!(
+                "{} did not pass the proxy's health check",
+                self.members[index].name()
+            ))),
         }
     }
 

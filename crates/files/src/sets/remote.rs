@@ -176,7 +176,7 @@ impl RemoteFolder {
     /// Makes the master keep this set for 24 hours even if no job uses it, or releases that hold.
     pub fn hold(&self, holds: bool) -> io::Result<()> {
         let remote = RemoteFolder { path: format!("{}?hold={holds}", self.path), ..self.clone() };
-        remote.with_retries("the hold on the files", || {
+        remote.with_retries("the request to keep or release the files", || {
             let mut link = remote.request("POST", "", "Content-Length: 0\r\n")?;
             remote.expect_response(&mut link, 200).map(drop)
         })

@@ -267,5 +267,5 @@ impl StoreWriter<'_> {
 }
 
 fn unreadable() -> io::Error {
-    io::Error::new(ErrorKind::ResourceBusy, "a stored listing cannot be read; try again")
+    io::Error::new(ErrorKind::ResourceBusy, "cannot read a stored directory listing; try again")
 }

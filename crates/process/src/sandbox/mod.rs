@@ -70,7 +70,9 @@ impl SandboxPolicy {
             *path = path.canonicalize().map_err(|error| format!("--share {}: {error}", path.display()))?;
             if let Some(exposed) = exposed_by(path) {
                 let path = path.display();
-                return Err(format!("--share {path}: guests could read credentials or jobs in {exposed}; share less"));
+                return Err(format!(
+                    "--share {path}: guests could read credentials or jobs in {exposed}; share a narrower path"
+                ));
             }
         }
         let support = SandboxSupport::probe(&private);

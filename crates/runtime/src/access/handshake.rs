@@ -301,7 +301,7 @@ impl AccessGate<'_> {
                 self.grant(slot, rights, secret);
                 Ok(Some(answer))
             }
-            _ => Err(unauthorized("the proof does not match the last CHALLENGE of this connection")),
+            _ => Err(unauthorized("authentication failed: the proof does not match this connection's last CHALLENGE")),
         }
     }
 }

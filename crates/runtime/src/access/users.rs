@@ -236,7 +236,7 @@ fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
         return Err(user.outside_prefixes_error(key));
     }
     if lease_name_of(key).is_some() && !is_single_chunk(publish) {
-        return Err(forbidden("the record of a schedule must come in one piece, so that it can get its owner"));
+        return Err(forbidden("with a user token, a schedule's record must be published in a single request"));
     }
     check_quota(user, publish, node)
 }

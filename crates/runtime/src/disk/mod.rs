@@ -217,7 +217,7 @@ impl NodeStores {
             move || dir.as_ref().map(mutirao_store::group::archive).transpose(),
             |reactor, result| {
                 if let Ok(Some(path)) = &result {
-                    log::info!(target: crate::LOG, "the old group is set aside in {}", path.display());
+                    log::info!(target: crate::LOG, "the previous cluster state was moved to {}", path.display());
                 }
                 reactor.pass_core_input(CoreInput::GroupArchived(result.map(drop).map_err(|error| error.to_string())));
             },

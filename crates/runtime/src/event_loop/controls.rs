@@ -112,7 +112,7 @@ impl Reactor {
             Some(Ok(())) => return,
             Some(Err(_)) => Response::error(ErrorCode::Busy, "too many requests are waiting; try again"),
             None => {
-                Response::error(ErrorCode::WrongState, "only a master that `mutirao up` has started takes invitations")
+                Response::error(ErrorCode::WrongState, "only a master started with `mutirao up` accepts invitations")
             }
         };
         self.http().respond(link, refusal);

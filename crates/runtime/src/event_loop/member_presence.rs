@@ -53,7 +53,10 @@ impl Reactor {
         let refusal = match self.web.presence_requests.as_ref().map(|requests| requests.try_send(link)) {
             Some(Ok(())) => return,
             Some(Err(_)) => Response::error(ErrorCode::Busy, "too many requests are waiting; try again"),
-            None => Response::error(ErrorCode::WrongState, "only a master that `mutirao up` has started has a lab"),
+            None => Response::error(
+                ErrorCode::WrongState,
+                "this master has no lab, because it was not started with `mutirao up`",
+            ),
         };
         self.http().respond(link, refusal);
     }

@@ -358,7 +358,7 @@ impl Reactor {
         // A native master does not identify itself when answering a legacy heartbeat, so without a reconnect it would
         // never take part in elections.
         if ends_probe && self.core.view().config().role == mutirao_wire::Role::Master {
-            self.writer().disconnect_later(slot, "the full heartbeat is tried once more");
+            self.writer().disconnect_later(slot, "reconnecting to check whether the peer is a mutirao master");
         }
     }
 }

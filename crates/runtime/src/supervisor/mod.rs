@@ -86,7 +86,7 @@ impl SupervisorReporter {
                 if let Err(reason) = &outcome {
                     log::debug!(target: super::LOG, "report {}: {reason}", report.message_id);
                 } else {
-                    log::debug!(target: super::LOG, "report {}: {} bytes handed over", report.message_id, line.len());
+                    log::debug!(target: super::LOG, "report {}: {} bytes sent", report.message_id, line.len());
                 }
                 mailbox.send(LoopMessage::Input(Input::Reported(outcome)));
             }

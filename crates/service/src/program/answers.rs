@@ -197,7 +197,7 @@ pub(super) fn as_call(text: &str, read: impl FnOnce() -> Result<RequestedCall, S
     let call_id = members.iter().find(|(key, _)| *key == "CALL_ID");
     let call_id = call_id.and_then(|(_, value)| leading_number(value.trim_start_matches(['"', '\''])));
     let invalid = |why| {
-        format!("the line that asks for a call is invalid: {why}. It is: {}", log_excerpt(text, MAX_QUOTED_BYTES))
+        format!("the program's call request is invalid: {why}. It printed: {}", log_excerpt(text, MAX_QUOTED_BYTES))
     };
     calls::is_call(&keys).then(|| CallLine { call_id: call_id.unwrap_or(0), call: read().map_err(invalid) })
 }

@@ -39,7 +39,8 @@ pub(super) fn inherit(
         return Ok(None);
     }
     let request = context.0.workspace.as_ref().and_then(|workspace| workspace.variables.get());
-    let variables = request.map_or_else(|| Err(io::Error::other("the job has no FILES")), |fetch| (*fetch.0)());
+    let variables =
+        request.map_or_else(|| Err(io::Error::other("the job was submitted without files")), |fetch| (*fetch.0)());
     let variables =
         variables.map_err(|error| Failure::broken(format!("cannot fetch the variables of --inherit-env: {error}")))?;
     for (name, kind) in ENVIRONMENTS {

@@ -37,7 +37,9 @@ impl ShellService {
     pub(super) fn run_with_setup(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
         let setup = spec.check_setup().map_err(Failure::refused)?;
         let Some(access) = context.0.workspace.as_ref().and_then(|workspace| workspace.setups.as_ref()) else {
-            return Err(Failure::refused("a command with `setup` must be a job with FILES; `_` and any name will do"));
+            return Err(Failure::refused(
+                "a command with `setup` needs FILES; without inputs, use any name that starts with `_`",
+            ));
         };
         // Report an invalid command before spending time on the setup.
         let command = build_run_command(spec, context)?;

@@ -240,7 +240,7 @@ impl<'a> ObjectFeed<'a> {
         let (mut link, socket) = port::connect(worker)?;
         locked(&self.control.source).1 = Some(socket);
         if self.control.is_changed.load(SeqCst) {
-            return Err(io::Error::other("the master has chosen another source"));
+            return Err(io::Error::other("the master chose another source for the input files"));
         }
         let received = self.parts[..self.index].iter().map(|(object, _)| *object).collect();
         let ticket = Some(worker.ticket.clone());

@@ -234,7 +234,7 @@ impl Read for GrowingReader<'_> {
             }
             match count {
                 0 if may_grow => drop(self.cache.grown.wait_timeout(locked(&self.cache.writers), POLL_INTERVAL)),
-                0 => return Err(disconnect_error("the object is not in the cache")),
+                0 => return Err(disconnect_error("the requested file is not in this worker's cache")),
                 _ => {}
             }
         }

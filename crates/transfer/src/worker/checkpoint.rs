@@ -270,7 +270,8 @@ impl CheckpointUploader {
         // The next attempt must not resume from results computed with a modified dataset.
         self.datasets.iter().try_for_each(|dataset| dataset.check())?;
         let mut files = copy_dir.outputs(self.run_files.instructions.max_bytes)?;
-        let unfit = |name| format!("{name:?} is a link that leads out, or exceeds the master's --max-file-bytes");
+        let unfit =
+            |name| format!("{name:?} links outside the job's directory, or exceeds the master's --max-file-bytes");
         if let Some(why) = files.refusals.pop().or(files.left_behind.pop().map(unfit)) {
             return Err(refused(why));
         }

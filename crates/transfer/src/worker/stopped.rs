@@ -94,6 +94,6 @@ pub(super) fn deliver(
 }
 
 fn spawn_logged(work: impl FnOnce() -> io::Result<()> + Send + 'static) {
-    let report = |error: io::Error| log::debug!(target: crate::LOG, "the files of a stopped job are not kept: {error}");
+    let report = |error: io::Error| log::debug!(target: crate::LOG, "cannot save the files of a stopped job: {error}");
     thread::Builder::new().name("files".into()).spawn(move || work().unwrap_or_else(report)).map_or_else(report, drop);
 }

@@ -150,7 +150,10 @@ fn check(args: ManifestCheckArgs, force: bool) -> Result<Vec<TeamManifest>, Stri
         let others: Vec<&TeamManifest> = given[..at].iter().map(|it| &it.0).chain(&kept).collect();
         let mut problems = [errors.clone(), manifest.problems(&others, args.local)].concat();
         if kept.iter().any(|it| it.group == manifest.group) {
-            problems.push(format!("{} is imported with other ids; import with --force to replace it", manifest.group));
+            problems.push(format!(
+                "{} was already imported with different ids; import with --force to replace it",
+                manifest.group
+            ));
         }
         problems.extend(
             manifest.masters.iter().filter(|it| args.ask && !it.address().is_wildcard()).filter_map(probe_master),

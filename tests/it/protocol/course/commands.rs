@@ -90,7 +90,7 @@ fn a_manifest_keeps_its_ids_and_all_its_problems_are_named() {
     assert_eq!(create(&site, 7, ""), file);
     site.fails("manifest create grupo_07.json --group-label 8", 1, "is the manifest of grupo_07");
     fs::write(site.path("twin.json"), create(&other, 7, "").to_string()).unwrap();
-    finds(&site, "import --local twin.json", &["listed twice", "imported with other ids"]);
+    finds(&site, "import --local twin.json", &["listed twice", "imported with different ids"]);
 
     file["nodes"][1]["home_master"]["host"] = json!("localhost");
     file["nodes"][2]["node_id"] = json!("00000000-0000-1000-8000-000000000000");

@@ -27,7 +27,7 @@ const SEARCH_PATHS: [&str; 6] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "R_LIB
 pub(super) fn read_record(path: &Path) -> io::Result<String> {
     let found = path.symlink_metadata()?;
     if !found.is_file() || found.len() > MAX_RECORD_BYTES {
-        return Err(io::Error::other("the activation record is too large, or is not a file"));
+        return Err(io::Error::other("the environment's saved variables are too large, or not in a regular file"));
     }
     fs::read_to_string(path)
 }
