@@ -12,8 +12,8 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, UserClaims, use
 
 const ROLE: &str = "neighbour";
 
-/// Circle members have a separate role, which older masters reject. A new claim would be ignored, and the member
-/// mistaken for an invited neighbour.
+/// The role in the tokens of a circle's labs. It is a separate role so that older masters reject these tokens. They
+/// would ignore a new claim, and give the lab the rights of an invited neighbour.
 const CIRCLE_ROLE: &str = "circle";
 
 /// The claims of a token with the role `neighbour`.

@@ -143,7 +143,8 @@ pub fn patterns_allow(patterns: &[String], name: &str) -> bool {
 }
 
 fn any_covers(patterns: &[String], role: TokenRole, name: &str) -> bool {
-    // A command can read the secret of its worker, so a client needs a pattern that names `shell`.
+    // A shell command can read the cluster secret on its worker. Unless the token is an admin's, only a pattern that
+    // begins with `shell.` therefore allows commands; `*` does not.
     let must_be_named = role != TokenRole::Admin && name.starts_with("shell.");
     let matches = |pattern: &String| {
         let fits = pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix));

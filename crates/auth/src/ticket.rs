@@ -1,4 +1,5 @@
-//! Tickets let a node transfer the files of one set without sending its token or the secret.
+//! A *ticket* is a signed, expiring permission that lets a node transfer the files of one file set without sending its
+//! token or the secret.
 //!
 //! A ticket is `files~SET~FOLDER~EXPIRES.SIGNATURE`, which is not a valid JWT. The folder `*` stands for all.
 

@@ -1,5 +1,7 @@
 //! The registry's entry for one peer: what is known about it, and whether it is alive.
 //!
+//! A *presence* is the description of itself that a native node puts into its heartbeats and their answers.
+//!
 //! ```text
 //!                 answer                     silent for the timeout
 //!   UNKNOWN ───────────────> ALIVE ────────────────────────────────> TIMEOUT
@@ -195,7 +197,7 @@ impl RegistryPeer {
         match &self.probes.load {
             Some(Ok(load)) if self.is_third_party() => Some(*load),
             Some(Err(LoadError::Invalid(_) | LoadError::Unreachable)) if self.is_third_party() => None,
-            // Fields that a heartbeat lacks are read as zero.
+            // Missing fields are read as zero, so an all-zero load means that the peer has reported none.
             _ if self.is_third_party() && in_heartbeat == Some(LoadReport::default()) => None,
             _ => in_heartbeat.map(PeerLoad::from),
         }

@@ -1,5 +1,8 @@
 //! The registry: this node's table of peers, which it monitors with heartbeats.
 //!
+//! A *presence* is the description of itself that a native node puts into its heartbeats. A *plain* heartbeat has no
+//! field other than `TASK`.
+//!
 //! Peers are configured, or discovered through their own heartbeats. Each row is an address that this node connects to,
 //! and the answers show which node is there. If another id answers at an address, it replaces the old one, unless it
 //! belongs to another cluster (`occupants`). If a discovered node turns out to be at a configured address, only the
@@ -568,7 +571,8 @@ impl Registry {
             self.out.notice(RegistryNotice::changed(peer, EventKind::PeerLearnt, detail));
         }
         self.tick(now);
-        // The node has just connected from that address, so only heartbeats on later connections hide this node's role.
+        // Set the expected master only after `tick` has started to connect. The peer has just contacted this node, so
+        // the first connection need not hide that this node is a master (see `occupants`).
         self.set_occupant(key, Some(ExpectedMaster::from_presence(presence)));
     }
 

@@ -2,6 +2,8 @@
 //! that have all kinds of faults, except registry and app worlds. After the faults the operator resumes all nodes, so
 //! every job must still finish and every worker must return to its home master.
 //!
+//! A *drained* node takes no new work until it is *resumed*.
+//!
 //! From the time a master acknowledges that a drain is stored until any master is asked to resume that node, these
 //! invariants hold, even across restarts:
 //!

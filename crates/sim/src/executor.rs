@@ -1,4 +1,5 @@
-//! A simulated job executor for workers. Each run takes a random time, and then succeeds or fails.
+//! A simulated job executor for workers. Each *run* (one execution of a job) takes a random time, and then succeeds or
+//! fails.
 
 use std::time::Duration;
 

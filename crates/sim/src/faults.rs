@@ -1,4 +1,5 @@
-//! Injects faults into a world, and stops them for the liveness phase.
+//! Injects faults into a world during the first (*safety*) phase of a simulation. Ends them for the second (*liveness*)
+//! phase, in which the cluster must recover.
 
 use std::time::Duration;
 

@@ -187,7 +187,9 @@ impl World {
                     MachineEvent::Tick => it.tick(context),
                 }
                 let forgets = has_connected && context.plan.injected == Planted::WorkerForgets;
-                // If the worker forgot at every connection, it would never get a job alongside the forgotten runs.
+                // Inject the fault at only half of the connections. Otherwise the worker would never stay connected
+                // long enough to start a job beside the forgotten ones, which is the violation that the oracle must
+                // detect.
                 if forgets && machine.executor.active_attempts().next().is_some() && context.rng.chance(50) {
                     // Deliberate fault: the worker loses its state while its jobs keep running.
                     context.network.host_down(host, context.now);

@@ -1,6 +1,8 @@
 //! The files of jobs on a node's disk: the plain files of sets, and the files in which the crate `files` keeps its
 //! objects. Only [`FileStore`] knows where they are, and encrypts them. Its methods block.
 //!
+//! A *set* is a file set. Its *plain* files are stored under their names, whereas *objects* are named by their content.
+//!
 //! A file is named `files/SET/FOLDER.NAME.part` while it is being written, and ends in `.file` once it is complete and
 //! durable. Callers validate the names. Set and folder names contain no dots.
 //!
@@ -300,8 +302,8 @@ impl FileStore {
         self.set_dir(set).exists()
     }
 
-    /// Sets or clears the hold on a set with which a client is still submitting jobs. Setting it resets the set's idle
-    /// time.
+    /// Sets or clears a file set's *hold*, the marker that keeps it from being deleted while a client is still
+    /// submitting jobs. Setting the hold resets the file set's idle time.
     pub fn hold(&self, set: &str, holds: bool) -> io::Result<()> {
         if holds {
             return self.write(set, HOLD, HOLD, 0, None)?.end().map(drop);

@@ -27,7 +27,7 @@ use super::{Cipher, DataDir};
 
 pub(super) const HISTORY: &str = "history";
 
-/// The state field of a line whose loan field holds a guest as JSON.
+/// Marks the line of a guest job, in the state field. The line's loan field then holds the guest as JSON.
 const GUEST: &str = "GUEST";
 
 /// The fields of a stored line: sequence number, milliseconds since 1970, state, node id, node name, text, the loan or

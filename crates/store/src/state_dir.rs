@@ -1,5 +1,7 @@
 //! Finds, creates and locks the state directory of one node.
 //!
+//! A directory's *mark* is the file that shows other machines that the directory is in use; see `in_use_mark`.
+//!
 //! The operator selects the directory by `--data-dir` and the port (for a worker, the name). The search under the
 //! base directory takes the first match:
 //!

@@ -160,7 +160,8 @@ impl CauseCodes {
         CauseCodes::read_json(line).filter(|codes| codes.stated.is_some())
     }
 
-    /// A wait reason for people. Earlier releases parse its first clause, so a clearer one is written from the data.
+    /// Rewords the reason why a job waits, for display. Masters cannot change the reason's first clause, because
+    /// earlier releases parse it, so a clearer clause is built here from the cause codes.
     pub fn reword(&self, reason: &str) -> String {
         let (Cause::NeedsUnmet, Some(needs)) = (self.cause(), &self.unmet) else { return reason.to_owned() };
         let scope = if self.help.contains(&Cause::MayBorrow) { " of this master" } else { "" };

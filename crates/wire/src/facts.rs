@@ -1,4 +1,5 @@
-//! The values that a sentence mentions, as data, so that displays write their own sentences instead of parsing one.
+//! *Facts* are the values that the text of an event or list entry mentions, such as a lender's name. They are sent as
+//! data, so that displays need not parse the sentence.
 //!
 //! Published structs cannot gain fields, so a message has one list, `FACTS`, whose items name the entry that they
 //! describe. The sentence is parsed, by [`for_display`], only for an entry without an item.

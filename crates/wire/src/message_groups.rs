@@ -1,7 +1,8 @@
 //! Patterns that divide the variants of [`Body`](crate::Body) into five disjoint groups.
 //!
-//! A `match` that decides access, translation, routing or repetition uses them instead of a wildcard. It then fails to
-//! compile until a new variant is in a group, and until it handles that variant unless it ignores the whole group.
+//! A `match` that decides access, translation, routing or repetition uses them instead of a wildcard. A new variant
+//! therefore causes a compile error until it is added to a group, and also in each `match` that lists that group's
+//! variants one by one.
 
 macro_rules! groups {
     ($( $(#[$doc:meta])* $name:ident: $($variant:ident),+; )+) => {$(

@@ -153,7 +153,8 @@ pub(super) fn releases(run: &CheckRun) -> CaseOutcome {
     let mut guest = registered(run).map_err(CaseFinding::into_not_reached)?;
     let neighbour = neighbour_ports(run)?;
     let wait = run.options.wait;
-    // Count the registration's key set towards this case, even if an earlier case sent it.
+    // An earlier case may have sent the registration. Record here too whether it had only the official JSON keys, so
+    // that a failure of this case is retried with more keys.
     run.keys();
     let is_asked = *guest_offer(run)?.offered.borrow() == guest.state.id;
     // A master is not required to handle a worker that it did not request.
@@ -174,7 +175,8 @@ pub(super) fn releases(run: &CheckRun) -> CaseOutcome {
             let _ = local.finish(&task, "OK");
             return Err(not_reached("still-loaded"));
         }
-        // A master may keep a worker that it did not request, so such a rerun does not confirm the first run's failure.
+        // A master need not release a worker that it did not request. A rerun with such a worker therefore cannot
+        // confirm the first run's failure.
         let is_other_loan = run.repeat_number() > 0 && !is_asked;
         return Err(if is_other_loan { not_reached("not-loaded") } else { blame("no-release") });
     };

@@ -1,4 +1,7 @@
 //! Reads and writes the messages of the generations before 2026/2 in all their known dialects.
+//!
+//! A message or key is *official* if it is written as in the course's specification. An *envelope* is a message with
+//! `type`, `request_id` and `payload`.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,8 @@
 //! A fake worker or client that the checker connects to the master under test. It matches incoming messages by kind
 //! rather than by order, so it works with every dialect.
+//!
+//! Between cases a fake worker is *parked*: it waits in `worker_pool` for the next case to reuse it. A *local* worker
+//! belongs to the master under test, and is not borrowed.
 
 use std::time::{Duration, Instant};
 

@@ -7,7 +7,8 @@ use super::fake_masters::{HOME, fake_masters};
 use super::fake_worker::FakeWorker;
 use super::*;
 
-/// The cases that may lose a correct worker, or send it messages that its specification does not have.
+/// The cases after which even a correct worker may not come back, because they send it away or send it messages that
+/// its specification does not have.
 const LOSE_WORKERS: &str = "S21 S3 S2-CT02 S2-CT05 R-BUSY R-SILENCE R-RECONNECT";
 
 /// Whether the master answers a heartbeat on a new connection. The exchange is not recorded in any case.
@@ -91,7 +92,8 @@ fn worker_has_stopped(run: &CheckRun, case: &CheckCase, steps: &[TranscriptStep]
     let sent: Vec<_> = sent.map(|step| kind(&step.text.parse().unwrap_or_default())).collect();
     let redirects = sent.iter().filter(|kind| **kind == "redirect").count();
     let is_own_fault = match sent.iter().any(|kind| *kind != "heartbeat") {
-        // Only the first form of redirect is in the worker's own specification.
+        // Only the first redirect follows the worker's specification. Later ones try other dialects, and may confuse
+        // it.
         true => case.id != "S2-CT05" && redirects <= usize::from(!run.is_lenient()),
         false => run.previous().is_some_and(|previous| !schedule::is_listed(LOSE_WORKERS, previous)),
     };

@@ -1,6 +1,9 @@
 //! The conformance checker. It acts as the peer of a student's program, runs test cases against it, and explains the
 //! results.
 //!
+//! In the checker, a *task* is usually a unit of work that a master gives to a worker, and a *neighbour* is any other
+//! master. A *sprint* is a stage of the course's assignment; case ids such as `S3-CT06` begin with theirs.
+//!
 //! A case is a function that talks to the program through a [`CheckRun`] and returns the [`CaseFinding`] that ended it.
 //! Each case also works on its own. Using a known dialect never fails a case. A case whose precondition the checker
 //! cannot create does not fail either: it is reported as not reached. A program that hangs or exits during a case has

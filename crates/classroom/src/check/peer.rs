@@ -269,8 +269,8 @@ fn offered_ids(answer: &Value) -> Vec<String> {
     ids.map(str::to_owned).collect()
 }
 
-/// The key set for a request that should really borrow workers. If the checker is not a configured neighbour, its
-/// address is sent under every known key.
+/// Chooses the JSON keys for a request that should really borrow workers. If the checker is not a configured neighbour,
+/// its address is sent under every known key.
 fn keys_to_borrow(run: &CheckRun) -> KeySet {
     let is_unknown = run.options.neighbours.is_empty() && !run.style.get().is_older();
     let keys = run.keys();
@@ -392,7 +392,8 @@ fn loan(run: &CheckRun, count: usize, notifies: bool) -> CaseOutcome<Vec<String>
 }
 
 pub(super) fn lends(run: &CheckRun) -> CaseOutcome {
-    // Only a second run can encounter workers that are still lent, and that is for S3-CT08 to judge.
+    // Workers can be left over from an earlier loan only if this case is rerun. S3-CT08 checks whether the master takes
+    // such workers back, so they do not fail this case.
     loan(run, 2, true).map(drop).map_err(|end| if end.key == "still-lent" { end.into_not_reached() } else { end })
 }
 

@@ -1,5 +1,7 @@
 //! Reruns failed cases, so that neither the checker itself nor a busy machine causes a false verdict.
 //!
+//! The *official* JSON keys are those of the course's specification. The *extended* key set adds the teams' extra keys.
+//!
 //! A failure only counts if a second run of the case reproduces it. The second run executes alone, after clearing the
 //! state left by earlier cases, and with the extra keys that some teams require. Because it uses the full timeouts, the
 //! first run can use shorter ones. If the two runs disagree for no known reason, or the case cannot be rerun, the

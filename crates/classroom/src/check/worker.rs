@@ -219,7 +219,8 @@ fn obeys_move(run: &CheckRun, from: usize, at_own_port: bool, command: &Value) -
 /// A way of sending a redirect: the message style, the key set, and whether it goes to the worker's own port.
 type RedirectForm = (MessageStyle, KeySet, bool);
 
-/// The forms of redirect, with the official ones first. Each style has two, since a worker may miss a command.
+/// The ways of sending a redirect, with the official ones first. Each message style is tried twice, since a worker may
+/// miss a command.
 fn redirect_forms(run: &CheckRun) -> Vec<RedirectForm> {
     let own = run.style.get();
     let other = if own.is_older() { own.newer() } else { own.older() };
@@ -298,7 +299,7 @@ fn answer_registration(run: &CheckRun) -> CaseOutcome {
         run.note(failed("wrong-way-home").with(fakes.address(run, HOME)));
     }
     if fakes.arrives_at(run, BORROWER, SHORT_DELAY)? {
-        // A worker that registers again has merely timed out.
+        // Only an ALIVE shows that the worker does not wait for the answer. A second registration is just a retry.
         if fakes.unread.borrow().as_ref().is_some_and(|(.., next)| kind(next) == "alive") {
             run.note(differs("asks-before-answer"));
         }

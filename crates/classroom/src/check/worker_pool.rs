@@ -1,5 +1,7 @@
 //! Keeps the checker's fake workers connected between cases.
 //!
+//! A worker is *parked* while it waits here for the next case.
+//!
 //! Many masters never notice that a connection has closed: they push tasks into it, or lend the worker behind it. So a
 //! fake worker keeps its connections until the check ends, as a real one does, and the next case reuses it. Any state
 //! that a case still leaves in the master is recorded here, and [`clear`] removes it.

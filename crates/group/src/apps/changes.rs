@@ -1,4 +1,6 @@
 //! Applies a client's request to an app's record.
+//!
+//! The record is the app's state in the ledger. Its *spec* holds the command and settings of one revision.
 
 use std::time::Duration;
 

@@ -122,8 +122,8 @@ impl IncidentTracker {
         }
     }
 
-    /// Detects the crashes in a worker's report, and clears each instance's count of already reported crashes, which
-    /// only this function uses.
+    /// Detects the crashes in a worker's report. Removes `told` from each instance in the report: it counts the crashes
+    /// that a leader has already received, and no other code needs it.
     pub(crate) fn on_report(&mut self, sync: &mut AppSync, ledger: &Ledger, now: Time) {
         if self.names.len() > MAX_NAMES {
             self.names.clear();

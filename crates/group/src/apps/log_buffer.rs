@@ -1,5 +1,7 @@
 //! A size-limited buffer of the most recent output lines of app instances.
 //!
+//! A *session* is one start of a worker process. A line's *position* numbers it across all streams of the buffer.
+//!
 //! The lines of one instance index on one worker form a *stream*, and `NTH` numbers them. A reader can therefore tell
 //! how many are missing, wherever they were dropped. The oldest lines are dropped first, but half of the space is
 //! divided evenly among the streams, so a noisy one cannot push out a quiet one.

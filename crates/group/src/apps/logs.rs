@@ -17,7 +17,7 @@ use crate::ledger::Ledger;
 const MAX_BYTES_PER_APP: usize = 2 << 20;
 const MAX_TOTAL_BYTES: usize = 2 * MAX_APPS * (256 << 10);
 
-/// Maximum number of workers whose positions are remembered.
+/// Maximum number of sessions (starts of a worker process) for which the last received line is remembered.
 const MAX_SESSIONS: usize = 4096;
 
 /// How long a new leader waits for workers to start resending their old lines. `OLD_LINES_TIMEOUT` limits how long it
@@ -78,7 +78,7 @@ impl LeaderLogs {
     pub(crate) fn ingest(&mut self, sync: &mut AppSync, ledger: &Ledger, now: Time) -> LogAck {
         let lines = std::mem::take(&mut sync.lines);
         let mut logged = self.sources.get(&sync.session).map_or(0, |source| source.logged);
-        // Reject lines that follow a gap, so that the worker resends the older ones to a new leader.
+        // If earlier lines are missing, as on a new leader, reject this report's lines so that the worker resends all.
         let has_gap = sync.logged > logged;
         let may_have_more = has_gap || !lines.is_empty();
         if self.leader_since.is_some_and(|began| now < began + OLD_LINES_TIMEOUT)

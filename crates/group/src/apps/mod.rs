@@ -1,5 +1,8 @@
 //! Apps: long-running programs whose instances the consensus group schedules and keeps running on its workers.
 //!
+//! An app has one instance for each *index*. An update creates a new *revision* of the app, and the *fallback* is the
+//! revision to which a failed update rolls back. The *ready list* names the instances to which proxies send requests.
+//!
 //! ```text
 //!   client ── RUN, UPDATE, SCALE, STOP ──> leader: `changes` ──> ledger: records, leases, ready instances
 //!                                                                   │  ^

@@ -1,6 +1,8 @@
 //! Decides which leases of one app to grant or revoke. The planner has no side effects: it produces [`PlanDecision`]s
 //! for the scheduler to apply.
 //!
+//! An *index* is the number of an instance within its app. An instance is *steady* once it has been ready for a while.
+//!
 //! ```text
 //!   an index without a lease    gets one
 //!   an unwanted instance        (outdated, or its worker is leaving or lost) gets a replacement alongside it

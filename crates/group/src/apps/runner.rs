@@ -1,6 +1,9 @@
 //! The worker side of apps: runs the instances that the worker holds leases for, health-checks and restarts them, and
 //! reports to the leader.
 //!
+//! The leader answers a report with *orders*, which list the instances that this worker holds leases for. In a
+//! *handover*, a stopping worker keeps its instances running until the leader has replaced them elsewhere.
+//!
 //! ```text
 //!   order ──> STARTING ──> READY ── exits, or fails its checks ──> BACKOFF ── delay ──> STARTING
 //!   any state ── told to stop, or the lease expires ──> STOPPING ──> STOPPED ── released ──> removed
@@ -220,7 +223,8 @@ impl InstanceRunner {
         self.end_wait();
     }
 
-    /// Starts the handover when the worker is told to stop. Returns whether the worker must wait for the notice.
+    /// Starts the handover when the worker is told to stop. Returns whether the worker must keep running until this
+    /// runner's notice says that the handover is over.
     pub fn begin_handover(&mut self, now: Time) -> bool {
         if !std::mem::replace(&mut self.report_template.stopping, true)
             && self.link.is_some()

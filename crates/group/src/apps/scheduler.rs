@@ -1,6 +1,9 @@
 //! The leader side of apps: stores the workers' reports, renews their leases, and plans instance placement ten times a
 //! second.
 //!
+//! The *fallback* is the revision that ran before the update. *Orders* are the answer to a report, and list the
+//! worker's leases. An *incarnation* is one start of a worker process.
+//!
 //! A plan advances each app's record, lets [`super::planner`] start and retire its instances, and updates its list of
 //! ready instances. When a new revision fails, the record reverts to its fallback, so the same rules undo the update.
 

@@ -1,4 +1,5 @@
-//! The leader's state for one incarnation of a worker that reports its app instances.
+//! What the leader knows about a worker that runs app instances. Each *incarnation* (start of the worker process) has
+//! its own entry.
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::free_resources::FreeResources;

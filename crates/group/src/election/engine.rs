@@ -1,4 +1,5 @@
-//! The Raft engine of one member. See the documentation of the parent module.
+//! The Raft engine of one member: passes messages, proposals and time to the `raft` crate, and turns its output into
+//! actions for the group to perform. The parent module has an overview.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -215,7 +216,7 @@ impl RaftEngine {
             StateRole::Leader => (self.raw.raft.prs().iter().count() > 1).then_some(self.next_heartbeat),
             _ if self.rotation_period(self.me).is_some() => None,
             // Wake up once per heartbeat interval, to distinguish a late event loop from a silent leader. Learners do
-            // so too, because a candidate may learn of their promotion before they do.
+            // so too, because they may be asked to vote before they learn of their own promotion.
             _ if self.raw.raft.promotable()
                 || (self.raw.raft.leader_id != 0 && self.raw.raft.election_elapsed < ELECTION_TICKS as usize) =>
             {
@@ -634,7 +635,7 @@ fn load(stored: &StoredGroup) -> Result<RaftLog, String> {
         }
         before = (entry.index, entry.term);
     }
-    // After a crash, the last entries may have been written without their term.
+    // A crash may have come between writing the last entries and writing the current term.
     let term = stored.term.max(before.1);
     let vote = if term == stored.term { stored.vote.map_or(0, |id| id.0) } else { 0 };
     let commit = stored.commit.clamp(head.index, before.0);

@@ -1,5 +1,7 @@
 //! Keeps the cost of an idle group independent of its size.
 //!
+//! A *learner* is a member that receives the log but does not vote.
+//!
 //! In a group of more than [`FULL_MESH_LIMIT`], up-to-date learners get heartbeats in rotation and need no timer, and
 //! voters get heartbeats half as often. Election timeouts are unchanged and entries are still sent to everyone
 //! immediately, so elections and commits are as fast as in a small group.
@@ -59,9 +61,9 @@ impl RaftEngine {
         self.raw.raft.msgs = messages;
     }
 
-    /// Updates the election timer of a learner in the rotation, which does not tick, before it handles a message. A
-    /// candidate may learn of the learner's promotion first, and the learner would refuse its vote as long as the
-    /// leader appears to be alive.
+    /// Brings a learner's election timer up to date before the learner handles a message, because learners in the
+    /// rotation do not tick. A learner may be asked to vote before it learns of its own promotion. With a stale timer
+    /// it would consider the leader alive, and refuse.
     pub(super) fn count_silence(&mut self, now: Time) {
         if self.rotation_slot(self.me).is_some() {
             self.last_tick = self.now;

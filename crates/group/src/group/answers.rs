@@ -37,7 +37,8 @@ impl ConsensusGroup {
                 self.answer(reply, Body::SettingsAnswer(Box::new(answer)));
             }
             (Body::Lease(_), ApplyResult::Granted(lease)) => {
-                // If the ledger repeats an earlier grant, its holder may know of it already.
+                // A repeated request gets the earlier grant of the lease again, and the holder may already rely on that
+                // grant.
                 let is_new = lease.fence == index;
                 if is_new && is_forwarded {
                     self.requests.record_grant(&lease.name, &reply, index);

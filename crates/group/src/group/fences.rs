@@ -1,6 +1,9 @@
 //! Uses the leader's wall clock to keep fencing tokens increasing even if the group's state is lost, and to detect
 //! schedule ticks that are far in the future.
 //!
+//! A *grant* is one acquisition of a lease. A *tick* numbers one due run of a schedule, and a client *claims* it in the
+//! ledger so that the run happens only once.
+//!
 //! In the log, a grant is identified by its entry's index. A group that is founded again or restored from a backup
 //! restarts at smaller indices, so clients are given the index plus an offset, `AHEAD`. The leader chooses `AHEAD` so
 //! that the sum is at least the Unix time in microseconds, and never decreases it. All members store it, so the next

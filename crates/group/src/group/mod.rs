@@ -1,6 +1,8 @@
 //! A master's consensus group: founding and joining it, its membership, and the requests that its members must agree
 //! on.
 //!
+//! A *voter* is a member that takes part in elections and commits. A *learner* only receives the log.
+//!
 //! ```text
 //!   no group ── search ──> found one, or ask to join ──> ActiveMember: Raft engine, ledger, leases, proofs
 //!      ^                                                   │

@@ -31,7 +31,8 @@ impl ConsensusGroup {
         let Some((peer, other)) = others.min_by_key(|(peer, _)| !can_admit(&self.view, peer)) else { return };
         let (first_seen, reported) = *active.other_groups.entry(other.clone()).or_insert((now, None));
         let can_admit = can_admit(&self.view, peer);
-        // Of two empty groups, the one with the larger id yields. If it has not done so in time, it is not empty.
+        // Of two empty groups, the one with the larger id joins the other. If the other group should have joined this
+        // one and has not done so within the timeout, it must hold data, so this node moves instead.
         let yields = peer.presence.sees > 1 || other < own || first_seen + self.timeout <= now;
         if active.is_unused() && can_admit && yields {
             let why = format!("its group had no other member, and {} is in group {}", peer.name, other.short());

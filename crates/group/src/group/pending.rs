@@ -13,7 +13,7 @@ use mutirao_wire::{Body, LeaseAction, RaftId, RequestId};
 /// while a majority is reachable.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The delay before refusing a schedule tick that is years in the future.
+/// How long to delay the refusal when a client claims a *tick* (the time of a scheduled run) that is years ahead.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of requests that may wait at a time.
@@ -103,8 +103,8 @@ pub fn is_forwarded(id: &RequestId) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PendingRequests {
     waiting: SortedMap<WaitKey, PendingRequest>,
-    /// The last granted request of each lease that a member forwarded. Its sender may disappear before it gets the
-    /// answer.
+    /// For each lease, the last forwarded request to which it was granted. The grant is revoked if the client
+    /// disconnects before it gets the answer.
     granted: SortedMap<String, (LinkId, Option<RequestId>, u64)>,
     /// The counter for confirmation tags and forwarded request ids. Values are never reused, because answers may arrive
     /// late.

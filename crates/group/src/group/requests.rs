@@ -21,8 +21,8 @@ use crate::ledger::{LedgerRefusal, is_reserved};
 impl ConsensusGroup {
     /// Handles a request of a client, or one that a member has forwarded.
     pub fn on_request(&mut self, link: LinkId, reply: Reply, body: Body, now: Time) {
-        // Only forwarded requests have such an `ID`. A member's own requests, such as to join again, may be forwarded
-        // like those of clients.
+        // Recognise a forwarded request by its `ID`, because the sender is not enough: a member also sends requests of
+        // its own, such as to join again, and those may still be forwarded.
         let forwarded = reply.id.as_ref().is_some_and(is_forwarded);
         let by_member = forwarded && self.active.as_ref().is_some_and(|active| active.proofs.identity(link).is_some());
         self.is_in_use |= !matches!(&body, Body::Members(action) if matches!(**action, MembersAction::Admit(_)));
@@ -262,8 +262,8 @@ impl ConsensusGroup {
                 self.confirm_leadership(pending, now)
             };
         }
-        // Wait while a second voter is being added, because it relies on having every entry committed after its
-        // promotion.
+        // Hold the request while a second voter is being added. The sole voter could still commit it alone, but
+        // `unused_pair` relies on the second voter having every entry that is committed after its promotion.
         if active.pending_change.is_some_and(|index| index > active.ledger.index()) && active.voters().len() == 1 {
             return self.requests.hold(pending);
         }

@@ -647,7 +647,8 @@ impl ConsensusGroup {
         let Some(leader) = status.leader else { return };
         let before = self.active.as_mut().and_then(|active| active.last_leader.replace(leader));
         let Some(active) = &self.active else { return };
-        // Heartbeats notice the loss of a leader much later than the election does.
+        // Count a silent former leader as lost even if it is still ALIVE, because the registry times out much later
+        // than an election does.
         let silent = active.silent_voters(self.settings.election, now);
         let is_lost = |id: &&RaftId| {
             let is_down = active.status(**id, &self.view, &self.own.server_id) != Status::Alive;

@@ -84,8 +84,8 @@ impl ConsensusGroup {
         let lasts = self.quorum_timeout() * 2;
         let Some(active) = &mut self.active else { return };
         let Some(leader) = active.raft_status.leader else { return };
-        // In a pair, a stopping master also hands over its leadership, but that change does not last and must not count
-        // as use.
+        // A change of leader counts as use of the group only if it lasts. In a group of two, a master that is merely
+        // shutting down also hands over its leadership, for a moment.
         if *active.first_leader.get_or_insert(leader) != leader {
             self.is_in_use |= *active.leader_changed_at.get_or_insert(now) + lasts <= now;
         }

@@ -1,5 +1,7 @@
 //! The leader's clock for leases. It is not part of the ledger, because every member has its own clock.
 //!
+//! A *grant* is one acquisition of a lease. It is *repeated* when its holder requests the lease again.
+//!
 //! ```text
 //!   lead(ledger)        every held lease gets its full TTL again from now
 //!   on_applied(entry)   a grant, a repeated grant, or the end of a lease

@@ -1,5 +1,8 @@
 //! The leases in the ledger: their holders and grants, and the claimed ticks of schedules.
 //!
+//! A *grant* is one acquisition of a lease. A *tick* numbers one due run of a schedule. The holder of the schedule's
+//! lease *claims* each tick, so that the run happens only once.
+//!
 //! ```text
 //!            ACQUIRE                    RELEASE, EXPIRE
 //!   free ───────────────> held by one ──────────────────> free (kept while it has a tick to remember)

@@ -1,5 +1,8 @@
 //! Adoptions and loans of workers in the ledger.
 //!
+//! An *adoption* gives a worker of a failed master a new *owner* (home master). A worker's *epoch*, a generation and a
+//! counter, is the version of the latest command that moved it.
+//!
 //! Only an adoption increases the generation in a worker's epoch. Adoption records are therefore kept forever, so that
 //! a former owner that reconnects is found to have an outdated generation. A loan is kept until its end is recorded.
 

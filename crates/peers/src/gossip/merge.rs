@@ -1,4 +1,7 @@
 //! Updates the membership table from rumors, suspicion timers, and changes to this node's own profile.
+//!
+//! A *rumor* is an update about one master. A *profile* is a master's description of itself, including its load. An
+//! *incarnation* is a counter that a master raises to refute a rumor about itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -195,8 +198,9 @@ impl Gossip {
 /// Whether CPU or memory has moved by 15 points, the jobs have about doubled or halved, or the workers have changed.
 fn is_significant_change(new: LoadReport, old: LoadReport) -> bool {
     let counts = |load: LoadReport| (load.pending.checked_ilog2(), load.running.checked_ilog2(), load.workers);
-    // A CPU below 15% counts as idle, and its noise is ignored. Otherwise masters that last announced 20% would cause
-    // pulls for minutes.
+    // Treat all CPU use below 15% as idle, and announce a drop to idle after only 5 points. Otherwise a master that
+    // last announced 20% would cross the threshold by chance, minutes later, and each announcement makes other members
+    // pull.
     let cpu = new.cpu.get().max(150);
     let cpu_before = old.cpu.get().max(150);
     let step = if cpu == 150 { 50 } else { 150 };

@@ -1,6 +1,10 @@
 //! Gossip: which masters exist, what they offer, and whether they are alive. The protocol is SWIM (Das, Gupta and
 //! Motivala, 2002) with anti-entropy over TCP.
 //!
+//! A *member* is a master known through gossip, whatever its consensus group. Its *profile* is its description of
+//! itself. A *rumor* is an update about one member. An *incarnation* is a counter that a member raises to refute a
+//! rumor about itself.
+//!
 //! Members are identified by their [`ServerId`]. The node passes in addresses to join, datagrams, requests, request
 //! outcomes and its own [`Profile`], and acts on the [`GossipNotice`]s. Invalid input is dropped without effect.
 //!

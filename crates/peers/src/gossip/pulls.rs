@@ -48,8 +48,8 @@ impl Gossip {
     pub(super) fn compare_digests(&mut self, at: &Address, ack: &Packet) {
         self.out.notice(GossipNotice::ValuesDigest { at: at.clone(), digest: ack.values_digest });
         if ack.members_digest != self.members.digest() && self.pulls.next_repair <= self.clock {
-            // Leave an odd number of periods between repairs, so that they do not all go to the next member in the
-            // ring.
+            // Probes alternate between the next member by id and a random one. Leave an odd number of probe periods
+            // between repairs, so that the repairs alternate too.
             self.pulls.next_repair = self.clock + self.timing.period * 5 / 2;
             self.pull(at.clone());
         }

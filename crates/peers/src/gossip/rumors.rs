@@ -68,7 +68,7 @@ impl Gossip {
         self.enqueue(note.encoded_len(), GossipUpdate::Value(note));
     }
 
-    /// Announces a value to several members immediately, because they will need it if this node dies.
+    /// Announces a value to several members immediately, so that they can fetch it before this node might die.
     pub fn spread_value_now(&mut self, note: &ValueNote) {
         for member in self.random_members(GOODBYE_FANOUT, None) {
             self.send_updates(&member, Vec::new(), vec![note.clone()]);

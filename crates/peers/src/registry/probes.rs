@@ -1,5 +1,8 @@
 //! Detects what a peer implements, so that a program with only the protocol's four basic tasks is a full peer.
 //!
+//! The four basic tasks are `HEARTBEAT`, `LOAD`, `REDIRECT` and `ELECT`. A *plain* heartbeat has no field other than
+//! `TASK`, whereas the *full* one also describes this node.
+//!
 //! | probe | sent to | shows |
 //! |---|---|---|
 //! | the plain heartbeat | a configured peer that ignores or rejects the full one | whether it knows only that line |
@@ -191,7 +194,7 @@ impl Registry {
             }
             PlainHeartbeat::Rejected => {}
             _ if peer.heartbeat.has_answered() => {}
-            // The peer has answered on another connection, perhaps only because that began with the plain form.
+            // The peer has answered on another connection, perhaps only because it was sent a plain heartbeat there.
             _ if peer.status == Status::Alive
                 && peer.has_answered_alive
                 && peer.has_no_presence()

@@ -75,8 +75,8 @@ impl Registry {
         }
     }
 
-    /// Whether this presence comes from a connected peer with suppressed heartbeats, and says nothing new about its
-    /// group.
+    /// Whether this self-description comes from a connected peer with suppressed heartbeats, and names the same group
+    /// as before.
     pub fn is_routine(&self, reported: &Presence) -> bool {
         self.rows_of(&reported.server_id).any(|peer| {
             let known = peer.presence.as_ref().map(|it| &it.group_presence.group_id);

@@ -132,11 +132,12 @@ impl SharedValues {
         self.wall = (wall, now);
     }
 
-    /// Whether one of the cluster's own records fits into the space reserved for its kind. `is_lease` tests whether a
-    /// lease exists.
+    /// Whether a schedule's record, a queue's share or a drain fits into the space reserved for such values. `is_lease`
+    /// tests whether a lease exists.
     fn fits_reserve(&self, key: &str, size: usize, is_lease: &dyn Fn(&str) -> bool) -> bool {
         let (prefixes, limit) = match lease_name_of(key) {
-            // The limit includes `MAX_KEYS`, because clients can fill their own quota with such keys.
+            // Clients can fill their `MAX_KEYS` with keys that have these prefixes, so the reserve comes on top of
+            // that.
             Some(lease) if is_lease(lease) => ([SCHEDULE_PREFIX, RUN_PREFIX], MAX_KEYS + MAX_RECORDS),
             _ if is_admin_key(key) => ([SHARE_PREFIX, DRAIN_PREFIX], MAX_RECORDS),
             _ => return false,

@@ -63,7 +63,7 @@ impl<R: Read> TextDecoder<R> {
         let units = head.as_chunks::<2>().0;
         let (encoding, mark) = match head {
             _ if head.starts_with(BOM) => (Encoding::Bytes, BOM.len()),
-            // In UTF-16, a line break has a NUL byte.
+            // A line break without any NUL byte rules out UTF-16, whatever the first bytes look like.
             [.., b'\n'] if self.has_file_names && !head.contains(&0) => (Encoding::Bytes, 0),
             [0xff, 0xfe, ..] => (little, 2),
             [0xfe, 0xff, ..] => (big, 2),

@@ -159,7 +159,7 @@ impl BorrowingCase {
     }
 }
 
-/// Takes `MUTIRAO_SIM_SEED`.
+/// Set `MUTIRAO_SIM_SEED` to run a single seed.
 #[test]
 #[ignore = "slow without optimisation"]
 fn help_never_hurts() {

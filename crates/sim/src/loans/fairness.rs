@@ -1,5 +1,7 @@
 //! Checks fairness: borrowers that stay saturated for a long time share a lender's workers.
 //!
+//! A *turn* is the time for which one borrower keeps a worker before the next borrower gets it.
+//!
 //! Only the time during which all borrowers are saturated is counted. Over [`ROUNDS`] turns per borrower, each must get
 //! at least a quarter of the worker time of any other.
 

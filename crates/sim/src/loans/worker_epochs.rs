@@ -1,5 +1,7 @@
 //! Checks that native workers serve one master at a time. They are observed after each step.
 //!
+//! An *epoch* is the version number of a command that moves a worker to another master.
+//!
 //! 1. **Epochs never decrease**: the highest epoch that a worker has seen only grows while it runs.
 //! 2. **One master per epoch**: in one epoch, a worker starts jobs either for its home master or for one borrower on
 //!    one loan. This does not apply to a worker that has lost its home master and has moved on its own.

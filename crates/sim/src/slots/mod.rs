@@ -1,5 +1,8 @@
 //! Slot lending simulations: masters run their queued jobs on free slots of each other's workers.
 //!
+//! Under the *threshold rule*, masters borrow only while they are saturated. The *grace time* is how long a guest may
+//! keep a slot that the lender needs back.
+//!
 //! Every fourth loan world, starting at seed 1, is dedicated to slot lending. Its workers have several slots and
 //! different services. Its jobs are short or long, and arrive in bursts, some of them after the faults. Most other job,
 //! replication and loan worlds lend slots too. Some masters keep the threshold rule, and some masters and workers act

@@ -92,7 +92,7 @@ impl WaitOracle {
         let mut master = ObservedScheduler::default();
         for (service, is_local, oldest) in node.waiting_classes() {
             let queue = (host, service.clone(), is_local);
-            // A requeued job is older than its current wait.
+            // A requeued job's age includes its earlier attempts, so count only from when the queue became non-empty.
             let since = before.waiting.get(&queue).map_or(now, |since| oldest.max(*since));
             master.waiting.insert(queue, since);
         }

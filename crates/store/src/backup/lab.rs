@@ -1,5 +1,7 @@
 //! The lab section of a backup, which the backup command appends. It follows the state's checksum, where earlier
 //! versions stop reading, and has its own checksum.
+//!
+//! The *label* is the metadata at the start of a backup.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! The content of a job's file: either plain, or encrypted in chunks so that it can be streamed, resumed and read from
-//! any offset.
+//! Reads and writes the content of a job's file. It is stored either as is, or encrypted in chunks so that it can be
+//! streamed, resumed and read from any offset.
 //!
 //! ```text
 //!   header │ chunk │ chunk │ last chunk

@@ -156,7 +156,7 @@ fn copy(from: &DataDir, to: &DataDir, owner: &ServerId) -> Result<(), StateError
     for name in SMALL_FILES {
         let file = from.join(name);
         let Some(content) = from.read(name).map_err(unreadable(&file))? else { continue };
-        // Once the file is encrypted, nobody could repair it.
+        // Refuse a damaged file now, because nobody could repair it by hand once it is encrypted.
         if let Err(error) = serde_json::from_slice::<IgnoredAny>(&content) {
             return Err(StateError::Damaged { file, what: format!("not JSON ({error})") });
         }

@@ -1,4 +1,6 @@
 //! The text format of the group log: a sequence of frames, each with a header line and one line per record.
+//!
+//! A *frame* stores one *batch*: the writes that are persisted together.
 
 use std::fmt::Write as _;
 

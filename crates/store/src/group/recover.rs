@@ -1,4 +1,4 @@
-//! Recovers the group log at startup, and opens it for writing.
+//! Recovers the group log (a master's stored Raft state) at startup, and opens it for writing.
 //!
 //! [`scan`] changes nothing. Only a log that was read without errors is repaired, by [`resume`].
 

@@ -1,5 +1,8 @@
 //! Compaction: copies live records of the oldest segment to the newest, and then removes the oldest.
 //!
+//! A *segment* is one file of the job log, and a *frame* is a group of records that were written together. A record is
+//! *live* until a later one replaces it or removes its job.
+//!
 //! The oldest segment is removed only after a synced frame has marked it as obsolete. Recovery after a crash therefore
 //! finds the original record, its copy or both, with the same result.
 

@@ -1,4 +1,7 @@
 //! The binary format of a job log segment: a header followed by frames.
+//!
+//! A *segment* is one file of the log. A *frame* stores one *batch*, which here means the writes that are persisted
+//! together, not a batch of jobs.
 
 use mutirao_wire::{MAX_ID_BYTES, ServerId};
 

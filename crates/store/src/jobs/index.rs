@@ -1,4 +1,7 @@
 //! An in-memory index of where each job's live records are in the log. It uses 32 bytes per job.
+//!
+//! A job has up to two *live* records: its *put*, which holds the specification, and its latest state. A *segment* is
+//! one file of the log.
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;

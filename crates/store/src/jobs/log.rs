@@ -1,5 +1,8 @@
 //! The write path of the job log: appends batches, and maintains the index of live records.
 //!
+//! Here a *batch* is a group of writes that are persisted together, a *frame* is its encoding, and a *segment* is one
+//! file of the log. A *put* is the record that holds a job's specification.
+//!
 //! A batch is reported as failed only once it is certain not to be recovered after a restart
 //! ([`JobLog::finalise_failure`]). That is when its segment is followed by a new one, whose header records where the
 //! old one ends.

@@ -1,5 +1,8 @@
 //! Persists a master's jobs in an append-only log with 64 MiB segments.
 //!
+//! Here a *batch* is a group of writes that are persisted together, not a batch of jobs. A *segment* is one file of the
+//! log, and a *put* is the record that holds a job's specification.
+//!
 //! A log is used instead of a database for speed: a batch costs one write and one `fdatasync`.
 //!
 //! ```text

@@ -1,4 +1,6 @@
 //! The binary encoding of job log records. Each record describes one change to a job.
+//!
+//! A *put* record holds a job's specification. A *copy* is a record that compaction has moved to a newer file.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! Recovers the job log at startup, and opens it for writing.
 //!
+//! A *segment* is one file of the log, and a *frame* stores one *batch* of writes. A *put* is the record that holds a
+//! job's specification. Data is *torn* if a crash interrupted its write.
+//!
 //! [`scan`] changes nothing. Only a log that was read without errors is repaired, by [`resume`].
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The writer thread of the job log, which persists batches and reports the results.
+//! The writer thread of the job log, which persists the queued writes in batches and reports the results.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,4 +1,7 @@
 //! Appends batches to the newest file of a log, and rotates to a new file.
+//!
+//! A *batch* is a group of writes that are persisted together, and a *frame* is its encoding. A file is *abandoned*,
+//! and gets no more batches, once an error has left its content uncertain.
 
 use std::io;
 

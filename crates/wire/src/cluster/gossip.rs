@@ -1,5 +1,7 @@
 //! Gossip protocol messages: the packets that members exchange, and the `GOSSIP` task, which carries packets and the
 //! member list over TCP. See `docs/protocol/gossip.md`.
+//!
+//! Here a *member* is any master that takes part in gossip, whatever its consensus group.
 
 use std::sync::Arc;
 

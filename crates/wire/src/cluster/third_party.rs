@@ -5,7 +5,7 @@ use crate::declaration::parts::ParseMode;
 use crate::decode::{fields_of, guess};
 use crate::{LoadReport, Permille, is_valid_name};
 
-/// Details from a heartbeat answer that lacks the native presence fields.
+/// Details from a heartbeat answer that lacks the fields in which a native node describes itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HeartbeatDetails {
     /// `NAME`, used only for display.

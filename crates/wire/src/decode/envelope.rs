@@ -1,5 +1,7 @@
 //! Reads the envelopes of 2026/1, `{"type","request_id","payload"}`, in all their variants.
 //!
+//! A line's *shape* (`LineShape`) records which variant it uses, so that the answer can use the same one.
+//!
 //! Some programs use keys of their own, write everything in upper case, or put the fields beside the payload. Native
 //! nodes add fields.
 //!

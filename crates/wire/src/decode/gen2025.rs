@@ -1,5 +1,8 @@
 //! Reads the loan messages of generation 2025/2 and its drafts.
 //!
+//! The *drafts* are earlier versions of that generation's specification. A line's *shape* (`LineShape`) records its
+//! version and letter case, so that the answer can match them.
+//!
 //! These lines are not tasks of this node, and no error is sent in reply. An incomplete line is ignored, and the reason
 //! is logged.
 

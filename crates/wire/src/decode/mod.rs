@@ -1,5 +1,8 @@
 //! Decodes a line into a message. An invalid line either produces an error answer or is ignored.
 //!
+//! An *envelope* is a message with `type`, `request_id` and `payload`. The *worker cycle* is the exchange in which a
+//! worker asks for work, gets it and reports the result.
+//!
 //! A line is classified by its keys. Declared messages are then read as described in
 //! [`declare`](crate::declaration::declare).
 //!

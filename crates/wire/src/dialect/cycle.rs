@@ -1,6 +1,8 @@
 //! Encodes the worker cycle (the messages between a worker and its master) in the form that the peer understands:
 //! native, official upper case, or lower case.
 //!
+//! A *form* (`CycleForm`) is one of these encodings. *Official* keys are those of the course's specification.
+//!
 //! ```text
 //!   a worker, until the master answers        WORKER ALIVE with official keys, native fields and lower-case keys together
 //!   a worker, from then on                    the form of the master's answer

@@ -1,4 +1,8 @@
 //! The codec of one link, called its *edge*: decodes and encodes lines in the peer's dialect.
+//!
+//! A *form* is the encoding that the peer uses for one family of messages: heartbeats, loans, or the *worker cycle*
+//! (asking for work and reporting results). A *shape* is the encoding seen in one line. A *bare* heartbeat has only
+//! `TASK`. A *registration* is a borrowed worker's `register_temporary_worker`.
 
 use mutirao_primitives::line::{Framed, LineFramer, is_blank};
 

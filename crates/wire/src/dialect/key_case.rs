@@ -9,8 +9,8 @@ use crate::Body;
 use crate::declaration::parts::JsonParts;
 use crate::decode::LineShape;
 
-/// The keys that the 2026/1 specification defines for requests, commands and notifications, plus the master's address,
-/// which it omits, and the alternative keys for a worker's destination, without which the worker would be lost.
+/// The keys that the 2026/1 specification defines for requests, commands and notifications. Also includes the master's
+/// address, which the specification omits, and the other keys under which some workers look for their destination.
 const OFFICIAL_KEYS: [&str; 12] = [
     "master_id",
     "master_address",

@@ -15,7 +15,7 @@ use crate::time::Time;
 use crate::{Body, Dialect, LoanForm, Message, REGISTER_WAIT, Registration};
 
 impl LoanForm {
-    /// The loan form that a line's shape implies. `None` if the line is not a loan message.
+    /// The format of loan messages that a received line's syntax implies. `None` if the line is not a loan message.
     pub(super) fn from_shape(shape: LineShape) -> Option<LoanForm> {
         match shape {
             LineShape::Envelope | LineShape::UpperPayload => Some(LoanForm::Envelope),

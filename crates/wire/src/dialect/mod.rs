@@ -45,8 +45,8 @@ words! {
 pub enum Decoded {
     /// Hand this message to the core.
     Message(Message),
-    /// The error answer for an invalid line that came right after a registration. It must be written after the answer
-    /// to that, so the codec leaves it to the [`super::Session`].
+    /// The error answer for an invalid line that came right after a worker's registration. The registration must be
+    /// answered first, so the codec leaves writing this error to the [`super::Session`].
     Refused(Box<Message>),
     /// A line on an outbound link that is not a usable answer. Pass it to the core, which logs it, and send no answer.
     Stray {

@@ -1,4 +1,7 @@
 //! Batch-level messages: the record of a batch's missing jobs, and the BATCH task, which lists and edits its jobs.
+//!
+//! Two kinds of shared values show that jobs may be missing. An *open mark* says that a client has not finished
+//! submitting the batch. A *part* records that a master has jobs of the batch.
 
 pub use mutirao_primitives::fingerprint::digest;
 

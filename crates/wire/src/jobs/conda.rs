@@ -3,7 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The need of a job with a conda environment. A worker that meets it also supports setups and datasets.
+/// The named resource that a job with a conda environment requires. A worker that has it also supports setups and
+/// datasets.
 pub const NEED: &str = "mutirao-conda";
 
 /// The prefix of the resource name for a glibc version, such as `glibc-2-28`.

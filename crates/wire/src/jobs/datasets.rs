@@ -1,5 +1,6 @@
 //! *Datasets* are large inputs that commands only read. They are members of the `PARAMS` of `shell.run`, which
 //! `docs/protocol/files.md` describes.
 
-/// The need of a job with a dataset. It keeps the job away from workers that would ignore the dataset.
+/// The named resource that a job with a dataset requires. It keeps the job away from workers that would ignore the
+/// dataset.
 pub const NEED: &str = "mutirao-datasets";

@@ -1,5 +1,8 @@
 //! The names of job files, and how an assignment describes them to a worker. The `files` crate transfers the bytes.
 //!
+//! An *assignment* is the `JOB` message that gives an attempt to a worker. *Plain* files are transferred by name,
+//! rather than by the hash of their content.
+//!
 //! A job refers to a file *set*. A set has the folder [`INPUTS`], and one output folder per attempt.
 
 use std::collections::BTreeMap;
@@ -92,8 +95,8 @@ pub fn is_optional(set: &str) -> bool {
     set.starts_with('_')
 }
 
-/// The parent set, whose hold also keeps this set. A job with its own inputs has a set named after its batch's set,
-/// followed by `-` and a suffix.
+/// The parent set, whose `HOLD` file also keeps this set from being deleted. A job with its own inputs has a set named
+/// after its batch's set, followed by `-` and a suffix.
 pub fn parent_of(set: &str) -> Option<&str> {
     set.rsplit_once('-').map(|(parent, _)| parent)
 }
@@ -101,8 +104,8 @@ pub fn parent_of(set: &str) -> Option<&str> {
 /// The number of hexadecimal digits that follow the shared set's name in the name of a job's own set.
 pub const JOB_SET_SUFFIX_LEN: usize = 19;
 
-/// The set shared by all jobs of one run. Unlike [`parent_of`], it strips only a real job suffix, not anything after a
-/// hyphen.
+/// The set shared by all jobs that were submitted together. Unlike [`parent_of`], it strips only a real job suffix, not
+/// anything after a hyphen.
 pub fn shared_set_of(set: &str) -> &str {
     let is_own = |end: &str| end.len() == JOB_SET_SUFFIX_LEN && end.bytes().all(|byte| byte.is_ascii_hexdigit());
     set.rsplit_once('-').filter(|(_, end)| is_own(end)).map_or(set, |(shared, _)| shared)

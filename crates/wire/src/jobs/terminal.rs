@@ -13,7 +13,8 @@ use base64::prelude::BASE64_STANDARD;
 pub use mutirao_primitives::fingerprint::{DirectoryId, MountKind, checksum};
 use serde::{Deserialize, Serialize};
 
-/// The need of a job with inherited variables, because older workers would run the job without them.
+/// The named resource that a job with inherited variables requires. It keeps the job away from older workers, which
+/// would ignore the variables.
 pub const NEED: &str = "mutirao-inherit-env";
 
 /// The key in a command's result that holds its [`TerminalDifferences`].

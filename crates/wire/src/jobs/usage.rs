@@ -1,4 +1,4 @@
-//! The CPU time and memory that a command has used.
+//! The CPU time and memory that a command has used, and how they are encoded in its JSON result.
 //!
 //! A worker adds the usage to the command's result as its last member, so that it is stored, replicated and relayed
 //! with the result, even by older masters. The job's master removes it from the result and shows it in the job's

@@ -1,5 +1,7 @@
 //! The 2026/2 loan cases. The checker acts as the neighbours of the master under test, and as the collector of its
 //! reports.
+//!
+//! A case *covers* another if it checks both within one loan, to save time.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -507,8 +509,8 @@ pub(super) enum BorrowVariant {
     Reported,
 }
 
-/// Lends one worker to the checked master. A plain loan can also cover CT_12 (a worker that arrives early), and a
-/// reported loan CT_11 (a lost answer).
+/// Lends one worker to the checked master. With `BorrowVariant::None` the loan can also cover CT_12 (a worker that
+/// arrives early), and with the other variants CT_11 (a lost answer).
 pub(super) fn borrow(run: &CheckRun, variant: BorrowVariant) -> CaseOutcome {
     let is_plain = variant == BorrowVariant::None && run.covers("CT_08-BORROW");
     let is_early = variant == BorrowVariant::None && run.covers("CT_12-BORROW");

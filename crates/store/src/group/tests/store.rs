@@ -1,4 +1,4 @@
-//! Tests the store with real files and threads.
+//! Tests `GroupStore` with real files and threads.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Tests the invariants of the log with a fault at every possible point.
+//! Tests the invariants of the job log with a fault at every possible point.
 
 use proptest::prelude::*;
 

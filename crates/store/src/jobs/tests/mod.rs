@@ -1,4 +1,4 @@
-//! Tests the log on a disk that crashes, loses power and fails at every possible point.
+//! Tests the job log on a disk that crashes, loses power and fails at every possible point.
 
 mod bench;
 mod faults;

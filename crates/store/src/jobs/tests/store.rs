@@ -1,4 +1,4 @@
-//! Tests the store with real files.
+//! Tests `JobStore` with real files.
 
 use std::fs;
 use std::path::Path;

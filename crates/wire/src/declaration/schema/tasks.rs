@@ -1,4 +1,6 @@
 //! The request and answer schemas of the tasks offered over HTTP, which are those that do not depend on a connection.
+//!
+//! A *form* is one of the combinations of fields that a request or an answer may have.
 
 use std::sync::LazyLock;
 

@@ -1,5 +1,7 @@
 //! Validates the `PARAMS` from which a [`CommandSpec`] was parsed. Later changes to its fields are not checked. Each
 //! error message names the invalid member.
+//!
+//! A *member* is a key of the `PARAMS` object with its value.
 
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -1,5 +1,7 @@
 //! Encodings that must not change, because a lab may run several releases at once and stored digests must remain valid.
 //!
+//! A *member* is a key of a command's `PARAMS`, or of an object inside it, with its value.
+//!
 //! The Python package embeds a call's time limit in another member and, up to release 0.4.0, its directory too. This
 //! module extracts them; all other code reads the fields of [`CommandSpec`].
 

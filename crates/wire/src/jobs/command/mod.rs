@@ -1,5 +1,7 @@
 //! [`CommandSpec`], the typed form of the `PARAMS` of `shell.run`. No other module knows their keys; `tidy` checks that.
 //!
+//! A *member* is a key of the `PARAMS` object with its value.
+//!
 //! Messages and logs carry `PARAMS` as the text that was submitted. The client builds a spec in `engine/command.rs`, a
 //! worker parses it once for each attempt, and a master reads only a [`CommandSummary`].
 //!

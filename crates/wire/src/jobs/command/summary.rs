@@ -1,6 +1,6 @@
-//! A master's cheap access to the `PARAMS` of a command. A master handles many small jobs, so it borrows from the text
-//! and never re-serialises it. The `may_have` functions only search the text, so they can give false positives but no
-//! false negatives.
+//! Lets a master read and add a few members (JSON keys) of a command's `PARAMS` cheaply. A master handles many small
+//! jobs, so it borrows from the text and never re-serialises it. The `may_have` functions only search the text, so they
+//! can give false positives but no false negatives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
