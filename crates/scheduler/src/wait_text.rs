@@ -83,7 +83,7 @@ impl Matcher<'_> {
                 "the workers that could run it are disconnected, draining, quarantined or promised to other masters"
             }
             NeedsInUse { reserved_on: Some(name) } => {
-                &format!("it needs {needs}, which is being kept for it on worker {name}")
+                &format!("it needs {needs}, and capacity is kept for it on worker {name}")
             }
             NeedsInUse { reserved_on: None } => &format!("it needs {needs}, and the workers that have that are busy"),
             OnlyBorrowedFree { is_busy: true } => "the free workers are borrowed, and this master's own are busy",

@@ -37,7 +37,7 @@ fn each_gpu_has_one_job_also_across_a_restart_of_the_master() {
     pair.wait_starts("one", 1);
     pair.wait_starts("two", 1);
     pair.beta.crash();
-    wait_why(&pair.beta, &jobs[2], "it needs gpu, which is being kept for it on worker g");
+    wait_why(&pair.beta, &jobs[2], "it needs gpu, and capacity is kept for it on worker g");
     for (name, job, printed) in [("two", 1, "7 1\n"), ("three", 2, "7 1\n"), ("one", 0, "5 1\n")] {
         pair.open(name);
         assert_eq!(pair.beta.result(&jobs[job])["RESULT"]["STDOUT"], printed, "job {name}");

@@ -8,7 +8,7 @@ fn a_large_job_gathers_slots_and_only_a_more_urgent_job_overtakes_it() {
     assert_eq!(bench.submit("first", json!({})), ["first"]);
     assert!(bench.submit("large", json!({"SLOTS": 3})).is_empty());
     assert!(bench.submit("small", json!({})).is_empty());
-    assert_eq!(bench.why("large"), "waits: it needs 3 slots, which is being kept for it on worker w");
+    assert_eq!(bench.why("large"), "waits: it needs 3 slots, and capacity is kept for it on worker w");
     assert!(bench.why("small").contains("kept for a larger job"));
     assert_eq!(bench.submit("urgent", json!({"PRIORITY": 9})), ["urgent"]);
     assert!(bench.end("first").is_empty());
