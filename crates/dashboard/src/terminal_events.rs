@@ -6,7 +6,7 @@
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::EventKind::{self, *};
 use mutirao_wire::facts::Facts;
-use mutirao_wire::message_text::for_display::{before, plain_refusal, without_counts};
+use mutirao_wire::message_text::for_display::{plain_refusal, without_counts};
 use mutirao_wire::text::counted;
 use mutirao_wire::{Address, HistoryEntry};
 
@@ -84,7 +84,10 @@ impl EventFormatter {
     pub fn worker_line(entry: &HistoryEntry, facts: &Facts) -> Option<String> {
         let own = &entry.master_name;
         match EventKind::parse(&entry.state)? {
-            WorkerJoined => Some(format!("{own} {}", before(&entry.detail, ", a native "))),
+            WorkerJoined => Some(match &facts.master {
+                Some(master) => format!("{own} works for {master}"),
+                None => format!("{own} {}", entry.detail),
+            }),
             WorkerLost => Some(format!("{own} has lost its master, which {}", entry.detail)),
             WorkerLeft | PeerAlive | PeerLearnt => None,
             _ => Some(summarise(entry, facts)),

@@ -83,7 +83,7 @@ fn problem_of(app: &AppView) -> String {
 
 /// Extracts the cause from an instance's reason text, dropping the advice that follows it.
 fn cause_in(reason: &str) -> &str {
-    for_display::before(reason.trim_start_matches("no worker takes it: "), "; ")
+    for_display::before(reason.trim_start_matches(for_display::UNPLACED), "; ")
 }
 
 /// Adds up the batches and queues of these masters.

@@ -200,7 +200,8 @@ pub trait Watcher {
     fn is_live(&self) -> bool {
         false
     }
-    /// Replaces [`Watcher::event`] for a live watcher, except for job completions. `entry` adds the names of the nodes.
+    /// Replaces [`Watcher::event`] for a lost quorum and, if the watcher is live, for all but job completions. `entry`
+    /// adds the names of the nodes.
     #[doc(hidden)]
     fn named_event(&mut self, event: &Event, _entry: (mutirao_wire::HistoryEntry, Facts)) {
         self.event(event);

@@ -18,6 +18,8 @@ declare! {
         pub of: String = "OF",
         /// The name of the node that an event is about.
         pub name: Option<String> = "NAME" as MessageText<256>,
+        /// The name of the native master that the reporting worker joined.
+        pub master: Option<String> = "MASTER_NAME" as MessageText<256>,
         /// The lender, unless it is the reporting master.
         pub lender: Option<String> = "LENDER" as MessageText<256>,
         /// The borrower, unless it is the reporting master.

@@ -24,6 +24,7 @@ use mutirao_state_machine::refusals::{DRAINING, MOVING, NO_GUESTS};
 use mutirao_state_machine::worker_timing::next_keepalive_delay;
 use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -731,16 +732,13 @@ impl WorkerMachine {
                     (None, "foreign")
                 }
             };
+            let master = name.as_ref().filter(|_| server_id.is_some()).map(ToString::to_string);
             let name = name.map(|name| format!("{name}, ")).unwrap_or_default();
             let detail = format!("works for {name}a {form} master at {address}");
             self.reason = format!("it {detail}");
-            self.out.push(WorkerEffect::Event {
-                kind: EventKind::WorkerJoined,
-                server_id,
-                address: Some(address),
-                detail,
-                facts: Box::default(),
-            });
+            let kind = EventKind::WorkerJoined;
+            let facts = Box::new(Facts { master, ..Facts::default() });
+            self.out.push(WorkerEffect::Event { kind, server_id, address: Some(address), detail, facts });
         }
     }
 

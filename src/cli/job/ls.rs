@@ -444,7 +444,10 @@ fn cells(job: &JobView, record: Option<&JobRecord>, master: &str, style: OutputS
         master.to_owned(),
         record.and_then(|it| it.traffic.describe()).unwrap_or_default(),
         record.map(|it| quote(&command_text(it), 200)).unwrap_or_default(),
-        job.reason.clone().unwrap_or_default(),
+        match (record, &job.reason) {
+            (Some(record), Some(reason)) if style.terminal => record.sent_codes.reword(reason),
+            (_, reason) => reason.clone().unwrap_or_default(),
+        },
     ]
 }
 

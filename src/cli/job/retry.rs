@@ -7,12 +7,15 @@ use clap::Args;
 use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::job_line;
+use mutirao_client::failover::ask_about;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::is_dash;
 use mutirao_client::retry::{RetriedJob, request, retry};
+use mutirao_client::waiting::status_query;
 use mutirao_wire::command::CommandSummary;
-use mutirao_wire::message_text::for_display;
-use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, RetryOptions, RetryRequest, literal};
+use mutirao_wire::{
+    Address, Body, ErrorCode, JobRecord, JobRef, JobStatus, MAX_SLOTS, RetryOptions, RetryRequest, literal,
+};
 
 use super::change::{BulkChange, change_at};
 use crate::cli::batch::retried::note_unsaved;
@@ -72,8 +75,13 @@ impl RetryArgs {
                     job_line(job, request.style().terminal)
                 })
             }
-            Err(ref error @ mutirao_client::Error::Refused(_, ref answer)) if for_display::is_cancelled(answer) => {
-                CommandOutput::error(format!("{error}; --cancelled retries it"))
+            Err(error) if error.is_code(&ErrorCode::WrongState) && !self.cancelled => {
+                match ask_about(&mut master, job, &status_query(job.clone(), None)).map(|reply| reply.message.body) {
+                    Ok(Body::JobAnswer(answer)) if answer.job.status == JobStatus::Cancelled => {
+                        CommandOutput::error(format!("{error}; --cancelled retries it"))
+                    }
+                    _ => CommandOutput::error(error),
+                }
             }
             Err(error) => CommandOutput::error(error),
         }

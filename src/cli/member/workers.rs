@@ -7,7 +7,7 @@ use comfy_table::Color;
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::question::list_workers;
 use mutirao_os::PROGRAM;
-use mutirao_wire::message_text::for_display::reason_and_resources;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{NodeEntry, ServerId, WorkerState, WorkerView};
@@ -33,7 +33,8 @@ pub(crate) fn run(args: &WorkersArgs) -> u8 {
     let style = OutputStyle::for_stdout(args.json);
     let mut node = args.node.to().open();
     let workers = list_workers(&mut node);
-    CommandOutput::answer(workers, style, |workers| listing(&workers, style) + &slot_loans(&mut node)).print()
+    let facts = workers.as_ref().map(|(lines, _)| Facts::from_lines(lines)).unwrap_or_default();
+    CommandOutput::answer(workers, style, |workers| listing(&workers, &facts, style) + &slot_loans(&mut node)).print()
 }
 
 /// Describes any lent and borrowed slots. The table shows neither whose jobs a worker is running nor other masters'
@@ -83,14 +84,15 @@ fn colour(status: &str) -> Color {
     }
 }
 
-fn listing(workers: &[WorkerView], style: OutputStyle) -> String {
+fn listing(workers: &[WorkerView], sent: &[Facts], style: OutputStyle) -> String {
     if workers.is_empty() {
         return format!("no workers yet: start one with {PROGRAM} worker --master HOST:PORT");
     }
     let mut rows: Vec<Vec<String>> = workers.iter().map(|worker| row(worker, Duration::ZERO).into()).collect();
-    let has_resources = workers.iter().any(|worker| !reason_and_resources(worker).1.is_empty());
-    for (row, worker) in rows.iter_mut().zip(workers).filter(|_| has_resources) {
-        row.push(reason_and_resources(worker).1.to_owned());
+    let resources = Vec::from_iter(workers.iter().map(|it| Facts::of_worker(it, sent).resources.unwrap_or_default()));
+    let has_resources = resources.iter().any(|text| !text.is_empty());
+    for (row, text) in rows.iter_mut().zip(resources).filter(|_| has_resources) {
+        row.push(text);
     }
     let mut lines = table::grid(if has_resources { &WITH_RESOURCES } else { &FARM }, &rows, style.viewport());
     // Explain why a worker gets no jobs.
@@ -101,7 +103,7 @@ fn listing(workers: &[WorkerView], style: OutputStyle) -> String {
             one_line(&format!(
                 "{}: {}",
                 name_and_id(Some(&worker.name), Some(worker.worker.tag())),
-                reason_and_resources(worker).0
+                Facts::of_worker(worker, sent).why.unwrap_or_default()
             ))
         })
         .collect();
@@ -181,13 +183,13 @@ mod tests {
 
     #[test]
     fn the_table_is_followed_by_the_reasons_of_unavailable_workers() {
-        let text = listing(&[worker("w1", WorkerState::Busy), worker("w9", WorkerState::Quarantined)], PLAIN);
+        let text = listing(&[worker("w1", WorkerState::Busy), worker("w9", WorkerState::Quarantined)], &[], PLAIN);
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(lines[0], "NAME/ID STATUS RUNNING DONE FAILED SEEN SERVICES OWNER");
         assert_eq!(lines[1], "w w1 BUSY 1/4 10 2 1.5 s sleep primes");
         assert_eq!(lines[2], "w w9 (foreign) QUARANTINED 1/4 10 2 1.5 s sleep primes");
         assert_eq!(lines[3..], ["", "w w9: it failed fast three times"]);
-        assert!(listing(&[], PLAIN).contains("node worker --master"));
+        assert!(listing(&[], &[], PLAIN).contains("node worker --master"));
     }
 }

@@ -203,7 +203,7 @@ impl Console {
     }
 
     fn show_event(&mut self, event: &Event, entry: Option<(HistoryEntry, Facts)>) {
-        self.condition.on_event(event);
+        self.condition.on_event(event, entry.as_ref().map(|(_, facts)| facts));
         if self.mode == ConsoleMode::Json {
             return self.sender.try_send(ConsoleItem::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use mutirao_group::GroupStanding;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{FarmView, Identity};
-use mutirao_wire::message_text::for_display;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::{Address, Event, EventKind, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 
@@ -50,11 +50,10 @@ pub(crate) struct NodeCondition {
 
 impl NodeCondition {
     /// Updates the state from an event of the node.
-    pub(crate) fn on_event(&mut self, event: &Event) {
+    pub(crate) fn on_event(&mut self, event: &Event, facts: Option<&Facts>) {
         match event.kind {
             EventKind::QuorumLost => {
-                let names = for_display::missing_voters(&event.detail).unwrap_or_default();
-                self.missing_voters = Some(names.into_iter().map(str::to_owned).collect());
+                self.missing_voters = Some(facts.map(|facts| facts.missing.clone()).unwrap_or_default());
             }
             EventKind::QuorumBack | EventKind::GroupLeft | EventKind::GroupJoined => self.missing_voters = None,
             EventKind::Stopping => self.has_stopped = true,

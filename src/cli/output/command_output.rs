@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use mutirao_client::ask::{AskError, job_line};
 use mutirao_client::command_result::{CommandResult, truncation_note};
 use mutirao_client::question::WithLines;
+use mutirao_wire::cause::CauseCodes;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
 
@@ -172,7 +173,11 @@ fn format_job(answer: &JobAnswer, line: &str, style: OutputStyle, shell: bool, s
         return CommandOutput::line(style.value(line), code);
     }
     if !job.status.is_ended() {
-        return CommandOutput::line(status_line(answer, style.terminal), code);
+        let mut answer = answer.clone();
+        if style.terminal {
+            answer.job.reason = job.reason.as_ref().map(|reason| CauseCodes::from_job(line, job).reword(reason));
+        }
+        return CommandOutput::line(status_line(&answer, style.terminal), code);
     }
     let mut shown = CommandOutput { code, ..CommandOutput::default() };
     match (&ran, &job.result) {

@@ -599,24 +599,24 @@ mod tests {
         );
         let mut worker = ConsoleView { farm: None, ..many(0) };
         assert_eq!(live(&worker, "x", VIEWPORT)[2], "looking for a master");
-        worker.condition.on_event(&event(EventKind::Stopping, ""));
+        worker.condition.on_event(&event(EventKind::Stopping), None);
         assert_eq!(live(&worker, "x", VIEWPORT)[2], "stopped");
     }
 
-    fn event(kind: EventKind, detail: &str) -> Event {
-        Event { seq: 1, kind, server_id: None, address: None, detail: detail.to_owned() }
+    fn event(kind: EventKind) -> Event {
+        Event { seq: 1, kind, server_id: None, address: None, detail: String::new() }
     }
 
     #[test]
     fn the_header_names_the_missing_voters_until_the_majority_is_back() {
         let mut view = ConsoleView { group: Some(GroupStanding { role: GroupRole::Candidate, term: 5 }), ..idle() };
-        view.condition
-            .on_event(&event(EventKind::QuorumLost, "1 of 2 voters are missing (beta at b:1), and 2 are needed"));
+        let facts = mutirao_wire::facts::Facts { missing: vec!["beta".to_owned()], ..Default::default() };
+        view.condition.on_event(&event(EventKind::QuorumLost), Some(&facts));
         let lines = adapted(view.clone());
         assert_eq!(lines[0], "alpha ab12cd34 h:1 no majority without beta");
         assert!(lines.iter().any(|line| line.starts_with("no majority: ")), "{lines:#?}");
         assert!(live(&view, "x", VIEWPORT)[0].ends_with("stands at term 5; no majority without beta"));
-        view.condition.on_event(&event(EventKind::QuorumBack, ""));
+        view.condition.on_event(&event(EventKind::QuorumBack), None);
         assert_eq!(adapted(view)[0], "alpha ab12cd34 h:1 no leader: election at term 5");
     }
 

@@ -20,6 +20,9 @@ impl HistoryHandler<'_> {
     /// Adds an event that is not about a job.
     pub(super) fn record_event(&mut self, event: &Event, loan: Option<mutirao_wire::LoanId>, facts: Box<Facts>) {
         if self.worker.is_some() {
+            if facts.master.is_some() {
+                self.outbox.last_join = Some((event.seq, facts));
+            }
             return;
         }
         let (_, is_worker) = classify(event.kind);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LogLevel, Outbox, StateMachine};
 use mutirao_wire::facts::EventDetail;
+use mutirao_wire::message_text::for_display::LOAN_MESSAGE;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, RequestId, ServerId};
 
@@ -181,7 +182,7 @@ impl NodeOutbox {
         now: Time,
     ) {
         let id = request_id.map_or("none", RequestId::as_str);
-        let what = format!("loan message {kind} {} {peer}", if out { "to" } else { "from" });
+        let what = format!("{LOAN_MESSAGE}{kind} {} {peer}", if out { "to" } else { "from" });
         let text = format!("{what}, request_id {id}");
         // Renewals recur throughout a loan, so log them at debug level.
         let level = if kind.starts_with("loans_renew") { LogLevel::Debug } else { LogLevel::Info };

@@ -12,6 +12,7 @@ use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::gossip::{State, WebServer};
+use mutirao_wire::message_text::for_display::{GOSSIP_ALIVE, GOSSIP_SUSPECTED};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Body, DRAINED, ErrorAnswer, ErrorCode, EventKind, Learnt, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery,
@@ -178,13 +179,13 @@ impl<'a> ClusterMembers<'a> {
 
     fn reason_for(&self, member: &GossipMember, now: Time) -> String {
         let rest = match member.state {
-            State::Alive => return "alive according to gossip".to_owned(),
+            State::Alive => return GOSSIP_ALIVE.to_owned(),
             State::Left => return format!("said goodbye {} s ago", Seconds(now.since(member.since))),
             State::Suspect | State::Refused => "may be down, waiting for a response",
             State::Timeout => "it did not respond in time",
         };
         let when = member.suspicion.as_ref().map_or(member.since, |(_, when)| *when);
-        format!("suspected by {} {} s ago; {rest}", self.accuser_of(member), Seconds(now.since(when)))
+        format!("{GOSSIP_SUSPECTED}{} {} s ago; {rest}", self.accuser_of(member), Seconds(now.since(when)))
     }
 
     fn accuser_of(&self, member: &GossipMember) -> String {

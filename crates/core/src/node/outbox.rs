@@ -39,6 +39,8 @@ pub(super) struct NodeOutbox {
     pub(super) has_causes: bool,
     /// Requests in the course's 2026/2 protocol that are waiting for the farm or the queue to answer.
     suspended: SortedMap<(LinkId, RequestId), PendingCourseRequest>,
+    /// The sequence number and facts of a worker's latest `WORKER_JOINED`, because a worker keeps no history.
+    pub(super) last_join: Option<(u64, Box<Facts>)>,
 }
 
 /// Work that a handler defers to the node.

@@ -7,6 +7,7 @@ use mutirao_loans::whole::{LoanParty, LoanRequestToken, WorkerLoans};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{OutboundRequest, RequestFailure, RequestOutcome, RequestPolicy};
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Output, StateMachine};
+use mutirao_wire::message_text::for_display::LOAN_MESSAGE;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, WorkerMove};
 
@@ -237,7 +238,8 @@ impl Lending<'_> {
         {
             let request_id = message.id.as_ref().map_or("none", RequestId::as_str);
             let worker = &returned.worker;
-            let text = format!("loan message notify_worker_returned to {to}, request_id {request_id}: worker {worker}");
+            let text =
+                format!("{LOAN_MESSAGE}notify_worker_returned to {to}, request_id {request_id}: worker {worker}");
             self.outbox.log(LogLevel::Info, text);
         }
         self.outbox.send(link, message);

@@ -155,7 +155,10 @@ impl<'a> CoreView<'a> {
             let of_gossip = || Some(node.members().member(id)?.profile.name.as_str());
             node.registry.name_of(id).or_else(of_gossip).or_else(|| node.history.known_name(id))
         });
-        node.history.event_entry(event, name, &node.own.identity, &|number| node.queue.id(number), node.own.now)
+        let (entry, facts) =
+            node.history.event_entry(event, name, &node.own.identity, &|number| node.queue.id(number), node.own.now);
+        let join = node.outbox.last_join.as_ref().filter(|(seq, _)| *seq == event.seq);
+        (entry, join.map_or(facts, |(_, facts)| (**facts).clone()))
     }
 
     /// Whether new clients should be redirected to a web server with this load score.

@@ -7,6 +7,7 @@
 use mutirao_sorted::SortedMap;
 use mutirao_wire::AppName;
 use mutirao_wire::apps::Spec;
+use mutirao_wire::message_text::for_display::UNPLACED;
 use mutirao_wire::time::Time;
 
 use super::worker_state::{MachineKey, ReportingWorker};
@@ -138,7 +139,7 @@ impl<'a> InstancePlacement<'a> {
         // A worker that is merely full gives a more useful explanation than one that could never take the instance.
         let most_relevant = candidates.iter().max_by_key(|candidate| candidate.worker.refusal(request.spec).is_none());
         Some(match most_relevant.and_then(|candidate| Some((&candidate.worker.sync.name, candidate.obstacle?))) {
-            Some((name, why)) => format!("no worker takes it: {name} {why}"),
+            Some((name, why)) => format!("{UNPLACED}{name} {why}"),
             None => "no worker with --allow-exec is connected".to_owned(),
         })
     }

@@ -89,7 +89,8 @@ impl Observers {
             watcher.agreement_is_used();
         }
         for (event, lines) in self.events.drain(..) {
-            if watcher.is_live() && event.kind != EventKind::JobEnded {
+            // A table names the missing voters even if it is not live.
+            if event.kind == EventKind::QuorumLost || (watcher.is_live() && event.kind != EventKind::JobEnded) {
                 watcher.named_event(&event, node.event_entry(&event));
             } else {
                 watcher.event(&event);

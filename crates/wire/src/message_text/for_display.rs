@@ -8,11 +8,24 @@
 use super::matches_pattern;
 use crate::facts::Facts;
 use crate::guests::{AT_HOST, HAS_PREFIX, NOT_LENT};
-use crate::{ErrorAnswer, ErrorCode, Event, EventKind, HistoryEntry, LoanView, NodeEntry, WorkerView};
+use crate::{ErrorAnswer, Event, EventKind, HistoryEntry, LoanView, NodeEntry, WorkerView};
+
+/// Starts the error of a node that requires TLS. Other releases send and match these words.
+pub const TLS_ONLY: &str = "this node serves this only over TLS";
+/// Starts the error of a worker that cannot check tokens. Other releases send and match these words.
+pub const NO_SECRET: &str = "this worker has no secret";
+/// Starts the reason of an app instance without a worker. Other releases send and match these words.
+pub const UNPLACED: &str = "no worker takes it: ";
+/// The reason of a master that gossip reports as alive.
+pub const GOSSIP_ALIVE: &str = "alive according to gossip";
+/// Starts the reason of a master that gossip reports as down.
+pub const GOSSIP_SUSPECTED: &str = "suspected by ";
+/// Starts the log line of a message between masters.
+pub const LOAN_MESSAGE: &str = "loan message ";
 
 /// Splits a worker's reason into the explanation of its status and its resources. The latter is empty for an older
 /// worker.
-pub fn reason_and_resources(worker: &WorkerView) -> (&str, &str) {
+pub(crate) fn reason_and_resources(worker: &WorkerView) -> (&str, &str) {
     let resources = worker.reason.rsplit_once(HAS_PREFIX).filter(|(_, resources)| resources.starts_with("memory="));
     resources.unwrap_or((&worker.reason, ""))
 }
@@ -105,7 +118,7 @@ fn after_worker(entry: &HistoryEntry) -> &str {
 
 /// Whether an event about a peer comes from gossip, and not from the node's own heartbeats.
 pub fn is_from_gossip(event: &Event) -> bool {
-    event.detail == "alive according to gossip" || event.detail.starts_with("suspected by ")
+    event.detail == GOSSIP_ALIVE || event.detail.starts_with(GOSSIP_SUSPECTED)
 }
 
 /// Replaces a leading "this node" in an event's detail with the master's name. `None` if the detail starts differently.
@@ -138,7 +151,7 @@ pub fn worker_of_success(line: &str) -> Option<&str> {
 
 /// Whether a line of the log only records a message between masters.
 pub fn is_protocol_line(line: &str) -> bool {
-    line.starts_with("loan message ")
+    line.starts_with(LOAN_MESSAGE)
 }
 
 /// The borrower named in a lender's event about a loan request.
@@ -162,23 +175,18 @@ pub fn plain_refusal(detail: &str) -> String {
 }
 
 /// Extracts the names of the missing voters from a message about a lost quorum.
-pub fn missing_voters(detail: &str) -> Option<Vec<&str>> {
+fn missing_voters(detail: &str) -> Option<Vec<&str>> {
     Some(between(detail, " voters are missing (", "), and ")?.split(", ").map(|it| before(it, " at ")).collect())
 }
 
 /// Whether an error says that the node serves only over TLS.
 pub fn demands_tls(error: &ErrorAnswer) -> bool {
-    error.detail.starts_with("this node serves this only over TLS")
+    error.detail.starts_with(TLS_ONLY)
 }
 
 /// Whether an error comes from a worker that cannot check any token.
 pub fn lacks_secret(error: &ErrorAnswer) -> bool {
-    error.detail.starts_with("this worker has no secret")
-}
-
-/// Whether an error says that the job is cancelled.
-pub fn is_cancelled(error: &ErrorAnswer) -> bool {
-    error.code == ErrorCode::WrongState && error.detail.starts_with("the job is CANCELLED")
+    error.detail.starts_with(NO_SECRET)
 }
 
 /// The text before the first `end`, or all of `text` if there is none.
