@@ -8,6 +8,7 @@ use mutirao_cli_support::option_types::{self, DurationArg};
 use mutirao_demo::web::{self, WebOptions};
 use mutirao_demo::{ClusterOptions, DemoLendingRule, ScheduledKill};
 use mutirao_proxy::Algorithm;
+use mutirao_wire::InvalidInput;
 
 use super::class::course;
 use super::node::run_args::LendingRuleArg;
@@ -164,7 +165,7 @@ struct WebArgs {
     grace: DurationArg,
 }
 
-fn parse_duration_arg(text: &str) -> Result<DurationArg, String> {
+fn parse_duration_arg(text: &str) -> Result<DurationArg, InvalidInput> {
     DurationArg::within(Duration::from_millis(50), Duration::from_secs(3600), "50ms to 1h")(text)
 }
 
@@ -302,7 +303,7 @@ mod tests {
 
     fn refused(line: &str) -> String {
         match parsed(line) {
-            Ok(args) => ClusterPlan::new(&args.options()).unwrap_err(),
+            Ok(args) => ClusterPlan::new(&args.options()).unwrap_err().to_string(),
             Err(error) => error.to_string(),
         }
     }

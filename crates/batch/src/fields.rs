@@ -1,64 +1,64 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
 use mutirao_cli_support::option_types::ByteSizeArg;
-use mutirao_wire::ServiceName;
 use mutirao_wire::needs::MAX_MEMORY;
 use mutirao_wire::text::typographic_quote;
+use mutirao_wire::{InvalidInput, ServiceName};
 
 /// Longest excerpt on either side of a JSON error, in characters.
 const CONTEXT_CHARS: usize = 30;
 
 /// Parses a job key.
-pub fn parse_key(text: &str) -> Result<String, &'static str> {
+pub fn parse_key(text: &str) -> Result<String, InvalidInput> {
     let fits = !text.is_empty() && text.len() <= mutirao_wire::MAX_ID_BYTES && !text.chars().any(char::is_control);
-    if fits { Ok(text.to_owned()) } else { Err("expected 1 to 128 bytes without control characters") }
+    if fits { Ok(text.to_owned()) } else { Err("expected 1 to 128 bytes without control characters".into()) }
 }
 
 /// Parses the name of a queue or of an existing batch.
-pub fn parse_name(text: &str) -> Result<ServiceName, &'static str> {
-    ServiceName::new(text).ok_or("expected 1 to 64 letters, digits, _ and -")
+pub fn parse_name(text: &str) -> Result<ServiceName, InvalidInput> {
+    ServiceName::new(text).ok_or_else(|| "expected 1 to 64 letters, digits, _ and -".into())
 }
 
 /// Parses the name of a new batch.
-pub fn parse_batch(text: &str) -> Result<ServiceName, &'static str> {
+pub fn parse_batch(text: &str) -> Result<ServiceName, InvalidInput> {
     if ["ls", "retry", "cancel", "results"].contains(&text) {
-        return Err("this is a command of `mutirao batch`; expected another name");
+        return Err("this is a command of `mutirao batch`; expected another name".into());
     }
     parse_name(text)
 }
 
 /// Parses `NAME=VALUE`, or `NAME` for the value that the variable has in this process.
-pub fn parse_env(text: &str) -> Result<(String, String), String> {
+pub fn parse_env(text: &str) -> Result<(String, String), InvalidInput> {
     match text.split_once('=').unwrap_or((text, "")) {
-        ("", _) => Err("expected NAME or NAME=VALUE".to_owned()),
+        ("", _) => Err("expected NAME or NAME=VALUE".into()),
         (name, value) if name != text => Ok((name.to_owned(), value.to_owned())),
         (name, _) => match std::env::var(name) {
             Ok(value) => Ok((name.to_owned(), value)),
             Err(_) if std::env::var_os(format!("BASH_FUNC_{name}%%")).is_some() => {
-                Err("this is a shell function; use --inherit-env instead".to_owned())
+                Err("this is a shell function; use --inherit-env instead".into())
             }
             Err(std::env::VarError::NotPresent) => {
-                Err("this variable is not set; export it, or write NAME=VALUE".to_owned())
+                Err("this variable is not set; export it, or write NAME=VALUE".into())
             }
-            Err(std::env::VarError::NotUnicode(_)) => Err("the value of this variable is not UTF-8".to_owned()),
+            Err(std::env::VarError::NotUnicode(_)) => Err("the value of this variable is not UTF-8".into()),
         },
     }
 }
 
 /// Parses the memory of a job or a worker, in bytes.
-pub fn parse_memory(text: &str) -> Result<u64, String> {
+pub fn parse_memory(text: &str) -> Result<u64, InvalidInput> {
     match text.parse::<ByteSizeArg>()? {
         // No program runs in less than 1 MiB, so the user probably forgot the unit.
-        ByteSizeArg(..1_048_576) => Err("expected at least 1M; a number without a unit counts bytes".to_owned()),
-        ByteSizeArg(bytes) if bytes > MAX_MEMORY => Err("expected less than 8192T".to_owned()),
+        ByteSizeArg(..1_048_576) => Err("expected at least 1M; a number without a unit counts bytes".into()),
+        ByteSizeArg(bytes) if bytes > MAX_MEMORY => Err("expected less than 8192T".into()),
         ByteSizeArg(bytes) => Ok(bytes),
     }
 }
 
 /// Reads the path of a checkpoint.
-pub fn parse_checkpoint(text: &str) -> Result<String, String> {
+pub fn parse_checkpoint(text: &str) -> Result<String, InvalidInput> {
     mutirao_wire::checkpoint::parse_path(text)
-        .ok_or_else(|| format!("expected {}", mutirao_wire::checkpoint::PATH_FORM))
+        .ok_or_else(|| format!("expected {}", mutirao_wire::checkpoint::PATH_FORM).into())
 }
 
 /// Formats a JSON error in three lines: the message with its position, the surrounding text, and a caret.

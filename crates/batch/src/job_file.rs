@@ -12,8 +12,8 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::ServiceMethod;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
-    After, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit, destructure,
-    quote,
+    After, InvalidInput, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit,
+    destructure, quote,
 };
 use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
@@ -383,7 +383,7 @@ fn job(fields: &JobFields, defaults: &dyn Fn(&ServiceMethod) -> Submit) -> Resul
 
 /// Builds a job's options from the fields of a JSON object.
 fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, String> {
-    let name = |field: &str, parse: fn(&str) -> Result<ServiceName, &'static str>| {
+    let name = |field: &str, parse: fn(&str) -> Result<ServiceName, InvalidInput>| {
         fields.text(field)?.map(|text| parse(&text).map_err(|expected| format!("`{field}`: {expected}"))).transpose()
     };
     let mut options = defaults.clone();

@@ -18,7 +18,9 @@ pub struct FileJobInfo {
 /// The output lines for jobs of a file.
 pub fn rows(jobs: &[CollectedJob<'_, FileJobInfo>]) -> Vec<u8> {
     jobs.iter()
-        .flat_map(|job| row(job.info.place, Some(job.id), job.info.key.as_deref(), job.status, job.result, job.reason))
+        .flat_map(|job| {
+            row(job.info.place, Some(job.id), job.info.key.as_deref(), job.status.as_str(), job.result, job.reason)
+        })
         .collect()
 }
 

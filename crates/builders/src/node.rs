@@ -289,7 +289,7 @@ impl Worker {
     /// names. Counts range from 1 to 1024. A name without a count is a property that any number of jobs can require.
     pub fn has(mut self, amount: &str) -> Worker {
         let added = self.0.setup.protocols.resources.named.add(amount);
-        self.0.read(added.map_err(StartError::Has));
+        self.0.read(added.map_err(|error| StartError::Has(error.into())));
         self
     }
 
@@ -311,9 +311,11 @@ impl Worker {
     /// new token within a few seconds. If the file cannot be read now, starting fails with [`StartError::TokenFile`].
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Worker {
         let path = path.into();
-        let follow = |(token, _)| TokenFile::follow(token, Some(path.clone())).map_err(|error| error.to_string());
-        let file =
-            self.0.read(TokenFile::read(&path).and_then(follow).map_err(|what| StartError::TokenFile(path, what)));
+        let follow =
+            |(token, _)| TokenFile::follow(token, Some(path.clone())).map_err(|error| error.to_string().into());
+        let file = self
+            .0
+            .read(TokenFile::read(&path).and_then(follow).map_err(|what| StartError::TokenFile(path, what.into())));
         self.0.setup.security.token = file.as_ref().map(TokenFile::token);
         self.0.setup.security.token_file = file;
         self

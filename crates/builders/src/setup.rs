@@ -193,7 +193,7 @@ impl Setup {
         if self.services.allow_exec && !bind.ip().to_canonical().is_loopback() && secret.is_none() && token.is_none() {
             return Err(StartError::OpenCommands(bind));
         }
-        mutirao_service::check_devices(&self.protocols.resources).map_err(StartError::Has)
+        mutirao_service::check_devices(&self.protocols.resources).map_err(|error| StartError::Has(error.into()))
     }
 
     /// Performs all startup steps after binding the port.
@@ -345,16 +345,16 @@ pub fn add_capabilities(
     let software = [mutirao_service::pythons::names(), mutirao_service::platform::names()].concat();
     for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(software).chain(newer) {
         // The name is skipped if `--has` already lists it, or if that list is full.
-        let _: Result<(), String> = resources.named.add(&name);
+        let _: Result<(), _> = resources.named.add(&name);
     }
-    let _: Result<(), String> = resources.named.add(mutirao_wire::datasets::NEED);
-    let _: Result<(), String> = resources.named.add(mutirao_wire::setup::NEED_OUTPUTS);
-    let _: Result<(), String> = resources.named.add(mutirao_wire::terminal::NEED);
+    let _: Result<(), _> = resources.named.add(mutirao_wire::datasets::NEED);
+    let _: Result<(), _> = resources.named.add(mutirao_wire::setup::NEED_OUTPUTS);
+    let _: Result<(), _> = resources.named.add(mutirao_wire::terminal::NEED);
     if cfg!(unix) {
-        let _: Result<(), String> = resources.named.add(mutirao_wire::conda::NEED);
+        let _: Result<(), _> = resources.named.add(mutirao_wire::conda::NEED);
     }
     for name in services.iter().flat_map(|service| service.capabilities()) {
-        let _: Result<(), String> = resources.named.add(&name);
+        let _: Result<(), _> = resources.named.add(&name);
     }
 }
 

@@ -7,7 +7,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use mutirao_wire::time::parse_duration;
-use mutirao_wire::{Address, DISCOVERY_PORT, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
+use mutirao_wire::{
+    Address, DISCOVERY_PORT, Dialect, Durability, Host, InvalidInput, MAX_NAME_BYTES, Permille, is_valid_name,
+};
 use serde::Deserialize;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, Unexpected, Visitor};
@@ -20,9 +22,9 @@ const MAX_SECONDS: f64 = 366.0 * 86_400.0;
 pub struct DurationArg(pub Duration);
 
 impl FromStr for DurationArg {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<DurationArg, String> {
+    fn from_str(text: &str) -> Result<DurationArg, InvalidInput> {
         DurationArg::from_seconds(parse_duration(text).ok_or(DurationArg::EXPECTED)?.as_secs_f64())
     }
 }
@@ -36,20 +38,20 @@ impl DurationArg {
         min: Duration,
         max: Duration,
         expected: &'static str,
-    ) -> impl Fn(&str) -> Result<DurationArg, String> + Clone {
+    ) -> impl Fn(&str) -> Result<DurationArg, InvalidInput> + Clone {
         move |text| {
             let duration: DurationArg = text.parse()?;
             if (min..=max).contains(&duration.0) {
                 Ok(duration)
             } else {
-                Err(format!("{duration}: expected {expected}"))
+                Err(format!("{duration}: expected {expected}").into())
             }
         }
     }
 
-    fn from_seconds(seconds: f64) -> Result<DurationArg, String> {
+    fn from_seconds(seconds: f64) -> Result<DurationArg, InvalidInput> {
         if !(0.0..=MAX_SECONDS).contains(&seconds) {
-            return Err("expected a duration from 0 to one year".to_owned());
+            return Err("expected a duration from 0 to one year".into());
         }
         // Round to microseconds, the resolution of the core's clock.
         Ok(DurationArg(Duration::from_micros((seconds * 1e6).round() as u64)))
@@ -67,13 +69,13 @@ impl fmt::Display for DurationArg {
 pub struct JobTimeout(pub DurationArg);
 
 impl FromStr for JobTimeout {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<JobTimeout, String> {
+    fn from_str(text: &str) -> Result<JobTimeout, InvalidInput> {
         if text.eq_ignore_ascii_case("none") {
             return Ok(JobTimeout(DurationArg(mutirao_wire::MAX_JOB_TIME)));
         }
-        text.parse().map(JobTimeout).map_err(|expected| format!("{expected}, or none"))
+        text.parse().map(JobTimeout).map_err(|expected| format!("{expected}, or none").into())
     }
 }
 
@@ -82,30 +84,32 @@ impl FromStr for JobTimeout {
 pub struct Percent(pub Permille);
 
 impl FromStr for Percent {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<Percent, String> {
+    fn from_str(text: &str) -> Result<Percent, InvalidInput> {
         let plain = text.strip_suffix('%').unwrap_or(text).trim_end();
-        plain.parse().map_err(|_| Percent::EXPECTED.to_owned()).and_then(Percent::from_number)
+        plain.parse().map_err(|_| Percent::EXPECTED.into()).and_then(Percent::from_number)
     }
 }
 
 impl Percent {
     const EXPECTED: &str = "expected a percentage from 0 to 100, such as 70 or 62.5%";
 
-    fn from_number(percent: f64) -> Result<Percent, String> {
+    fn from_number(percent: f64) -> Result<Percent, InvalidInput> {
         if !(0.0..=100.0).contains(&percent) {
-            return Err(Percent::EXPECTED.to_owned());
+            return Err(Percent::EXPECTED.into());
         }
         Ok(Percent(Permille::new((percent * 10.0).round() as u64)))
     }
 }
 
 /// Parses an address to connect to, which must not be a wildcard.
-fn parse_remote_address(text: &str) -> Result<Address, String> {
+fn parse_remote_address(text: &str) -> Result<Address, InvalidInput> {
     let address = Address::parse_user_input(text).map_err(|error| error.to_string())?;
     if address.is_wildcard() {
-        return Err(format!("`{address}` is only for listening, not for connecting; expected the address of a host"));
+        return Err(
+            format!("`{address}` is only for listening, not for connecting; expected the address of a host").into()
+        );
     }
     Ok(address)
 }
@@ -131,9 +135,9 @@ impl PeerArg {
 }
 
 impl FromStr for PeerArg {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<PeerArg, String> {
+    fn from_str(text: &str) -> Result<PeerArg, InvalidInput> {
         let mut parts = text.split(',');
         let address = parse_remote_address(parts.next().unwrap_or_default())?;
         let names = || Dialect::ALL.map(Dialect::as_str).join(", ");
@@ -151,10 +155,10 @@ impl FromStr for PeerArg {
                     let number = number.ok_or_else(|| format!("workers=`{port}`: expected a port, 1 to 65535"))?;
                     peer.workers.replace(number).is_some()
                 }
-                _ => return Err(format!("`,{hint}` is unknown; expected ,dialect=NAME or ,workers=PORT")),
+                _ => return Err(format!("`,{hint}` is unknown; expected ,dialect=NAME or ,workers=PORT").into()),
             };
             if is_duplicate || peer.speaks_course && peer.dialect.is_some() {
-                return Err(format!("`,{hint}`: given twice; expected once"));
+                return Err(format!("`,{hint}`: given twice; expected once").into());
             }
         }
         Ok(peer)
@@ -166,9 +170,9 @@ impl FromStr for PeerArg {
 pub struct PeerListArg(pub Vec<PeerArg>);
 
 impl FromStr for PeerListArg {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<PeerListArg, String> {
+    fn from_str(text: &str) -> Result<PeerListArg, InvalidInput> {
         let mut peers: Vec<String> = Vec::new();
         for word in text.split_whitespace() {
             for (at, part) in word.split(',').enumerate() {
@@ -188,15 +192,15 @@ impl FromStr for PeerListArg {
 pub struct BindHost(pub IpAddr);
 
 impl FromStr for BindHost {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<BindHost, String> {
+    fn from_str(text: &str) -> Result<BindHost, InvalidInput> {
         if text.eq_ignore_ascii_case("localhost") {
             return Ok(BindHost(IpAddr::V4(Ipv4Addr::LOCALHOST)));
         }
         match text.parse() {
             Ok(Host::Ip(ip)) => Ok(BindHost(ip)),
-            _ => Err("expected an IP address of this machine, such as 127.0.0.1 or ::1, or localhost".to_owned()),
+            _ => Err("expected an IP address of this machine, such as 127.0.0.1 or ::1, or localhost".into()),
         }
     }
 }
@@ -210,18 +214,20 @@ pub struct AdvertiseArg {
 }
 
 impl FromStr for AdvertiseArg {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<AdvertiseArg, String> {
+    fn from_str(text: &str) -> Result<AdvertiseArg, InvalidInput> {
         let (host, port) = match (text.parse::<Address>(), text.parse::<Host>()) {
             (Ok(address), _) => (address.host, Some(address.port)),
             (Err(_), Ok(host)) => (host, None),
             (Err(_), Err(_)) => {
-                return Err("expected HOST or HOST:PORT, such as node-a.lab or 192.168.1.7:9101".to_owned());
+                return Err("expected HOST or HOST:PORT, such as node-a.lab or 192.168.1.7:9101".into());
             }
         };
         if matches!(host, Host::Ip(ip) if ip.is_unspecified()) {
-            return Err(format!("{host} is only for listening, not for connecting; expected the address of a host"));
+            return Err(
+                format!("{host} is only for listening, not for connecting; expected the address of a host").into()
+            );
         }
         Ok(AdvertiseArg { host, port })
     }
@@ -239,15 +245,15 @@ pub struct SupervisorArg {
 }
 
 impl FromStr for SupervisorArg {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<SupervisorArg, String> {
+    fn from_str(text: &str) -> Result<SupervisorArg, InvalidInput> {
         let (explicit_tls, address) = match text.split_once("://") {
             None => (None, text),
             Some(("http", rest)) => {
                 let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
                 if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
-                    return Err("the path has spaces or special characters; write them as %XX".to_owned());
+                    return Err("the path has spaces or special characters; write them as %XX".into());
                 }
                 return Ok(SupervisorArg {
                     address: parse_remote_address(address)?,
@@ -260,7 +266,8 @@ impl FromStr for SupervisorArg {
             Some((scheme, _)) => {
                 return Err(format!(
                     "`{scheme}://` is unknown; expected HOST:PORT, tcp://HOST:PORT, tls://HOST:PORT or http://HOST:PORT"
-                ));
+                )
+                .into());
             }
         };
         let address = parse_remote_address(address)?;
@@ -274,9 +281,9 @@ impl FromStr for SupervisorArg {
 pub struct CollectorArg(pub Option<Address>);
 
 impl FromStr for CollectorArg {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<CollectorArg, String> {
+    fn from_str(text: &str) -> Result<CollectorArg, InvalidInput> {
         (text != "none").then(|| parse_remote_address(text)).transpose().map(CollectorArg)
     }
 }
@@ -286,12 +293,14 @@ impl FromStr for CollectorArg {
 pub struct GroupLabel(pub String);
 
 impl FromStr for GroupLabel {
-    type Err = &'static str;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<GroupLabel, &'static str> {
+    fn from_str(text: &str) -> Result<GroupLabel, InvalidInput> {
         let number = text.strip_prefix("grupo_").unwrap_or(text);
         let is_valid = (1..=4).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());
-        is_valid.then(|| GroupLabel(format!("grupo_{number:0>2}"))).ok_or("expected a group such as grupo_07 or 7")
+        is_valid
+            .then(|| GroupLabel(format!("grupo_{number:0>2}")))
+            .ok_or_else(|| "expected a group such as grupo_07 or 7".into())
     }
 }
 
@@ -300,11 +309,11 @@ impl FromStr for GroupLabel {
 pub struct NameArg(pub String);
 
 impl FromStr for NameArg {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<NameArg, String> {
+    fn from_str(text: &str) -> Result<NameArg, InvalidInput> {
         if !is_valid_name(text) {
-            return Err(format!("expected 1 to {MAX_NAME_BYTES} bytes without control characters"));
+            return Err(format!("expected 1 to {MAX_NAME_BYTES} bytes without control characters").into());
         }
         Ok(NameArg(text.to_owned()))
     }
@@ -315,10 +324,11 @@ impl FromStr for NameArg {
 pub struct ByteSizeArg(pub u64);
 
 impl FromStr for ByteSizeArg {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<ByteSizeArg, String> {
-        let expected = || "expected bytes such as 1048576, or a number with K, M, G or T such as 512M or 2G".to_owned();
+    fn from_str(text: &str) -> Result<ByteSizeArg, InvalidInput> {
+        let expected =
+            || InvalidInput::from("expected bytes such as 1048576, or a number with K, M, G or T such as 512M or 2G");
         let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
         let unit = unit.to_ascii_uppercase();
@@ -340,11 +350,11 @@ impl FromStr for ByteSizeArg {
 }
 
 impl ByteSizeArg {
-    fn from_number(number: f64) -> Result<ByteSizeArg, String> {
+    fn from_number(number: f64) -> Result<ByteSizeArg, InvalidInput> {
         if (0.0..9e15).contains(&number) {
             Ok(ByteSizeArg(number.round() as u64))
         } else {
-            Err("expected a number of bytes from 0 to 9 million GB".to_owned())
+            Err("expected a number of bytes from 0 to 9 million GB".into())
         }
     }
 }
@@ -354,10 +364,10 @@ impl ByteSizeArg {
 pub struct DurabilityArg(pub Durability);
 
 impl FromStr for DurabilityArg {
-    type Err = &'static str;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<DurabilityArg, &'static str> {
-        Durability::parse(text).map(DurabilityArg).ok_or("expected fsync, os or memory")
+    fn from_str(text: &str) -> Result<DurabilityArg, InvalidInput> {
+        Durability::parse(text).map(DurabilityArg).ok_or_else(|| "expected fsync, os or memory".into())
     }
 }
 
@@ -366,15 +376,15 @@ impl FromStr for DurabilityArg {
 pub struct DiscoveryArg(pub Option<u16>);
 
 impl FromStr for DiscoveryArg {
-    type Err = &'static str;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<DiscoveryArg, &'static str> {
+    fn from_str(text: &str) -> Result<DiscoveryArg, InvalidInput> {
         match text.to_ascii_lowercase().as_str() {
             "true" | "yes" | "on" => Ok(DiscoveryArg(Some(DISCOVERY_PORT))),
             "false" | "no" | "off" => Ok(DiscoveryArg(None)),
             port => match port.parse() {
                 Ok(port @ 1..) => Ok(DiscoveryArg(Some(port))),
-                _ => Err("expected a UDP port from 1 to 65535, true or false"),
+                _ => Err("expected a UDP port from 1 to 65535, true or false".into()),
             },
         }
     }
@@ -384,16 +394,16 @@ impl FromStr for DiscoveryArg {
 const PORT_ERROR: &str = "expected a port from 0 to 65535, such as 9101";
 
 /// Parses a port from the command line.
-pub fn parse_port(text: &str) -> Result<u16, &'static str> {
-    text.parse().map_err(|_| PORT_ERROR)
+pub fn parse_port(text: &str) -> Result<u16, InvalidInput> {
+    text.parse().map_err(|_| PORT_ERROR.into())
 }
 
-pub fn parse_jobs(text: &str) -> Result<u64, &'static str> {
-    text.parse().map_err(|_| "expected a whole number of jobs, such as 100")
+pub fn parse_jobs(text: &str) -> Result<u64, InvalidInput> {
+    text.parse().map_err(|_| "expected a whole number of jobs, such as 100".into())
 }
 
-pub fn parse_count(text: &str) -> Result<u32, &'static str> {
-    text.parse().map_err(|_| "expected a whole number, such as 4")
+pub fn parse_count(text: &str) -> Result<u32, InvalidInput> {
+    text.parse().map_err(|_| "expected a whole number, such as 4".into())
 }
 
 /// Reads a port from TOML.
@@ -482,8 +492,8 @@ mod tests {
             ["1.5s", "5min", "7d", "0.0000016"].map(micros),
             [1_500_000, 300_000_000, 604_800_000_000, 2].map(Ok)
         );
-        assert_eq!(micros("367d").unwrap_err(), "expected a duration from 0 to one year");
-        assert_eq!(micros("2 days").unwrap_err(), DurationArg::EXPECTED);
+        assert_eq!(micros("367d").unwrap_err().to_string(), "expected a duration from 0 to one year");
+        assert_eq!(micros("2 days").unwrap_err().to_string(), DurationArg::EXPECTED);
     }
 
     #[test]
@@ -523,7 +533,7 @@ mod tests {
         let peer: PeerArg = "localhost:9102,dialect=2025-2".parse().unwrap();
         assert_eq!((peer.address.to_string().as_str(), peer.dialect), ("localhost:9102", Some(Dialect::Gen2025_2)));
         assert_eq!("[::1]:9102".parse::<PeerArg>().unwrap().dialect, None);
-        let error = |text: &str| text.parse::<PeerArg>().unwrap_err();
+        let error = |text: &str| text.parse::<PeerArg>().unwrap_err().to_string();
         assert!(error("localhost").contains("has no port"));
         assert!(error("a:1,dialect=latin").contains("native, seed, 2025-2, 2026-1"));
         assert!(error("a:1,tongue=seed").contains("expected ,dialect=NAME or ,workers=PORT"));
@@ -541,7 +551,7 @@ mod tests {
             [peer("a:1", false, None), peer("b:2", true, None), peer("c:3", false, Some(4)), peer("d:5", false, None)];
         assert!(shown.eq(expected));
         assert_eq!("9102,workers=1,9103".parse::<PeerListArg>(), "127.0.0.1:9102,workers=1 127.0.0.1:9103".parse());
-        assert!("a:1,b".parse::<PeerListArg>().unwrap_err().contains("`,b` is unknown"));
+        assert!("a:1,b".parse::<PeerListArg>().unwrap_err().to_string().contains("`,b` is unknown"));
     }
 
     #[test]
@@ -551,9 +561,9 @@ mod tests {
         assert_eq!(read("lab:443"), Ok(("lab:443".to_owned(), true)));
         assert_eq!(read("tcp://lab:443"), Ok(("lab:443".to_owned(), false)));
         assert_eq!(read("tls://[::1]:8443"), Ok(("[::1]:8443".to_owned(), true)));
-        assert!(read("https://lab:443").unwrap_err().contains("tls://HOST:PORT"));
-        assert!(read("lab").unwrap_err().contains("has no port"));
-        assert!(read("tls://0.0.0.0:443").unwrap_err().contains("only for listening"));
+        assert!(read("https://lab:443").unwrap_err().to_string().contains("tls://HOST:PORT"));
+        assert!(read("lab").unwrap_err().to_string().contains("has no port"));
+        assert!(read("tls://0.0.0.0:443").unwrap_err().to_string().contains("only for listening"));
         assert!(read("").is_err() && read("tls://").is_err());
     }
 
@@ -563,7 +573,7 @@ mod tests {
         assert_eq!(ip("localhost"), "127.0.0.1");
         assert_eq!(ip("::1"), "::1");
         assert_eq!(ip("[::1]"), "::1");
-        assert!("node-a.lab".parse::<BindHost>().unwrap_err().contains("or localhost"));
+        assert!("node-a.lab".parse::<BindHost>().unwrap_err().to_string().contains("or localhost"));
     }
 
     #[test]

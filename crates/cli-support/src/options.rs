@@ -28,15 +28,15 @@ pub fn list<T>(
 
 /// Reads the text file given to an option. Errors include the option and the path.
 pub fn read_text(option: &str, path: &Path) -> Result<String, OptionError> {
-    tls::read(path).and_then(text::decode).map_err(|error| file_error(option, path, &error))
+    tls::read(path).and_then(text::decode).map_err(|error| file_error(option, path, error))
 }
 
 /// Reads a password from the file given to an option. Only trailing line breaks are stripped.
 pub fn read_password(option: &str, path: &Path) -> Result<String, OptionError> {
-    let text = tls::read(path).and_then(text::decode_exactly).map_err(|error| file_error(option, path, &error))?;
+    let text = tls::read(path).and_then(text::decode_exactly).map_err(|error| file_error(option, path, error))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn file_error(option: &str, path: &Path, error: &str) -> OptionError {
+fn file_error(option: &str, path: &Path, error: impl std::fmt::Display) -> OptionError {
     OptionError(format!("{option} {}: {error}", path.display()))
 }

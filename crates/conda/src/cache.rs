@@ -41,7 +41,7 @@ pub(super) struct BuildLock {
 
 impl BundleCache {
     pub(super) fn for_current_user() -> io::Result<BundleCache> {
-        let state = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
+        let state = state_directory().map_err(io::Error::other)?;
         let named = ["XDG_CACHE_HOME", "LOCALAPPDATA"].into_iter().filter_map(env::var_os).map(PathBuf::from);
         let base = named.chain(env::home_dir().map(|home| home.join(".cache"))).find(|path| path.is_absolute());
         Ok(BundleCache {

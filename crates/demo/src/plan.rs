@@ -2,6 +2,7 @@
 //!
 //! The `Threshold` lending rule (the *threshold rule*) lends whole workers to a master with too many waiting jobs.
 
+use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -9,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_sorted::SliceOrder;
-use mutirao_wire::Address;
+use mutirao_wire::{Address, InvalidInput};
 
 /// The maximum `--capacity` given to a master under the threshold rule. Runs with few jobs use a smaller value.
 const MAX_CAPACITY: u32 = 20;
@@ -83,13 +84,17 @@ pub struct ScheduledKill {
 }
 
 impl FromStr for ScheduledKill {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<ScheduledKill, String> {
+    fn from_str(text: &str) -> Result<ScheduledKill, InvalidInput> {
         let expected = || "expected NAME@SECONDS, such as m1@2 or w4@0.5".to_owned();
         let (name, after) = text.split_once('@').ok_or_else(expected)?;
         let after: DurationArg = after.parse().map_err(|_| expected())?;
-        if name.is_empty() { Err(expected()) } else { Ok(ScheduledKill { name: name.to_owned(), after: after.0 }) }
+        if name.is_empty() {
+            Err(expected().into())
+        } else {
+            Ok(ScheduledKill { name: name.to_owned(), after: after.0 })
+        }
     }
 }
 
@@ -127,7 +132,7 @@ pub struct ClusterPlan {
 
 impl ClusterPlan {
     /// Creates the plan of `node tool cluster`. The error names the invalid option.
-    pub fn new(options: &ClusterOptions) -> Result<ClusterPlan, String> {
+    pub fn new(options: &ClusterOptions) -> Result<ClusterPlan, InvalidInput> {
         let mut plan = ClusterPlan {
             masters: options.masters as usize,
             workers: options.workers as usize,
@@ -151,7 +156,7 @@ impl ClusterPlan {
                 format!("--kill {}: there is no such node; expected m1 to m{masters} or w1 to w{workers}", kill.name)
             })?;
             if plan.kills.iter().any(|(_, other)| *other == node) {
-                return Err(format!("--kill {}: named twice; expected once", kill.name));
+                return Err(format!("--kill {}: named twice; expected once", kill.name).into());
             }
             plan.kills.push((kill.after, node));
         }
@@ -159,7 +164,7 @@ impl ClusterPlan {
         if let Some(base) = plan.base_port
             && (base == 0 || usize::from(base) + plan.masters - 1 > usize::from(u16::MAX))
         {
-            return Err(format!("--port {base}: expected 1 to {}", usize::from(u16::MAX) - plan.masters + 1));
+            return Err(format!("--port {base}: expected 1 to {}", usize::from(u16::MAX) - plan.masters + 1).into());
         }
         Ok(plan)
     }
@@ -217,7 +222,7 @@ impl ClusterPlan {
     }
 
     /// Chooses the ports of the masters: from `--port`, or else ports that are free at this moment.
-    pub fn choose_ports(&mut self) -> Result<(), String> {
+    pub fn choose_ports(&mut self) -> io::Result<()> {
         if let Some(base) = self.base_port {
             self.ports = (base..).take(self.masters).collect();
             return Ok(());
@@ -234,7 +239,7 @@ impl ClusterPlan {
         if found == needed {
             Ok(())
         } else {
-            Err(format!("{needed} free ports on 127.0.0.1 are needed, but only {found} were found"))
+            Err(io::Error::other(format!("{needed} free ports on 127.0.0.1 are needed, but only {found} were found")))
         }
     }
 

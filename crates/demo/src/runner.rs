@@ -137,7 +137,7 @@ pub(super) fn run(mut plan: ClusterPlan, presenter: &mut dyn Presenter, signals:
         return exit::error(exit::USAGE, format!("{dir}: the directory is not empty; expected a new or empty one"));
     }
     for tries in 1.. {
-        let outcome = plan.choose_ports().map_err(ClusterError::Failed).and_then(|()| {
+        let outcome = plan.choose_ports().map_err(|error| ClusterError::Failed(error.to_string())).and_then(|()| {
             let dir = ClusterDir::new(plan.keep_dir.as_deref()).map_err(ClusterError::Failed)?;
             ClusterRunner::new(&plan, dir.path.clone(), &mut *presenter).run(signals)
         });

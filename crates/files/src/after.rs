@@ -19,10 +19,10 @@ use std::path::Path;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use globset::GlobBuilder;
-use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, STDIN_FILE};
 use mutirao_wire::shell;
+use mutirao_wire::{JobStatus, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -64,7 +64,7 @@ pub struct DependencyHeader {
 
 /// The final status of a dependency.
 pub struct DependencyOutcome {
-    pub status: String,
+    pub status: JobStatus,
     pub reason: Option<String>,
 }
 
@@ -120,7 +120,8 @@ impl DependencyLayout {
         let folder = if outputs.is_empty() { Value::Null } else { folder.into() };
         let id = Value::from(job_id.as_str());
         let outcome = header.outcome.as_ref();
-        let end = outcome.map(|it| format!(r#","STATUS":"{}","REASON":{}"#, it.status, Value::from(it.reason.clone())));
+        let end = outcome
+            .map(|it| format!(r#","STATUS":"{}","REASON":{}"#, it.status.as_str(), Value::from(it.reason.clone())));
         let end = end.unwrap_or_default();
         let line =
             format!(r#"{{"JOB_ID":{id},"ROW":{row},"PARAMS":{params},"RESULT":{result},"FOLDER":{folder}{end}}}"#)
@@ -130,7 +131,7 @@ impl DependencyLayout {
             path(format!("{DIRECTORY}/{name}.{extension}"))
                 .map(|path| self.pieces.entry(path).or_default().extend(piece))
         };
-        let has_failed = outcome.is_some_and(|it| it.status != "OK");
+        let has_failed = outcome.is_some_and(|it| it.status != JobStatus::Ok);
         if outcome.is_some() {
             append("failed", has_failed.then(|| bytes(line.clone().into())))?;
         }

@@ -233,7 +233,7 @@ fn redeem(
         None => return Err(refusal("the invitation was revoked, has expired, or comes from another master")),
         Some(invitation) => invitation,
     };
-    invitation.check(now).map_err(|why| refusal(&why))?;
+    invitation.check(now).map_err(|why| refusal(&why.to_string()))?;
     invitation.uses -= 1;
     let name = match invitation.role {
         MemberRole::Client => invitation.name.clone(),

@@ -36,7 +36,7 @@ pub fn host_name() -> String {
 impl LabHome {
     /// Locates the lab directory of this account on this machine. It need not exist.
     pub fn find() -> LabResult<LabHome> {
-        let base = mutirao_os::state_directory().map_err(mutirao_os::no_state_directory)?;
+        let base = mutirao_os::state_directory().map_err(|missing| mutirao_os::no_state_directory(missing.0))?;
         let plain = LabHome(base.join("lab"));
         // Keep a directory that release 0.4.0 set up on a cluster file system, because its nodes may still be running.
         let is_kept = mutirao_os::is_on_cluster_filesystem(&base) && plain.path("machine.json").exists();

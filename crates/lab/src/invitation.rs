@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use data_encoding::{BASE32_NOPAD, HEXLOWER};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Address, Iso8601};
+use mutirao_wire::{Address, InvalidInput, Iso8601};
 use serde::{Deserialize, Serialize};
 
 use crate::circles::{CircleInvitation, CircleView};
@@ -64,9 +64,9 @@ fn checksum(bytes: &[u8]) -> [u8; 2] {
 }
 
 impl FromStr for Invitation {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<Invitation, String> {
+    fn from_str(text: &str) -> Result<Invitation, InvalidInput> {
         let (address, code) =
             text.trim().split_once('/').ok_or("expected HOST:PORT/CODE, as `mutirao invite` prints it")?;
         let address = address.parse().map_err(|error| format!("the invitation has a bad address: {error}"))?;
@@ -107,12 +107,12 @@ pub struct IssuedInvitation {
 
 impl IssuedInvitation {
     /// Fails if the invitation is used up or has expired. `now` is in seconds since 1970.
-    pub fn check(&self, now: u64) -> Result<(), String> {
+    pub fn check(&self, now: u64) -> Result<(), InvalidInput> {
         if self.uses == 0 {
-            return Err("the invitation was already used".to_owned());
+            return Err("the invitation was already used".into());
         }
         if self.expires <= now {
-            return Err(format!("the invitation expired at {}", Iso8601(Duration::from_secs(self.expires))));
+            return Err(format!("the invitation expired at {}", Iso8601(Duration::from_secs(self.expires))).into());
         }
         Ok(())
     }
@@ -151,7 +151,7 @@ mod tests {
         for at in "lab-1:9101/".len()..text.len() {
             let other = if &text[at..=at] == "A" { "B" } else { "A" };
             for bad in [text[..at].to_owned(), [&text[..at], other, &text[at + 1..]].concat()] {
-                assert!(bad.parse::<Invitation>().is_err_and(|error| error.contains("mistyped")), "{bad}");
+                assert!(bad.parse::<Invitation>().is_err_and(|error| error.to_string().contains("mistyped")), "{bad}");
             }
         }
     }

@@ -4,6 +4,7 @@
 //! public key, and is also the id of every token issued to it.
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::InvalidInput;
 use serde::{Deserialize, Serialize};
 
 use crate::home::LabFile;
@@ -84,10 +85,12 @@ impl LabFile for LabRoster {
 }
 
 /// Validates a member or lab name.
-pub fn parse_name(text: &str) -> Result<String, &'static str> {
+pub fn parse_name(text: &str) -> Result<String, InvalidInput> {
     let is_plain = text.chars().all(|it| it.is_alphanumeric() || "-_.".contains(it)) && !text.starts_with('-');
     let is_valid = is_plain && (1..=54).contains(&text.len());
-    is_valid.then(|| text.to_owned()).ok_or("expected a name of 1 to 54 letters, digits, `-`, `_` and `.`")
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or_else(|| "expected a name of 1 to 54 letters, digits, `-`, `_` and `.`".into())
 }
 
 /// Appends a numeric suffix, truncating the name so that [`parse_name`] accepts the result.

@@ -5,11 +5,16 @@ use std::{env, fs, io};
 
 use mutirao_primitives::fingerprint::MountKind;
 
+/// A required environment variable is not set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0} is not set")]
+pub struct MissingVariable(pub &'static str);
+
 /// The directory for this user's state: `$XDG_STATE_HOME/mutirao` or `~/.local/state/mutirao` on Unix,
 /// `~/Library/Application Support/mutirao` on macOS, `%LOCALAPPDATA%\mutirao` on Windows. It need not exist.
 ///
 /// The error is the name of the environment variable that is missing.
-pub fn state_directory() -> Result<PathBuf, &'static str> {
+pub fn state_directory() -> Result<PathBuf, MissingVariable> {
     base_from(env::consts::OS, |name| env::var_os(name).map(PathBuf::from))
 }
 
@@ -20,10 +25,10 @@ pub fn no_state_directory(missing: &str) -> String {
     )
 }
 
-fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Result<PathBuf, &'static str> {
+fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Result<PathBuf, MissingVariable> {
     // The XDG specification says to ignore relative paths. An empty variable counts as not set.
     let absolute = |name| var(name).filter(|path| path.has_root());
-    let need = |missing| absolute(missing).ok_or(missing);
+    let need = |missing| absolute(missing).ok_or(MissingVariable(missing));
     let base = match system {
         "windows" => need("LOCALAPPDATA")?,
         "macos" => need("HOME")?.join("Library").join("Application Support"),
@@ -166,7 +171,7 @@ mod tests {
         assert_eq!(linux(&[("HOME", "/h"), ("XDG_STATE_HOME", "s")]).unwrap(), Path::new("/h/.local/state/mutirao"));
         let mac = base_from("macos", vars(&[("HOME", "/h")])).unwrap();
         assert_eq!(mac, Path::new("/h/Library/Application Support/mutirao"));
-        assert_eq!(base_from("windows", vars(&[])), Err("LOCALAPPDATA"));
+        assert_eq!(base_from("windows", vars(&[])), Err(MissingVariable("LOCALAPPDATA")));
     }
 
     #[test]

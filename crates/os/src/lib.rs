@@ -18,8 +18,8 @@ mod versions;
 
 pub use clocks::{now, wall_clock};
 pub use directories::{
-    create_dir, create_scratch_dir, disk_space, is_on_cluster_filesystem, is_on_network, local_directory, needs_ticket,
-    no_state_directory, state_directory, sync_dir,
+    MissingVariable, create_dir, create_scratch_dir, disk_space, is_on_cluster_filesystem, is_on_network,
+    local_directory, needs_ticket, no_state_directory, state_directory, sync_dir,
 };
 pub use permissions::{copy_extended_attributes, is_write_protected, user_id};
 pub use program::{InvokedName, PROGRAM};

@@ -4,8 +4,8 @@
 use serde_json::Value;
 
 use super::line::{Framed, LineFramer};
-use crate::json_mistake;
 use crate::time::Time;
+use crate::{InvalidInput, json_mistake};
 
 /// Parses the bytes of one connection into JSON values.
 pub struct JsonStream(LineFramer);
@@ -17,7 +17,7 @@ impl JsonStream {
 
     /// Returns the next value, which either ends in `input` or is ended by the idle timeout. `None` once `input` is
     /// consumed.
-    pub fn next(&mut self, input: &mut &[u8], now: Time) -> Option<Result<Value, String>> {
+    pub fn next(&mut self, input: &mut &[u8], now: Time) -> Option<Result<Value, InvalidInput>> {
         loop {
             let from = *input;
             match self.0.next(input, now).or_else(|| self.0.expire(now))? {
@@ -33,12 +33,12 @@ impl JsonStream {
     }
 
     /// Parses the remaining bytes at the end of the stream.
-    pub fn finish(&mut self) -> Option<Result<Value, String>> {
+    pub fn finish(&mut self) -> Option<Result<Value, InvalidInput>> {
         self.0.finish().map(|line| JsonStream::parse(&line))
     }
 
-    pub fn parse(bytes: &[u8]) -> Result<Value, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Value, InvalidInput> {
         let cause = |error: serde_json::Error| json_mistake(bytes).map_or_else(|| error.to_string(), str::to_owned);
-        serde_json::from_slice(bytes).map_err(|error| format!("invalid JSON: {}", cause(error)))
+        serde_json::from_slice(bytes).map_err(|error| format!("invalid JSON: {}", cause(error)).into())
     }
 }

@@ -5,6 +5,7 @@
 //! randomness. Crates that handle messages reach it through `wire`; the others depend on it directly.
 
 pub mod fingerprint;
+mod invalid_input;
 mod json_hints;
 mod json_stream;
 pub mod limits;
@@ -14,6 +15,7 @@ mod stream;
 pub mod text;
 pub mod time;
 
+pub use invalid_input::InvalidInput;
 pub use json_hints::json_mistake;
 pub use json_stream::JsonStream;
 pub use stream::Stream;

@@ -5,6 +5,8 @@
 //! look into quoted text, which may be code for another program, and expand nothing. Their answers decide where jobs
 //! run and which files they get, so a change can alter the identities of stored jobs.
 
+use crate::InvalidInput;
+
 mod bashisms;
 mod expansion;
 mod quoting;
@@ -37,8 +39,8 @@ impl Shell {
     const ALL: [Shell; 3] = [Shell::Sh, Shell::Bash, Shell::Cmd];
 
     /// Parses the value of `--shell`.
-    pub fn parse(name: &str) -> Result<Shell, &'static str> {
-        Shell::ALL.into_iter().find(|shell| shell.words()[0] == name).ok_or("expected sh, bash or cmd")
+    pub fn parse(name: &str) -> Result<Shell, InvalidInput> {
+        Shell::ALL.into_iter().find(|shell| shell.words()[0] == name).ok_or_else(|| "expected sh, bash or cmd".into())
     }
 
     /// The program and arguments that precede the command line, such as `sh -c`.

@@ -6,6 +6,8 @@ mod decoder;
 use std::io::Read;
 use std::str::Utf8Error;
 
+use crate::InvalidInput;
+
 pub use decoder::{TextDecoder, TextLine, TextLines};
 
 /// Converts to UTF-8 without a byte order mark. Bytes that are neither UTF-8 nor UTF-16 are returned unchanged.
@@ -16,21 +18,21 @@ pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
 
 /// Decodes a text file. In a file without LF, CR ends the lines. A trailing Ctrl-Z is dropped. An error gives the cause
 /// and how to fix the file.
-pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
+pub fn decode(bytes: Vec<u8>) -> Result<String, InvalidInput> {
     let mut text = decode_exactly(bytes)?;
     text.truncate(text.trim_end_matches('\x1a').len());
     Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
 /// Like [`decode`], but preserves every character, as passwords require.
-pub fn decode_exactly(bytes: Vec<u8>) -> Result<String, String> {
+pub fn decode_exactly(bytes: Vec<u8>) -> Result<String, InvalidInput> {
     let mut decoded = Vec::with_capacity(bytes.len());
     TextDecoder::new(bytes.as_slice()).read_to_end(&mut decoded).map_err(|error| error.to_string())?;
     String::from_utf8(decoded).map_err(|error| {
         let good = error.utf8_error().valid_up_to();
         let reason = not_utf8(error.utf8_error());
         let line = 1 + error.as_bytes()[..good].iter().filter(|byte| **byte == b'\n').count();
-        format!("line {line}: {reason}")
+        format!("line {line}: {reason}").into()
     })
 }
 
@@ -137,7 +139,7 @@ mod tests {
     fn the_line_breaks_and_the_end_mark_of_old_systems_are_understood_except_in_a_password() {
         assert_eq!(decode(b"a\rb\r\x1a".to_vec()).unwrap(), "a\nb\n");
         assert_eq!(decode_exactly(b"a\rb\x1a".to_vec()).unwrap(), "a\rb\x1a");
-        assert!(decode(b"PK\x03\x04".to_vec()).unwrap_err().contains(".xlsx"));
+        assert!(decode(b"PK\x03\x04".to_vec()).unwrap_err().to_string().contains(".xlsx"));
     }
 
     #[test]
@@ -156,7 +158,10 @@ mod tests {
     #[test]
     fn undecodable_bytes_are_never_replaced() {
         let error = decode(b"a = 1\nname = 'S\xe3o'\n".to_vec()).unwrap_err();
-        assert!(error.starts_with("line 2: not UTF-8") && error.contains("save the file as UTF-8"), "{error}");
+        assert!(
+            error.to_string().starts_with("line 2: not UTF-8") && error.to_string().contains("save the file as UTF-8"),
+            "{error}"
+        );
         let half_emoji = [0xff, 0xfe, 0x3c, 0xd8, b'a', 0];
         assert_eq!(to_utf8(half_emoji.to_vec()), half_emoji);
         assert!(decode(half_emoji.to_vec()).is_err());

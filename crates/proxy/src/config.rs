@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_auth::Secret;
 use mutirao_http_framing::health::DEFAULT_HEALTH_PATH;
 use mutirao_transport::Certificates;
-use mutirao_wire::{Address, ServiceName};
+use mutirao_wire::{Address, InvalidInput, ServiceName};
 
 use super::{Algorithm, ForwardingConfig};
 
@@ -130,10 +130,10 @@ impl BackendTarget {
 }
 
 impl FromStr for BackendTarget {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<BackendTarget, String> {
+    fn from_str(text: &str) -> Result<BackendTarget, InvalidInput> {
         let (url, weight) = text.rsplit_once('=').filter(|_| !text.contains('@')).unwrap_or((text, "1"));
-        BackendTarget::new(url, weight.trim().parse().unwrap_or(0))
+        Ok(BackendTarget::new(url, weight.trim().parse().unwrap_or(0))?)
     }
 }

@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 use std::fs;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::Path;
 
 use mutirao_auth::{Secret, nonce};
@@ -23,9 +23,11 @@ const SIGNATURE_CHARS: usize = 22;
 ///
 /// With an `encryption_key`, the cookie key is stored in a keyring, which follows changes of the encryption key until
 /// it is dropped.
-pub fn stored_key(directory: &Path, encryption_key: Option<&SealKey>) -> Result<(Secret, Option<Keyring>), String> {
+pub fn stored_key(directory: &Path, encryption_key: Option<&SealKey>) -> io::Result<(Secret, Option<Keyring>)> {
     let path = directory.join(KEY_FILE);
-    let failed = |error: &dyn Display| format!("cannot use {} as the key of sticky cookies: {error}", path.display());
+    let failed = |error: &dyn Display| {
+        io::Error::other(format!("cannot use {} as the key of sticky cookies: {error}", path.display()))
+    };
     if !path.exists() {
         mutirao_os::create_dir(directory).map_err(|error| failed(&error))?;
         let temp_path = path.with_extension(uuid::Uuid::new_v4().to_string());

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime};
-use std::{env, thread};
+use std::{env, io, thread};
 
 use mutirao_conventions::variables::is_listed;
 
@@ -94,7 +94,7 @@ impl SlurmAllocation {
     ///
     /// # Errors
     /// A message, if Slurm does not report the time.
-    pub fn end_time(&self) -> Result<Option<SystemTime>, String> {
+    pub fn end_time(&self) -> io::Result<Option<SystemTime>> {
         if let Some(seconds) = env::var("SLURM_JOB_END_TIME").ok().and_then(|text| text.parse::<u32>().ok()) {
             let end = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into());
             // Without a time limit, Slurm reports an end time a year ahead. An end time in the past means that the
@@ -110,22 +110,22 @@ impl SlurmAllocation {
         })
     }
 
-    fn query_end_time(&self) -> Result<Option<SystemTime>, String> {
+    fn query_end_time(&self) -> io::Result<Option<SystemTime>> {
         let queried_at = SystemTime::now();
         let answer = run_slurm_command("squeue", &["-h", "-j", &self.job, "-o", "%L"])
-            .map_err(|error| format!("squeue: {error}"))?;
+            .map_err(|error| io::Error::other(format!("squeue: {error}")))?;
         match answer.lines().next().unwrap_or_default().trim() {
             "UNLIMITED" | "NOT_SET" => Ok(None),
             text => parse_time(text)
                 .map(|left| Some(queried_at + left))
-                .ok_or_else(|| format!("unexpected output from squeue: `{text}`")),
+                .ok_or_else(|| io::Error::other(format!("unexpected output from squeue: `{text}`"))),
         }
     }
 
     /// Keeps the jobs within the allocation's memory, if Slurm would otherwise cancel all of them. Fails if the thread
     /// cannot start.
     #[cfg(unix)]
-    pub fn enforce_memory_limit(&self) -> std::io::Result<()> {
+    pub fn enforce_memory_limit(&self) -> io::Result<()> {
         use mutirao_process::tree::budget::{MemoryAccounting, enforce};
 
         enforce(self.memory, || {
@@ -166,7 +166,7 @@ fn slurm_config() -> Option<&'static str> {
 }
 
 /// Runs a Slurm command and returns its stdout followed by its stderr.
-fn run_slurm_command(program: &str, arguments: &[&str]) -> std::io::Result<String> {
+fn run_slurm_command(program: &str, arguments: &[&str]) -> io::Result<String> {
     let mut command = Command::new(program);
     command.args(arguments);
     // The user's own filters could hide the job.

@@ -2,8 +2,8 @@
 
 use std::env;
 
-use mutirao_wire::ServiceName;
 use mutirao_wire::needs::{ResourceGrant, WorkerResources};
+use mutirao_wire::{InvalidInput, ServiceName};
 use serde_json::{Map, Value};
 
 /// The resource name for the devices in [`DEVICES`].
@@ -35,12 +35,12 @@ pub(super) fn parse_devices(list: &str) -> Vec<String> {
 ///
 /// # Errors
 /// A message, if `CUDA_VISIBLE_DEVICES` lists fewer.
-pub fn check_devices(resources: &WorkerResources) -> Result<(), String> {
+pub fn check_devices(resources: &WorkerResources) -> Result<(), InvalidInput> {
     let claimed =
         resources.named.all().iter().find(|(name, _)| name.as_str() == GPU).map(|(_, count)| count.unwrap_or(1));
     match claimed.zip(visible_devices().map(|devices| devices.len())) {
         Some((claimed, visible)) if claimed as usize > visible => {
-            Err(format!("cannot offer {claimed} of `{GPU}`, because {DEVICES} lists only {visible} devices"))
+            Err(format!("cannot offer {claimed} of `{GPU}`, because {DEVICES} lists only {visible} devices").into())
         }
         _ => Ok(()),
     }

@@ -17,6 +17,19 @@ use crate::planner::{AllocationId, AllocationPhase, SqueueRow};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Why a Slurm command failed. Only `NotInstalled` guarantees that the command had no effect.
+#[derive(Debug, thiserror::Error)]
+pub enum SlurmError {
+    #[error("sbatch printed no job id: {0}")]
+    NoJobId(String),
+    #[error("{name} failed ({status}): {output}")]
+    Failed { name: String, status: ExitStatus, output: String },
+    #[error("{name} is not on the PATH")]
+    NotInstalled { name: String },
+    #[error("{name}: {error}")]
+    Io { name: String, error: io::Error },
+}
+
 /// A handle for running commands against one Slurm cluster.
 pub struct Slurm {
     /// The job name of our allocations.
@@ -29,14 +42,14 @@ pub struct Slurm {
 
 impl Slurm {
     /// Checks with `sbatch --test-only` that Slurm accepts these options.
-    pub fn validate(&self, options: &SbatchOptions) -> Result<(), String> {
+    pub fn validate(&self, options: &SbatchOptions) -> Result<(), SlurmError> {
         self.run(self.sbatch(options, "true").arg("--test-only")).map(drop)
     }
 
     /// Requests an allocation that runs a shell command line. The allocation may exist even if this fails.
-    pub fn submit(&self, options: &SbatchOptions, line: &str) -> Result<AllocationId, String> {
+    pub fn submit(&self, options: &SbatchOptions, line: &str) -> Result<AllocationId, SlurmError> {
         let output = self.run(&mut self.sbatch(options, line))?;
-        parse_submitted_id(&output).ok_or_else(|| format!("sbatch printed no job id: {}", last_lines(&output)))
+        parse_submitted_id(&output).ok_or_else(|| SlurmError::NoJobId(last_lines(&output)))
     }
 
     fn sbatch(&self, options: &SbatchOptions, line: &str) -> Command {
@@ -47,25 +60,25 @@ impl Slurm {
     }
 
     /// Lists our allocations that have not ended yet.
-    pub fn list(&self) -> Result<Vec<SqueueRow>, String> {
+    pub fn list(&self) -> Result<Vec<SqueueRow>, SlurmError> {
         let args = ["--noheader", "--me", "--all", "--format=%i|%T|%l|%r", &format!("--name={}", self.name)];
         Ok(self.run(Command::new("squeue").args(args))?.lines().filter_map(parse_squeue_row).collect())
     }
 
     /// Cancels our allocations that match the `scancel` arguments in `selection`, or all of them if it is empty.
-    pub fn cancel(&self, selection: &[&str]) -> Result<(), String> {
+    pub fn cancel(&self, selection: &[&str]) -> Result<(), SlurmError> {
         self.run(Command::new("scancel").arg(format!("--name={}", self.name)).args(selection)).map(drop)
     }
 
-    fn run(&self, command: &mut Command) -> Result<String, String> {
+    fn run(&self, command: &mut Command) -> Result<String, SlurmError> {
         let name = command.get_program().to_string_lossy().into_owned();
         match self.capture_output(command) {
             Ok((status, output, _)) if status.success() => Ok(output),
             Ok((status, output, errors)) => {
-                Err(format!("{name} failed ({status}): {}", last_lines(&(output + &errors))))
+                Err(SlurmError::Failed { name, status, output: last_lines(&(output + &errors)) })
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!("{name} is not on the PATH")),
-            Err(error) => Err(format!("{name}: {error}")),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SlurmError::NotInstalled { name }),
+            Err(error) => Err(SlurmError::Io { name, error }),
         }
     }
 

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use mutirao_primitives::InvalidInput;
+
 const SINGLE_WORKER_REASON: &str =
     "an allocation is one worker on one node, and --slurm sets the maximum number of allocations";
 const MANAGED_FILES_REASON: &str =
@@ -32,20 +34,20 @@ pub struct SbatchOptions(pub(crate) Vec<String>);
 
 impl SbatchOptions {
     /// Splits `text` using shell quoting rules. Fails on an unclosed quote or a disallowed option.
-    pub fn parse(text: &str) -> Result<SbatchOptions, String> {
+    pub fn parse(text: &str) -> Result<SbatchOptions, InvalidInput> {
         let options = SbatchOptions(shlex::split(text).ok_or("a quote is not closed")?);
         for (long, short, reason) in REJECTED_OPTIONS {
             // sbatch also accepts abbreviated option names.
             if (2..=long.len()).any(|length| options.value(&long[..length], short).is_some()) {
-                return Err(format!("leave out --{long}: {reason}"));
+                return Err(format!("leave out --{long}: {reason}").into());
             }
         }
         let has_more_nodes = options.value("nodes", "-N").is_some_and(|count| !["1", "1-1"].contains(&count));
         if has_more_nodes || options.0.iter().any(|word| word == ":") {
-            return Err(format!("expected --nodes=1: {SINGLE_WORKER_REASON}"));
+            return Err(format!("expected --nodes=1: {SINGLE_WORKER_REASON}").into());
         }
         if options.cluster().is_some_and(|name| name.contains(',') || name == "all") {
-            return Err("expected only one name in --clusters".to_owned());
+            return Err("expected only one name in --clusters".into());
         }
         Ok(options)
     }

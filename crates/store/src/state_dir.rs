@@ -311,7 +311,7 @@ fn check_base(base: &Path) -> Result<(), StateError> {
 /// The default base directory: `$XDG_STATE_HOME/mutirao` or `~/.local/state/mutirao` on Unix,
 /// `~/Library/Application Support/mutirao` on macOS, `%LOCALAPPDATA%\mutirao` on Windows.
 pub fn default_base() -> Result<PathBuf, StateError> {
-    mutirao_os::state_directory().map_err(|missing| StateError::NoHome { missing })
+    mutirao_os::state_directory().map_err(|error| StateError::NoHome { missing: error.0 })
 }
 
 fn lock_holder_pid(mut lock: &File) -> Option<u32> {

@@ -8,6 +8,7 @@
 mod commands;
 mod hints;
 mod single_implementations;
+mod typed_errors;
 mod user_files;
 
 use std::collections::BTreeSet;

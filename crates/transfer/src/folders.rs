@@ -354,7 +354,7 @@ pub(crate) fn headers(dependencies: &[DependencyJob]) -> Vec<(DependencyHeader, 
                 result: text(&dependency.job.result),
                 files: Vec::new(),
                 outcome: dependency.may_fail.then(|| DependencyOutcome {
-                    status: dependency.job.status.as_str().to_owned(),
+                    status: dependency.job.status,
                     reason: dependency.job.reason.clone(),
                 }),
             };

@@ -11,7 +11,7 @@ use std::{fmt, io, thread};
 use mutirao_auth::{AnyClaims, TokenRole};
 use mutirao_os::wall_clock;
 use mutirao_wire::expiry::CredentialLifetime;
-use mutirao_wire::{Iso8601, Token, text};
+use mutirao_wire::{InvalidInput, Iso8601, Token, text};
 
 use crate::expiry::{ExpiryWarnings, LOG};
 use crate::tls;
@@ -48,7 +48,7 @@ impl fmt::Debug for TokenFile {
 
 impl TokenFile {
     /// Reads a token without verifying it. The error never quotes the file, which may hold a secret.
-    pub fn read(path: &Path) -> Result<(Token, AnyClaims), String> {
+    pub fn read(path: &Path) -> Result<(Token, AnyClaims), InvalidInput> {
         let token = Token::new(tls::read(path).and_then(text::decode)?);
         let claims = AnyClaims::inspect(&token).map_err(|error| error.to_string())?;
         Ok((token, claims))
@@ -108,7 +108,7 @@ impl TokenFile {
 
     /// Rereads the file, which may block. Fails without changing anything if it does not hold a valid replacement
     /// token.
-    pub fn reload(&self) -> Result<(), String> {
+    pub fn reload(&self) -> Result<(), InvalidInput> {
         let Some(path) = &self.0.path else { return Ok(()) };
         let (token, claims) = TokenFile::read(path)?;
         let mut state = self.state();
@@ -116,11 +116,11 @@ impl TokenFile {
         if token == state.newest {
             Ok(())
         } else if token.expose().rsplit('.').next().is_none_or(|signature| signature.len() != SIGNATURE_BYTES) {
-            Err("the token is incomplete".to_owned())
+            Err("the token is incomplete".into())
         } else if AnyClaims::inspect(&state.newest).is_ok_and(|last| purpose(&last) != purpose(&claims)) {
-            Err(format!("the token is for {}", purpose(&claims)))
+            Err(format!("the token is for {}", purpose(&claims)).into())
         } else if claims.expires() <= wall_clock().as_secs() {
-            Err(format!("the token expired at {date}"))
+            Err(format!("the token expired at {date}").into())
         } else {
             *state = TokenState {
                 newest: token,
@@ -166,7 +166,7 @@ fn watch(shared: &Weak<SharedToken>) {
         } else if let Err(reason) = found
             && !std::mem::replace(&mut is_logged, true)
         {
-            file.warn_unusable(&reason);
+            file.warn_unusable(&reason.to_string());
         }
         let source =
             file.0.path.as_ref().map_or("which has no token file to reload".into(), |path| path.to_string_lossy());

@@ -87,7 +87,7 @@ pub use jobs::{
 pub use json::Json;
 pub use message::*;
 pub use mutirao_primitives::limits::*;
-pub use mutirao_primitives::{JsonStream, Stream, json_mistake, shell, text, time};
+pub use mutirao_primitives::{InvalidInput, JsonStream, Stream, json_mistake, shell, text, time};
 pub use names::*;
 pub use workers::control::*;
 pub use workers::farm::*;

@@ -181,7 +181,7 @@ fn health_path(url: &str) -> Result<String, String> {
 }
 
 fn read(file: &Path) -> Result<String, String> {
-    text::decode(fs::read(file).map_err(|error| format!("cannot read the file: {error}"))?)
+    Ok(text::decode(fs::read(file).map_err(|error| format!("cannot read the file: {error}"))?)?)
 }
 
 /// Parses the TOML file given to `node app apply`.

@@ -13,7 +13,7 @@ use crossbeam_channel::Receiver;
 use indicatif::ProgressBar;
 use mutirao_client::command_result::{is_truncated, printed_bytes};
 use mutirao_client::engine::exchange::PipelinedRequests;
-use mutirao_client::engine::results::{CollectedJob, OutcomeCounts, ResultsError, collect_results};
+use mutirao_client::engine::results::{CollectedJob, CollectedStatus, OutcomeCounts, ResultsError, collect_results};
 use mutirao_client::engine::saving::{
     FileLinkPools, JobDescription, left_behind_message, parent_warning, save_folder, save_named, write, write_error,
 };
@@ -27,7 +27,7 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
 use mutirao_wire::text::one_line;
-use mutirao_wire::{BatchName, JobId, Json, Stream, status_words};
+use mutirao_wire::{BatchName, JobId, JobStatus, Json, Stream, status_words};
 use serde_json::json;
 
 use super::failures::FailureGroups;
@@ -179,7 +179,7 @@ impl<'a> BatchCollector<'a> {
     pub(crate) fn show(&mut self, job: &CollectedJob<'_, JobDescription>) -> io::Result<()> {
         self.bar.inc(1);
         self.shown += 1;
-        self.has_failure |= job.status != "OK";
+        self.has_failure |= !job.status.is_ok();
         let has_setup_failed = job.cause == Cause::SetupFailed;
         self.setup_failures += usize::from(has_setup_failed);
         // Print a failed setup's output only once, because it is the same for all jobs.
@@ -191,7 +191,7 @@ impl<'a> BatchCollector<'a> {
         let is_saved = self.dir.is_some() || !self.merges.is_empty() || !job.info.outputs.is_empty();
         self.with_files +=
             usize::from(!is_saved && job.result.and_then(OutputsSummary::from_result).is_some_and(|it| it.count > 0));
-        if job.status != "OK" && !job.info.outputs.is_empty() {
+        if !job.status.is_ok() && !job.info.outputs.is_empty() {
             self.saved.postpone(job.id, &job.info.outputs);
             self.has_postponed = true;
         }
@@ -199,11 +199,11 @@ impl<'a> BatchCollector<'a> {
         self.warn_of_parent(job);
         let outputs = is_saved.then(|| self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result));
         let saved = outputs.as_ref().map_or(Ok(true), |outputs| self.bar.suspend(|| self.save(job, outputs)));
-        self.unsaved += usize::from(job.status == "OK" && !matches!(saved, Ok(true)));
+        self.unsaved += usize::from(job.status.is_ok() && !matches!(saved, Ok(true)));
         let is_reported = saved.map_err(|error| self.report_error(job, &error)).is_err();
         if self.json {
             self.bar.suspend(|| writeln!(io::stdout(), "{}", OutputStyle::for_stdout(true).value(&json_line(job))))?;
-        } else if !is_saved && job.status == "OK" && job.info.is_shell && job.result.and_then(printed_bytes) == Some(0)
+        } else if !is_saved && job.status.is_ok() && job.info.is_shell && job.result.and_then(printed_bytes) == Some(0)
         {
             return Ok(());
         }
@@ -222,15 +222,16 @@ impl<'a> BatchCollector<'a> {
                 eprintln!("error: job {}: its output is truncated in JSON; --output-dir saves all of it", job.id);
                 self.is_incomplete = true;
             }
-            if job.status != "OK" && (has_setup_failed || self.failures.insert(job)) && !is_repeated {
-                let status = status_words::label(job.status, stderr::is_terminal());
+            if !job.status.is_ok() && (has_setup_failed || self.failures.insert(job)) && !is_repeated {
+                let status = status_words::label(job.status.as_str(), stderr::is_terminal());
                 let reason = job.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
                 eprintln!("{}", one_line(&format!("{} {status}{reason} ({})", job.id, job.info.text)));
             }
-            if job.status != "OK" && !is_repeated {
+            if !job.status.is_ok() && !is_repeated {
                 self.has_missing_dir |= job.cause == Cause::NoDirectory;
                 self.unsent_note = self.unsent_note.take().or_else(|| unsent_note(job.result, job.reason, &[]));
-                self.can_retry |= matches!(job.status, "NOK" | "BURIED") && job.cause != Cause::NoEnvironment;
+                self.can_retry |= matches!(job.status, CollectedStatus::Known(JobStatus::Nok | JobStatus::Buried))
+                    && job.cause != Cause::NoEnvironment;
             }
             Ok(())
         })
@@ -239,7 +240,7 @@ impl<'a> BatchCollector<'a> {
     /// Merges or saves the files of a finished job. Returns false if the job failed or cannot be merged.
     fn save(&self, job: &CollectedJob<'_, JobDescription>, outputs: &JobOutputs) -> io::Result<bool> {
         let saved = &self.saved.for_job(job.id);
-        let is_ok = job.status == "OK";
+        let is_ok = job.status.is_ok();
         let line = &job.info.text;
         let in_project = || {
             let merge = self.merges.iter().find(|merge| !self.merges_only_awaited || merge.awaits(job.id));
@@ -385,8 +386,8 @@ impl<'a> BatchCollector<'a> {
 
 /// Formats a finished job as JSON with its raw `RESULT`, which holds only the end of a long output.
 fn json_line(job: &CollectedJob<'_, JobDescription>) -> String {
-    let fields =
-        json!({"JOB_ID": job.id.as_str(), "COMMAND": job.info.text, "STATUS": job.status, "REASON": job.reason});
+    let status = job.status.as_str();
+    let fields = json!({"JOB_ID": job.id.as_str(), "COMMAND": job.info.text, "STATUS": status, "REASON": job.reason});
     let fields = fields.to_string();
     format!("{},\"RESULT\":{}}}", &fields[..fields.len() - 1], job.result.map_or("null", Json::as_str))
 }

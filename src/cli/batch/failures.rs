@@ -32,7 +32,8 @@ impl FailureGroups {
     /// Records a failed job, and returns whether its failure is new. Differences in the job's id or input are ignored.
     pub(super) fn insert(&mut self, job: &CollectedJob<'_, JobDescription>) -> bool {
         let printed = job.result.and_then(super::last_stderr_line).unwrap_or_default();
-        let symptoms = [job.status, job.reason.unwrap_or_default(), &printed].join(" ").replace(job.id.as_str(), "");
+        let symptoms =
+            [job.status.as_str(), job.reason.unwrap_or_default(), &printed].join(" ").replace(job.id.as_str(), "");
         let exit_code = job.result.and_then(exit_code);
         let own_words = BTreeSet::from_iter(words(&job.info.text).map(str::to_owned));
         let known = self.0.iter_mut().find(|group| {

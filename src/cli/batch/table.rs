@@ -8,7 +8,7 @@ use std::time::Instant;
 use mutirao_batch::table::{CsvResultTable, in_input_order, missing_rows};
 use mutirao_client::command_result::{exit_code, stream_tail};
 use mutirao_client::engine::exchange::PipelinedRequests;
-use mutirao_client::engine::results::{CollectedJob, collect_results};
+use mutirao_client::engine::results::{CollectedJob, CollectedStatus, collect_results};
 use mutirao_client::engine::saving::{FileLinkPools, copy_result};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, JobRecord, Stream};
@@ -47,7 +47,7 @@ pub(super) fn print(
         collect_results(&rows, PipelinedRequests::long_polling(&to.open(), show), until, &mut |outcomes, _| {
             for outcome in outcomes.iter().filter(|outcome| outcome.ended) {
                 let job = &jobs[*outcome.info];
-                if job.view.status.as_str() != outcome.status {
+                if CollectedStatus::Known(job.view.status) != outcome.status {
                     outdated.push(*outcome.info);
                 }
                 let mut output = Cursor::new(buffer.as_mut_slice());
@@ -59,10 +59,13 @@ pub(super) fn print(
                     eprintln!("error: job {}: {error}", outcome.id);
                     is_incomplete = true;
                 }
-                if outcome.status != "OK" {
+                if !outcome.status.is_ok() {
                     let reason = outcome.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
                     let row = outcome.info + 1;
-                    eprintln!("{}", one_line(&format!("row {row}, job {}: {}{reason}", outcome.id, outcome.status)));
+                    eprintln!(
+                        "{}",
+                        one_line(&format!("row {row}, job {}: {}{reason}", outcome.id, outcome.status.as_str()))
+                    );
                 }
                 // The table uses the last JSON object in the output, so keep the end of a long output.
                 if length == MAX_OUTPUT_BYTES
@@ -114,7 +117,7 @@ pub(super) fn print(
 /// or 1.
 fn job_exit_code(job: &JobRecord, outcome: &CollectedJob<'_, usize>) -> Option<u8> {
     if !runs_command(&job.view) {
-        return Some(u8::from(outcome.status != "OK"));
+        return Some(u8::from(!outcome.status.is_ok()));
     }
     exit_code(outcome.result.filter(|result| result.member("EXIT").or_else(|| result.member("SIGNAL")).is_some())?)
 }

@@ -11,7 +11,7 @@ use mutirao_classroom::check::{
     CaseVerdict, CheckCase, CheckOptions, CheckRun, CheckedGeneration, CheckedRole, cases, cli_name,
 };
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_wire::Address;
+use mutirao_wire::{Address, InvalidInput};
 
 use crate::cli::exit;
 
@@ -82,7 +82,7 @@ pub(crate) struct ClassCheckArgs {
     verbose: bool,
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, InvalidInput> {
     DurationArg::within(Duration::from_millis(100), Duration::from_secs(3600), "100ms to 1h")(text)
         .map(|duration| duration.0)
 }

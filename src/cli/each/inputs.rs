@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use mutirao_batch::inputs::{CommandText, EachInputs, FILES, Shell, is_separator};
+use mutirao_wire::InvalidInput;
 
 use super::parallel::ParallelArgs;
 
@@ -34,7 +35,7 @@ pub(crate) struct InputArgs {
 
 impl InputArgs {
     /// Opens the inputs for lazy reading. All errors are user errors in the command or its inputs.
-    pub(super) fn open(&self, shell: Shell, parallel: &ParallelArgs) -> Result<EachInputs, String> {
+    pub(super) fn open(&self, shell: Shell, parallel: &ParallelArgs) -> Result<EachInputs, InvalidInput> {
         let layout = parallel.layout(self.null);
         let mut command = CommandText { line: self.command.as_deref().unwrap_or_default(), shell };
         let mut lists = Vec::from_iter(parallel.arg_file.iter().flat_map(|file| [FILES.into(), file.clone()]));
@@ -45,7 +46,7 @@ impl InputArgs {
         lists.extend_from_slice(&self.lists);
         let reads_terminal = lists.is_empty() && io::stdin().is_terminal();
         if command.line.is_empty() && (self.csv.is_some() || reads_terminal) {
-            return Err("the command is missing; expected one, or a file of commands on standard input".to_owned());
+            return Err("the command is missing; expected one, or a file of commands on standard input".into());
         }
         if let Some(path) = &self.csv {
             return EachInputs::table(command, path);

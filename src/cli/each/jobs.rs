@@ -47,7 +47,7 @@ impl<'a> JobTemplate<'a> {
         let mut options = self.options.clone();
         let setup = self.setup().map_err(input_error)?;
         let command = CommandOptions { env: &self.args.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
-        command.apply(&mut submit, &mut options).map_err(input_error)?;
+        command.apply(&mut submit, &mut options).map_err(|error| input_error(error.into()))?;
         self.written_twice = WrittenTwice::find(&self.args.request.to.open(), &self.options, &self.args.files.input);
         self.written_twice.check(&submit.params)?;
         let datasets = self.paths.datasets_of(input).map_err(SubmitCommandError::unsent)?;
@@ -99,7 +99,7 @@ impl<'a> JobTemplate<'a> {
             conda: self.args.job.bundle.as_deref(),
             has_files: self.paths.transfers_files,
         };
-        command.apply(&mut draft.submit, &mut draft.options).map_err(input_error)?;
+        command.apply(&mut draft.submit, &mut draft.options).map_err(|error| input_error(error.into()))?;
         let is_update = self.args.job.update;
         // Leave in-place inputs out of the digest. An interrupted run may have replaced the input with its output,
         // which must not be processed again.

@@ -9,11 +9,11 @@ use indicatif::ProgressBar;
 use mutirao_client::command_result::exit_code;
 use mutirao_client::engine::BatchPlan;
 use mutirao_client::engine::exchange::PipelinedRequests;
-use mutirao_client::engine::results::{CollectedJob, OutcomeCounts, ResultsError, collect_results};
+use mutirao_client::engine::results::{CollectedJob, CollectedStatus, OutcomeCounts, ResultsError, collect_results};
 use mutirao_client::engine::saving::JobDescription;
 use mutirao_client::engine::spill_map::{SpillMap, SpillQueue};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{Address, BatchName, Body, JobId, Json};
+use mutirao_wire::{Address, BatchName, Body, JobId, JobStatus, Json};
 use serde::{Deserialize, Serialize};
 
 use super::EachArgs;
@@ -155,7 +155,7 @@ impl<'a> EachCollector<'a> {
     fn on_job_end(&mut self, job: &CollectedJob<'_, InputInfo>, progress: &mut CollectProgress) -> io::Result<()> {
         let (number, command, outputs, tag) = job.info;
         let is_buried = job.cause == Cause::BuriedOnRequest && job.result.is_none();
-        if progress.halted.is_some() && (is_buried || job.status == "CANCELLED") {
+        if progress.halted.is_some() && (is_buried || job.status == CollectedStatus::Known(JobStatus::Cancelled)) {
             if is_buried {
                 progress.buried.push((job.master.clone(), job.id.clone()));
             }
@@ -164,11 +164,17 @@ impl<'a> EachCollector<'a> {
         let forgotten;
         let mut job = job;
         // Treat a skipped job as successful: its edits are already applied, even if its master no longer has the job.
-        if job.status != "OK" && self.collector.is_skipped(job.id) {
-            forgotten = CollectedJob { status: "OK", result: None, reason: None, cause: Cause::default(), ..*job };
+        if !job.status.is_ok() && self.collector.is_skipped(job.id) {
+            forgotten = CollectedJob {
+                status: CollectedStatus::Known(JobStatus::Ok),
+                result: None,
+                reason: None,
+                cause: Cause::default(),
+                ..*job
+            };
             job = &forgotten;
         }
-        let is_ok = job.status == "OK";
+        let is_ok = job.status.is_ok();
         *(if is_ok { &mut progress.counts.ok } else { &mut progress.counts.failed }) += 1;
         if let (Some(halt), None) = (self.args.halt, progress.halted) {
             let failure = || job.result.and_then(exit_code).filter(|code| *code != 0).unwrap_or(exit::FAILURE);
@@ -198,7 +204,7 @@ impl<'a> EachCollector<'a> {
             command: command.clone(),
             outputs: outputs.clone(),
             tag: tag.clone(),
-            status: job.status.to_owned(),
+            status: job.status.as_str().to_owned(),
             result: job.result.map(|result| result.as_str().to_owned()),
             reason: job.reason.map(str::to_owned),
             cause: job.cause.as_str().to_owned(),
@@ -220,7 +226,7 @@ impl<'a> EachCollector<'a> {
                         master: &master.parse().map_err(io::Error::other)?,
                         id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,
                         info: &self.describe_job(command, outputs),
-                        status: &status,
+                        status: CollectedStatus::parse(&status),
                         ended: true,
                         result: result.and_then(Json::new).as_ref(),
                         reason: reason.as_deref(),

@@ -54,7 +54,7 @@ pub(crate) fn is_legacy_member_join(arguments: &[OsString]) -> bool {
 pub(crate) fn run(args: &JoinArgs) -> LabResult<String> {
     let text = if args.invitation == "-" { io::stdin().lines().next().transpose()? } else { None };
     let text = text.as_deref().unwrap_or(&args.invitation).split_whitespace().last().unwrap_or_default();
-    let invitation: Invitation = text.trim_matches('\'').parse().map_err(|why: String| usage(why))?;
+    let invitation = text.trim_matches('\'').parse::<Invitation>().map_err(|why| usage(why.to_string()))?;
     let mut change = MachineChange::begin()?;
     if !args.up.master.is_empty() {
         Err(usage("--master: put the address before the `/` of the invitation"))?;

@@ -13,8 +13,9 @@ use mutirao_wire::MAX_JOB_TIME;
 
 /// The end time of the Slurm allocation, which is queried only once.
 static ALLOCATION_END: LazyLock<Option<SystemTime>> = LazyLock::new(|| {
-    let warn =
-        |why: &String| log::warn!("cannot determine this allocation's time limit ({why}); set it with --end-after");
+    let warn = |why: &std::io::Error| {
+        log::warn!("cannot determine this allocation's time limit ({why}); set it with --end-after")
+    };
     SlurmAllocation::current()?.end_time().inspect_err(warn).ok()?
 });
 

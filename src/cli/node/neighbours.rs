@@ -131,9 +131,7 @@ impl NeighbourSpec {
             return Ok(own.filter(|own| self.ca.is_none() && own.has_authority()).cloned());
         };
         let loaded = CertificateFiles { identity, authority: Some(authority), clients_optional: false }.load();
-        // Rewrite an error that starts with `--tls-ca FILE` to use this option's syntax, `ca=FILE`.
-        let renamed = |error: String| error.strip_prefix("--tls-").map(|it| it.replacen(' ', "=", 1)).unwrap_or(error);
-        loaded.map(Some).map_err(|error| OptionError(renamed(error.to_string())))
+        loaded.map(Some).map_err(|error| OptionError(error.with_option_syntax("", "=").to_string()))
     }
 }
 

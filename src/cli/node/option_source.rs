@@ -148,7 +148,7 @@ fn explain(
 pub(crate) fn read_file<T: DeserializeOwned + AsMut<SharedArgs>>(path: &Path) -> Result<T, OptionError> {
     let invalid = |what: String| OptionError(format!("--config {}: {what}", path.display()));
     let bytes = fs::read(path).map_err(|error| invalid(format!("cannot read the file: {error}")))?;
-    text::decode(bytes).and_then(|text| parse(&text)).map_err(invalid)
+    text::decode(bytes).map_err(String::from).and_then(|text| parse(&text)).map_err(invalid)
 }
 
 /// The 1-based line number of a key in the file.

@@ -333,7 +333,11 @@ impl WorkerArgs {
             default_limits: super::guest_limits::limits(&[], memory, slots)?,
         };
         if options.setup.services.allow_exec {
-            options.setup.services.services.push(sandboxing_shell(sandbox_policy, &private).map_err(OptionError)?);
+            options
+                .setup
+                .services
+                .services
+                .push(sandboxing_shell(sandbox_policy, &private).map_err(|error| OptionError(error.into()))?);
         }
         if let Some(DurationArg(work)) = self.work {
             let services = &mut options.setup.services.services;
@@ -385,7 +389,8 @@ fn parse_resources(values: &[String]) -> Result<WorkerResources, String> {
             resources.named.add(&format!("gpu={}", gpus.len()))?;
         }
     }
-    check_devices(&resources).map(|()| resources)
+    check_devices(&resources)?;
+    Ok(resources)
 }
 
 /// Runs a worker until it is told to stop.

@@ -225,7 +225,8 @@ impl ProxyArgs {
             }
             let seal_key = self.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(|error| error.0)?;
             let directory = self.data_dir.clone().map_or_else(mutirao_store::default_base, Ok);
-            let (key, keyring) = stored_key(&directory.map_err(|error| error.to_string())?, seal_key.as_ref())?;
+            let (key, keyring) = stored_key(&directory.map_err(|error| error.to_string())?, seal_key.as_ref())
+                .map_err(|error| error.to_string())?;
             if let Some(keyring) = keyring {
                 self.cookie_key.get_or_init(|| (key.clone(), keyring));
             }

@@ -24,8 +24,8 @@ use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::{StableText, format_stable};
 use mutirao_wire::time::exact_duration_text;
 use mutirao_wire::{
-    After, BatchName, DEFAULT_PRIORITY, HasTwin, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME,
-    MAX_PRIORITY, QueueName, RecordsQuery, ServiceName, Submit, destructure, literal,
+    After, BatchName, DEFAULT_PRIORITY, HasTwin, InvalidInput, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY,
+    MAX_JOB_TIME, MAX_PRIORITY, QueueName, RecordsQuery, ServiceName, Submit, destructure, literal,
 };
 
 use super::work::ServiceMethod;
@@ -313,7 +313,7 @@ impl JobSettings {
 }
 
 /// Parses a `--checkpoint` path. A path with placeholders is not normalised, so that `{//}` keeps its slashes.
-fn parse_checkpoint_template(text: &str) -> Result<String, String> {
+fn parse_checkpoint_template(text: &str) -> Result<String, InvalidInput> {
     parse_checkpoint(text).map(|path| if text.contains('{') { text.to_owned() } else { path })
 }
 
@@ -340,7 +340,7 @@ fn is_status(word: &str) -> bool {
 }
 
 /// Parses a dependency: a name, or the line that `node submit` printed for a job.
-fn parse_dependency(text: &str) -> Result<ServiceName, &'static str> {
+fn parse_dependency(text: &str) -> Result<ServiceName, InvalidInput> {
     let mut words = text.split_whitespace();
     parse_name(words.next().filter(|_| words.next().is_some_and(is_status)).unwrap_or(text))
 }

@@ -140,7 +140,7 @@ impl<'a> JobFile<'a> {
         let exclusions =
             self.args.files.exclude.exclusions(self.args.to.open(), None).map_err(SubmitCommandError::Other)?;
         InputFiles::find_for_batch(&self.args.files.input, &self.args.files.dataset, InputNaming::LastPart, &exclusions)
-            .map_err(SubmitCommandError::Other)
+            .map_err(|error| SubmitCommandError::Other(error.into()))
     }
 
     fn read_error(&self, error: io::Error) -> SubmitCommandError {

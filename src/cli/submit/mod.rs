@@ -320,7 +320,7 @@ fn draft(
         has_files: args.files.transfers_files(&inputs),
         ..CommandOptions::default()
     };
-    command.apply(&mut draft.submit, &mut draft.options).map_err(SubmitCommandError::Usage)?;
+    command.apply(&mut draft.submit, &mut draft.options).map_err(|error| SubmitCommandError::Usage(error.into()))?;
     if let Some(bundle) = &args.job.bundle {
         bundle.send_with(&mut inputs)?;
     }

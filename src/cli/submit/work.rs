@@ -8,7 +8,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mutirao_batch::fields::{describe_json_error, parse_key};
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
+use mutirao_wire::{InvalidInput, JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
 pub(crate) use mutirao_wire::{ServiceMethod, is_shell};
 
 /// A job, by id or key.
@@ -43,9 +43,9 @@ pub(crate) fn parse_service(text: &str) -> Result<ServiceName, &'static str> {
 pub(crate) struct WaitLimit(pub(crate) Option<Duration>);
 
 impl FromStr for WaitLimit {
-    type Err = String;
+    type Err = InvalidInput;
 
-    fn from_str(text: &str) -> Result<WaitLimit, String> {
+    fn from_str(text: &str) -> Result<WaitLimit, InvalidInput> {
         if text == WaitLimit::FOR_EVER {
             return Ok(WaitLimit(None));
         }

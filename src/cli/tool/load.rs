@@ -10,7 +10,7 @@ use mutirao_classroom::load::{LoadTestPlan, LoadTestReport, LoadTestRequest, Tar
 use mutirao_cli_support::interrupts;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_sorted::SortedSet;
-use mutirao_wire::text;
+use mutirao_wire::{InvalidInput, text};
 
 use crate::cli::{exit, path};
 
@@ -77,7 +77,7 @@ fn parse_rate(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|rate| (0.001..=1e9).contains(rate)).ok_or("expected a number from 0.001 to 1000000000")
 }
 
-fn parse_time(text: &str) -> Result<DurationArg, String> {
+fn parse_time(text: &str) -> Result<DurationArg, InvalidInput> {
     DurationArg::within(Duration::from_millis(1), Duration::MAX, "at least 1ms")(text)
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn run(args: &LoadArgs) -> u8 {
 fn measure(args: &LoadArgs) -> Result<(u8, String), (u8, String)> {
     let plan = plan(args).map_err(|error| (exit::USAGE, error))?;
     let interrupt = interrupts::interrupts(false).map_err(|error| (exit::FAILURE, error.to_string()))?;
-    let report = load::run(&plan, &interrupt).map_err(|error| (exit::FAILURE, error))?;
+    let report = load::run(&plan, &interrupt).map_err(|error| (exit::FAILURE, error.to_string()))?;
     let code = if report.errors.is_empty() { exit::OK } else { exit::FAILURE };
     let text = if args.json { serde_json::json!(report).to_string() } else { show(&report) };
     Ok((if report.interrupted { exit::INTERRUPTED } else { code }, text))

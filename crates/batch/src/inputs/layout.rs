@@ -3,6 +3,8 @@
 use std::iter;
 use std::str::FromStr;
 
+use mutirao_wire::InvalidInput;
+
 use super::{InputValues, LazyItems, readable};
 
 /// How lists and files become the values of jobs.
@@ -85,9 +87,9 @@ pub struct ColumnSeparator {
 const EXPECTED: &str = r"expected a text such as ',', '\t' or '\|', or one class such as '[,;]', ' +' or '\s+'";
 
 impl FromStr for ColumnSeparator {
-    type Err = &'static str;
+    type Err = InvalidInput;
 
-    fn from_str(pattern: &str) -> Result<ColumnSeparator, &'static str> {
+    fn from_str(pattern: &str) -> Result<ColumnSeparator, InvalidInput> {
         let mut classes = Vec::new();
         let mut bytes = pattern.bytes();
         while let Some(byte) = bytes.next() {
@@ -97,11 +99,11 @@ impl FromStr for ColumnSeparator {
                 }
                 b'\\' => classes.push(escaped(bytes.next())?),
                 b'[' => classes.push(bracketed(&mut bytes)?),
-                _ if b"+*?.|(){^$".contains(&byte) => return Err(EXPECTED),
+                _ if b"+*?.|(){^$".contains(&byte) => return Err(EXPECTED.into()),
                 _ => classes.push(vec![byte]),
             }
         }
-        if classes.is_empty() { Err(EXPECTED) } else { Ok(ColumnSeparator { classes, repeats: false }) }
+        if classes.is_empty() { Err(EXPECTED.into()) } else { Ok(ColumnSeparator { classes, repeats: false }) }
     }
 }
 

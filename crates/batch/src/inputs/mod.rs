@@ -19,9 +19,9 @@ use std::path::Path;
 
 pub use layout::{ColumnSeparator, InputLayout};
 pub use lists::{FILES, is_separator};
-use mutirao_wire::Json;
 pub use mutirao_wire::shell::Shell;
 use mutirao_wire::text::{not_utf8, one_line};
+use mutirao_wire::{InvalidInput, Json};
 pub use template::{CommandText, PathTemplate, bash_warning};
 
 use self::commands::CommandInputs;
@@ -69,7 +69,7 @@ impl EachInputs {
         origin: InputKind,
         names: Vec<String>,
         values: impl Iterator<Item = Result<InputValues, String>> + Send + 'static,
-    ) -> Result<EachInputs, String> {
+    ) -> Result<EachInputs, InvalidInput> {
         let template = CommandTemplate::new(command, origin, &names)?;
         for warning in &template.warnings {
             warn(warning);
@@ -96,7 +96,7 @@ impl EachInputs {
         command: CommandText<'_>,
         source: impl Read + Send + 'static,
         skips_quietly: bool,
-    ) -> Result<EachInputs, String> {
+    ) -> Result<EachInputs, InvalidInput> {
         let mut is_quiet = skips_quietly || CommandInputs::new(command).is_some();
         let mut has_skipped = false;
         let lines = records::lines(source).filter(move |line| {
@@ -111,21 +111,25 @@ impl EachInputs {
     }
 
     /// Creates an input for each NUL-terminated name. The bytes are not decoded.
-    pub fn names(command: CommandText<'_>, source: impl Read + Send + 'static) -> Result<EachInputs, String> {
+    pub fn names(command: CommandText<'_>, source: impl Read + Send + 'static) -> Result<EachInputs, InvalidInput> {
         EachInputs::from_single_values(command, records::names(source))
     }
 
     fn from_single_values(
         command: CommandText<'_>,
         values: impl Iterator<Item = Result<Vec<u8>, String>> + Send + 'static,
-    ) -> Result<EachInputs, String> {
+    ) -> Result<EachInputs, InvalidInput> {
         let values = values.filter(|value| !value.as_ref().is_ok_and(Vec::is_empty)).map(|value| Ok(vec![value?]));
         EachInputs::new(command, InputKind::Lines, vec!["input".to_owned()], values)
     }
 
     /// An input for each combination. `words` are the lists, each of which begins with a [separator](is_separator).
     /// A file is read to its end first, unless it is the only list.
-    pub fn lists(command: CommandText<'_>, words: &[OsString], layout: &InputLayout) -> Result<EachInputs, String> {
+    pub fn lists(
+        command: CommandText<'_>,
+        words: &[OsString],
+        layout: &InputLayout,
+    ) -> Result<EachInputs, InvalidInput> {
         let mut total = None;
         let header;
         let values: LazyItems<InputValues> = match words {
@@ -152,7 +156,7 @@ impl EachInputs {
     }
 
     /// Creates an input for each row of a table; `-` is standard input. A regular file is fully validated first.
-    pub fn table(command: CommandText<'_>, path: &Path) -> Result<EachInputs, String> {
+    pub fn table(command: CommandText<'_>, path: &Path) -> Result<EachInputs, InvalidInput> {
         let label = format!("--csv {}", path.display());
         let with_context = move |what: String| format!("{label}: {what}");
         let mut total = None;
@@ -299,7 +303,7 @@ mod tests {
         CommandText { line, shell: Shell::Sh }
     }
 
-    fn lines(inputs: Result<EachInputs, String>) -> Vec<String> {
+    fn lines(inputs: Result<EachInputs, InvalidInput>) -> Vec<String> {
         inputs.unwrap().map(|input| input.map_or_else(|error| error, |input| input.line)).collect()
     }
 
@@ -349,6 +353,8 @@ mod tests {
         assert_eq!(inputs.total(), Some(1));
         assert_eq!(inputs.next().unwrap().unwrap().row.as_str(), r#"{"N":1,"INPUTS":{"z":"1","a":"2"}}"#);
         std::fs::write(&file, "z,a\n1,2\n3\n").unwrap();
-        assert!(EachInputs::table(sh("echo {a}"), file.path()).is_err_and(|error| error.contains("line 3")));
+        assert!(
+            EachInputs::table(sh("echo {a}"), file.path()).is_err_and(|error| error.to_string().contains("line 3"))
+        );
     }
 }

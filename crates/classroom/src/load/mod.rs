@@ -12,8 +12,8 @@ mod request;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use crossbeam_channel::{Receiver, bounded, select};
 use generator::LoadGenerator;
@@ -53,11 +53,11 @@ struct LoadTestShared {
 ///
 /// # Errors
 /// Fails if the target is unreachable at the start, or a thread or event loop cannot be created.
-pub fn run(plan: &LoadTestPlan, interrupt: &Receiver<()>) -> Result<LoadTestReport, String> {
+pub fn run(plan: &LoadTestPlan, interrupt: &Receiver<()>) -> io::Result<LoadTestReport> {
     let origin = &plan.request.url.origin;
     let address = origin
         .resolve(plan.timeout.max(Duration::from_secs(5)), true)
-        .map_err(|error| format!("cannot connect to {origin}: {error}"))?;
+        .map_err(|error| io::Error::other(format!("cannot connect to {origin}: {error}")))?;
     let shared = &LoadTestShared::default();
     let stats = thread::scope(|scope| {
         let (running, ended) = bounded::<()>(0);
@@ -78,6 +78,8 @@ pub fn run(plan: &LoadTestPlan, interrupt: &Receiver<()>) -> Result<LoadTestRepo
         let mut all_stats = threads?.into_iter().map(|thread| thread.join().expect("a generator does not panic"));
         all_stats.try_fold(LoadTestStats::default(), |sum, stats| stats.map(|stats| sum.merge(stats)))
     });
-    let stats = stats.map_err(|error| format!("cannot run {} threads: {error}; try fewer --workers", plan.threads))?;
+    let stats = stats.map_err(|error| {
+        io::Error::other(format!("cannot run {} threads: {error}; try fewer --workers", plan.threads))
+    })?;
     Ok(LoadTestReport::new(plan, shared, stats))
 }

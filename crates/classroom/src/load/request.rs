@@ -8,8 +8,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::Address;
 use mutirao_wire::text::to_utf8;
+use mutirao_wire::{Address, InvalidInput};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -65,7 +65,7 @@ pub struct TargetUrl {
 
 impl TargetUrl {
     /// Parses a target. The error describes the expected format.
-    pub fn parse(text: &str) -> Result<TargetUrl, String> {
+    pub fn parse(text: &str) -> Result<TargetUrl, InvalidInput> {
         let (scheme, rest) = text.split('#').next().unwrap_or(text).split_once("://").unwrap_or(("tcp", text));
         let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let (http, tls, port) = match &*scheme.to_ascii_lowercase() {
@@ -188,7 +188,7 @@ impl LoadTestRequest {
 
 /// Builds a TLS configuration that trusts the CAs in a PEM file, or the system's CAs by default. Fails if the file
 /// contains no certificates.
-pub fn tls_config(file: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, String> {
+pub fn tls_config(file: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, InvalidInput> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(match file {
         Some(file) => {
@@ -198,7 +198,7 @@ pub fn tls_config(file: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, Stri
         None => rustls_native_certs::load_native_certs().certs,
     });
     if file.is_some() && roots.is_empty() {
-        return Err("expected certificates in PEM form".to_owned());
+        return Err("expected certificates in PEM form".into());
     }
     Ok(Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()))
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::text::{decode, printable};
-use mutirao_wire::{Address, quote};
+use mutirao_wire::{Address, InvalidInput, quote};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -99,8 +99,8 @@ impl TrafficRecord {
 }
 
 /// Reads a recording. The error identifies the first invalid line.
-pub fn read(path: &Path) -> Result<Vec<TrafficRecord>, String> {
-    let text = std::fs::read(path).map_err(|error| error.to_string()).and_then(decode);
+pub fn read(path: &Path) -> Result<Vec<TrafficRecord>, InvalidInput> {
+    let text = std::fs::read(path).map_err(|error| error.to_string().into()).and_then(decode);
     let text = text.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     let mut records = Vec::new();
     for (line, number) in text.split_inclusive('\n').zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
@@ -108,7 +108,9 @@ pub fn read(path: &Path) -> Result<Vec<TrafficRecord>, String> {
             Ok(record) => records.push(record),
             // The relay may be writing the last line right now.
             Err(error) if error.is_eof() && !line.ends_with('\n') && number > 1 => {}
-            Err(error) => return Err(clipped(&format!("{}:{number}: not a record: {error}", path.display()), 600)),
+            Err(error) => {
+                return Err(clipped(&format!("{}:{number}: not a record: {error}", path.display()), 600).into());
+            }
         }
     }
     Ok(records)

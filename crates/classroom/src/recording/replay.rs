@@ -1,7 +1,7 @@
 //! Replays one side of a recorded exchange against a live program, in the recorded order.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
-use std::io::{BufReader, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -84,7 +84,7 @@ pub fn script(
 
 impl ReplayOptions {
     /// Plays the steps, passes each to `print`, and counts the differences. Fails if the conversation cannot continue.
-    pub fn play(&self, steps: &[ReplayStep], mut print: impl FnMut(&str)) -> Result<usize, String> {
+    pub fn play(&self, steps: &[ReplayStep], mut print: impl FnMut(&str)) -> io::Result<usize> {
         let mut links = BTreeMap::new();
         let mut ids = IdMapping::default();
         let mut differences = 0;
@@ -95,8 +95,13 @@ impl ReplayOptions {
             if ours && self.keeps_timing {
                 std::thread::sleep(pause);
             }
-            let failed =
-                |why: String| format!("stopped at step {} of {}, on connection {conn}: {why}", index + 1, steps.len());
+            let failed = |why: String| {
+                io::Error::other(format!(
+                    "stopped at step {} of {}, on connection {conn}: {why}",
+                    index + 1,
+                    steps.len()
+                ))
+            };
             let link = match links.entry(conn) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(self.open(index == 0, pause).map_err(failed)?),

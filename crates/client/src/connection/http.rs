@@ -77,7 +77,7 @@ impl Connection {
             _ => ConnectionError::Broken(address.clone(), error),
         };
         let mut from = BufReader::new(&mut *stream);
-        let head = ResponseInfo::read(&mut from).map_err(failed)?.map_err(|line| unexpected(&address, &line))?;
+        let head = ResponseInfo::read(&mut from).map_err(failed)?.map_err(|line| unexpected(&address, &line.0))?;
         let mut body = Vec::new();
         head.read_body(&mut from, MAX_RESPONSE_BYTES, &mut body).map_err(failed)?;
         stream.deadline = None;

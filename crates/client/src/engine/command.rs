@@ -9,7 +9,7 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::{BUNDLE, CondaEnvironment};
 use mutirao_wire::needs::MAX_NEEDED;
 use mutirao_wire::setup::{self, SetupSpec};
-use mutirao_wire::{JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell, terminal};
+use mutirao_wire::{InvalidInput, JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell, terminal};
 
 use super::terminal::InheritedEnv;
 use crate::files::bundle::CondaBundle;
@@ -36,7 +36,7 @@ pub struct CommandOptions<'a> {
 
 impl CommandOptions<'_> {
     /// Adds these options to a job. Fails if the job is not a command, or would exceed a size limit.
-    pub fn apply(&self, submit: &mut Submit, options: &mut JobOptions) -> Result<(), String> {
+    pub fn apply(&self, submit: &mut Submit, options: &mut JobOptions) -> Result<(), InvalidInput> {
         if let Some(first) = self.checkpoints.first() {
             options.checkpoint = Some(first.clone());
         }
@@ -70,9 +70,10 @@ impl CommandOptions<'_> {
 }
 
 /// Adds the capabilities that a setup requires to `needs`. For `once`, see [`SetupSpec::once`].
-pub fn needs_with_setup(needs: &Needs, once: bool) -> Result<Needs, String> {
+pub fn needs_with_setup(needs: &Needs, once: bool) -> Result<Needs, InvalidInput> {
     let names: &[&str] = if once { &[setup::NEED, setup::NEED_ONCE] } else { &[setup::NEED] };
-    let too_many = || format!("a job with --setup can have at most {} resources in --needs", MAX_NEEDED - names.len());
+    let too_many =
+        || format!("a job with --setup can have at most {} resources in --needs", MAX_NEEDED - names.len()).into();
     names.iter().try_fold(needs.clone(), |needs, name| needs.with_name(name)).ok_or_else(too_many)
 }
 

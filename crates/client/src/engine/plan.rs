@@ -182,7 +182,7 @@ impl BatchPlan {
         work: &[u8],
         accepts: &mut dyn FnMut(&SubmissionRecord) -> bool,
     ) -> io::Result<SubmissionRecord> {
-        let base = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
+        let base = state_directory().map_err(io::Error::other)?;
         let mut record = SubmissionRecord::open(&base, self.to.address(), &self.with_variables(work), accepts)?;
         let is_cancelled = |body| matches!(body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Cancelled);
         if self.again || record.is_old() && record.was_halted {

@@ -47,6 +47,39 @@ pub struct OutcomeCounts {
     pub unfinished: usize,
 }
 
+/// The status of a job, or why no master gave one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CollectedStatus {
+    Known(JobStatus),
+    /// No master has a record of the job.
+    Forgotten,
+    /// The master did not answer, or refused the request.
+    Unknown,
+}
+
+impl CollectedStatus {
+    pub fn is_ok(self) -> bool {
+        self == CollectedStatus::Known(JobStatus::Ok)
+    }
+
+    /// The status as it is written in JSON and in saved results.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            CollectedStatus::Known(status) => status.as_str(),
+            CollectedStatus::Forgotten => "FORGOTTEN",
+            CollectedStatus::Unknown => "UNKNOWN",
+        }
+    }
+
+    /// The inverse of [`CollectedStatus::as_str`].
+    pub fn parse(text: &str) -> CollectedStatus {
+        match text {
+            "FORGOTTEN" => CollectedStatus::Forgotten,
+            _ => JobStatus::parse(text).map_or(CollectedStatus::Unknown, CollectedStatus::Known),
+        }
+    }
+}
+
 /// The outcome of a job, as reported by a master.
 pub struct CollectedJob<'a, T> {
     /// The master that reported the outcome.
@@ -54,8 +87,7 @@ pub struct CollectedJob<'a, T> {
     pub id: &'a JobId,
     /// The caller's own data about the job.
     pub info: &'a T,
-    /// The job's status, or FORGOTTEN or UNKNOWN if the master gave none.
-    pub status: &'a str,
+    pub status: CollectedStatus,
     /// False if the job is still waiting or running.
     pub ended: bool,
     /// The job's result, if it has one.
@@ -145,7 +177,7 @@ pub fn collect_results<T>(
                     failing.on_job_ended(&answer.job);
                     differences.report(&answer.job, &exchange.client, exchange.show);
                     ended = answer.job.status.is_ended();
-                    (answer.job.status.as_str(), Some(&answer.job), answer.job.reason.as_deref())
+                    (CollectedStatus::Known(answer.job.status), Some(&answer.job), answer.job.reason.as_deref())
                 }
                 Body::Error(error) if error.code == ErrorCode::NotFound => {
                     exchange.client.refresh_masters();
@@ -156,11 +188,11 @@ pub fn collect_results<T>(
                     let awaited = exchange.masters().possible_holders(&JobRef::Id(pending[job].0.clone()), tried);
                     if awaited.is_empty() {
                         counts.failed += 1;
-                        ("FORGOTTEN", None, Some("no master knows this job any more"))
+                        (CollectedStatus::Forgotten, None, Some("no master knows this job any more"))
                     } else if timed_out && awaited.iter().all(|master| exchange.masters().is_unavailable(master)) {
                         counts.unfinished += 1;
                         ended = false;
-                        ("UNKNOWN", None, Some("the master that may have this job does not answer"))
+                        (CollectedStatus::Unknown, None, Some("the master that may have this job does not answer"))
                     } else {
                         exchange.jobs.hold(*job);
                         held.push(*job);
@@ -169,7 +201,7 @@ pub fn collect_results<T>(
                 }
                 Body::Error(error) if !error.retry => {
                     counts.failed += 1;
-                    ("UNKNOWN", None, Some(error.detail.as_str()))
+                    (CollectedStatus::Unknown, None, Some(error.detail.as_str()))
                 }
                 // Reconnect and resend, which is safe because all these requests are idempotent.
                 Body::Error(error) => {
@@ -292,7 +324,11 @@ mod tests {
         let mut lines = Vec::new();
         let mut print = |jobs: &[CollectedJob<'_, u32>], _| {
             for CollectedJob { info, id, status, result, reason, .. } in jobs {
-                lines.push(format!("{info} {id} {status} {}", result.map(Json::as_str).or(*reason).unwrap()));
+                lines.push(format!(
+                    "{info} {id} {} {}",
+                    status.as_str(),
+                    result.map(Json::as_str).or(*reason).unwrap()
+                ));
             }
             Ok(())
         };

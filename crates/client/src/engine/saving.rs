@@ -16,7 +16,7 @@ use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, RESULT_FILE, RESU
 use mutirao_wire::{Address, JobId, Json, Stream};
 
 use super::naming::name_in_job;
-use super::results::CollectedJob;
+use super::results::{CollectedJob, CollectedStatus};
 use crate::command_result::{self, exit_code};
 use crate::connection::Connection;
 use crate::files::outputs::{JobOutputs, LinkPool};
@@ -104,7 +104,7 @@ pub fn save_folder(
     if job.result.is_none() {
         saved.protect(&folder);
     }
-    if matches!(job.status, "FORGOTTEN" | "UNKNOWN") && folder.exists() {
+    if matches!(job.status, CollectedStatus::Forgotten | CollectedStatus::Unknown) && folder.exists() {
         return Ok(());
     }
     let failed = |error| io::Error::other(write_error(&folder, &error));
@@ -138,7 +138,7 @@ pub fn save_folder(
         outcome = outcome.and(save_job_files(outputs, dir, &within, saved));
     }
     let code = if job.info.is_shell { job.result.and_then(exit_code).filter(|code| *code != 0) } else { None };
-    let code = code.unwrap_or(u8::from(job.status != "OK"));
+    let code = code.unwrap_or(u8::from(!job.status.is_ok()));
     for (name, text) in [("command", job.info.text.clone()), ("status", status(job)), ("exit", code.to_string())] {
         replace(&folder.join(name), name, saved, |out| out.write_all((text + "\n").as_bytes()))?;
     }
@@ -147,7 +147,7 @@ pub fn save_folder(
 
 /// The status of a job with its reason.
 fn status(job: &CollectedJob<'_, JobDescription>) -> String {
-    job.reason.map_or_else(|| job.status.to_owned(), |reason| format!("{}: {reason}", job.status))
+    job.reason.map_or_else(|| job.status.as_str().to_owned(), |reason| format!("{}: {reason}", job.status.as_str()))
 }
 
 /// The error message for a directory that cannot be written.

@@ -13,6 +13,7 @@ pub use mutirao_files::scan::Exclusions;
 use mutirao_files::scan::{IGNORE_FILE, InputScan};
 use mutirao_files::{Object, TreeNode, TreePath, listing};
 use mutirao_os::{FileStamp, state_directory};
+use mutirao_wire::InvalidInput;
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::text::{TextDecoder, bytes_text, printable, to_utf8};
@@ -105,12 +106,13 @@ impl InputFiles {
         datasets: &[PathBuf],
         naming: InputNaming,
         exclusions: &Exclusions,
-    ) -> Result<InputFiles, String> {
+    ) -> Result<InputFiles, InvalidInput> {
         if paths.iter().any(|path| is_dash(path)) {
-            return Err("--input - is only for a single job; expected a file or a directory".to_owned());
+            return Err("--input - is only for a single job; expected a file or a directory".into());
         }
         let option = if datasets.is_empty() { "--input" } else { "--input or --dataset" };
-        InputFiles::with_datasets(paths, datasets, naming, exclusions).map_err(|error| format!("{option} {error}"))
+        InputFiles::with_datasets(paths, datasets, naming, exclusions)
+            .map_err(|error| format!("{option} {error}").into())
     }
 
     /// Moves all inputs into the directory `dir`, for an upload.

@@ -150,7 +150,7 @@ impl SaveJournal {
 }
 
 pub(super) fn location() -> io::Result<PathBuf> {
-    let base = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
+    let base = state_directory().map_err(io::Error::other)?;
     Ok(base.join("saved").join(json_lines::name_for(&std::env::current_dir()?)))
 }
 

@@ -44,7 +44,7 @@ const GIT_IGNORE: &str = ".gitignore";
 const EXPIRY_MARK: &str = "expired";
 
 pub(super) fn home() -> io::Result<PathBuf> {
-    let state = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
+    let state = state_directory().map_err(io::Error::other)?;
     Ok(state.join("trash"))
 }
 

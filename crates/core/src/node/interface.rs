@@ -20,7 +20,7 @@ use mutirao_wire::course::Envelope;
 use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, ErrorAnswer, Message, RequestId, ServiceName, SetName, Turn};
+use mutirao_wire::{Address, Body, ErrorAnswer, InvalidInput, Message, RequestId, ServiceName, SetName, Turn};
 
 use super::Node;
 use super::startup::Startup;
@@ -185,7 +185,7 @@ impl Core {
     ///
     /// # Errors
     /// Fails if the group or loan settings are out of range, or the stored group state is inconsistent.
-    pub fn start(startup: Startup, wall: Duration, now: Time) -> Result<Core, String> {
+    pub fn start(startup: Startup, wall: Duration, now: Time) -> Result<Core, InvalidInput> {
         let mut node = startup.into_node(wall, now)?;
         node.outbox.has_causes = true;
         node.registry.enable_probes();

@@ -137,7 +137,7 @@ impl PendingWorker {
             needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !self.is_known && is_software(name));
         for text in self.named.iter().take(MAX_WORKER_RESOURCES).map(String::as_str).chain(assumed) {
             // Ignore the error for a duplicate name, so that the first amount is kept.
-            let _: Result<(), String> = resources.named.add(text);
+            let _: Result<(), _> = resources.named.add(text);
         }
         resources
     }

@@ -12,6 +12,7 @@ mod tests;
 use std::net::IpAddr;
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::InvalidInput;
 use report::{FarmReport, ReportedLoan};
 use serde_json::Value;
 
@@ -55,8 +56,8 @@ struct ReportingFarm {
 
 impl ClassMonitor {
     /// Handles a received report, or the reason why it is not JSON. An error is also recorded as an event.
-    pub fn receive(&mut self, ip: IpAddr, json: Result<Value, String>, now: u64) -> Result<(), String> {
-        json.and_then(|json| self.update(ip, FarmReport::read(&json)?, now)).inspect_err(|cause| {
+    pub fn receive(&mut self, ip: IpAddr, json: Result<Value, InvalidInput>, now: u64) -> Result<(), InvalidInput> {
+        json.and_then(|json| Ok(self.update(ip, FarmReport::read(&json)?, now)?)).inspect_err(|cause| {
             let sender = format!("report from {ip} refused: ");
             let text = format!("{sender}{cause}");
             let is_recent = |event: &&DashboardEvent| now < event.time + 60 && event.text.starts_with(&sender);

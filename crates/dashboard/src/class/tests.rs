@@ -7,7 +7,7 @@ use super::*;
 const T: u64 = 1_800_000_000;
 
 fn send(class: &mut ClassMonitor, machine: u8, json: Value, now: u64) -> Result<(), String> {
-    class.receive([127, 0, 0, machine].into(), Ok(json), now)
+    class.receive([127, 0, 0, machine].into(), Ok(json), now).map_err(String::from)
 }
 
 fn kinds(class: &mut ClassMonitor) -> Vec<&str> {

@@ -13,8 +13,9 @@ use mutirao_state_machine::{
 use mutirao_wire::facts::Facts;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
-    Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry,
-    LedgerItem, Message, Proof, RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead, Status, Turn,
+    Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, InvalidInput,
+    LedgerEntry, LedgerItem, Message, Proof, RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead, Status,
+    Turn,
 };
 
 use super::active_member::{ActiveMember, SNAPSHOT_EVERY};
@@ -115,7 +116,7 @@ impl ConsensusGroup {
         mut entropy: Entropy,
         seed: u64,
         now: Time,
-    ) -> Result<ConsensusGroup, String> {
+    ) -> Result<ConsensusGroup, InvalidInput> {
         let run = entropy.challenge();
         let search = GroupSearch::new(own.server_id.clone(), own.group.clone(), settings.expect, timeout, now);
         let mut new = ConsensusGroup {

@@ -6,7 +6,7 @@
 
 use mutirao_auth::fingerprint;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::Address;
+use mutirao_wire::{Address, InvalidInput};
 use serde::{Deserialize, Serialize};
 
 use crate::LabResult;
@@ -31,9 +31,9 @@ const SIGNATURE_CONTEXT: &[u8] = b"mutirao circle\n";
 
 /// Validates a circle name, which may have a leading `@`. The length limit is low because the name becomes part of
 /// member names.
-pub fn parse_circle_name(text: &str) -> Result<String, &'static str> {
+pub fn parse_circle_name(text: &str) -> Result<String, InvalidInput> {
     let name = parse_name(text.strip_prefix('@').unwrap_or(text)).ok().filter(|name| name.len() <= 24);
-    name.ok_or("expected a name of 1 to 24 letters, digits, `-`, `_` and `.`")
+    name.ok_or_else(|| "expected a name of 1 to 24 letters, digits, `-`, `_` and `.`".into())
 }
 
 pub(super) fn are_valid_addresses(addresses: &[String]) -> bool {

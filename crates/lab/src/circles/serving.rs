@@ -166,5 +166,5 @@ fn check(
     sender: Option<&str>,
 ) -> Result<(), String> {
     lab.check_invitation(circle, sender)?;
-    invitation.check(crate::now())
+    Ok(invitation.check(crate::now())?)
 }

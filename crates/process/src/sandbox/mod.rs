@@ -12,6 +12,8 @@ mod violation;
 use std::env;
 use std::path::{Path, PathBuf};
 
+use mutirao_primitives::InvalidInput;
+
 pub use probe::{NAMESPACES_HINT, SandboxSupport, missing_namespaces};
 pub use spec::SandboxSpec;
 #[cfg(unix)]
@@ -63,7 +65,7 @@ impl SandboxPolicy {
     /// # Errors
     /// A message that names the option, if a shared path is missing or contains a private one, or if all commands must
     /// be sandboxed and this machine cannot do that.
-    pub fn prepare(&mut self, private: &[PathBuf]) -> Result<Option<String>, String> {
+    pub fn prepare(&mut self, private: &[PathBuf]) -> Result<Option<String>, InvalidInput> {
         let private = private_paths(private);
         let exposed_by = |open: &Path| private.iter().find(|path| path.starts_with(open)).map(|path| path.display());
         for path in &mut self.shared {
@@ -72,7 +74,8 @@ impl SandboxPolicy {
                 let path = path.display();
                 return Err(format!(
                     "--share {path}: guests could read credentials or jobs in {exposed}; share a narrower path"
-                ));
+                )
+                .into());
             }
         }
         let support = SandboxSupport::probe(&private);
@@ -82,7 +85,9 @@ impl SandboxPolicy {
             self.lends_unsandboxed = false;
         }
         match support.unavailable_reason() {
-            Some(why) if self.applies_to_all => Err(format!("--confine: this worker cannot sandbox commands: {why}")),
+            Some(why) if self.applies_to_all => {
+                Err(format!("--confine: this worker cannot sandbox commands: {why}").into())
+            }
             reason => Ok(reason.map(str::to_owned)),
         }
     }

@@ -47,6 +47,17 @@ const REVIEW_BATCH_SIZE: usize = 2000;
 const ONLY_OLDER_MASTERS: &str =
     "the other masters have an older version, which would ignore some of the job's options";
 
+/// Why no master can store a copy of a job.
+#[derive(Debug, thiserror::Error)]
+pub enum NoBackup {
+    #[error("master {id} cannot store job copies: {why}")]
+    Refused { id: ServerId, why: String },
+    #[error("{ONLY_OLDER_MASTERS}")]
+    OnlyOlderMasters,
+    #[error("no other master of this group is reachable")]
+    NoOtherMaster,
+}
+
 /// Requests from [`Replicator`] to the node.
 #[derive(Debug)]
 pub enum ReplicationNotice {
@@ -155,7 +166,7 @@ impl Replicator {
 
     /// Selects the backup for the next job, or explains why none is available. `has_newer_options` means that the job
     /// has an option that version 0.1 would ignore.
-    pub fn next_backup(&self, has_newer_options: bool) -> Result<&(ServerId, Address), String> {
+    pub fn next_backup(&self, has_newer_options: bool) -> Result<&(ServerId, Address), NoBackup> {
         let is_usable =
             |id| self.partners.get(id).is_none_or(|it: &ReplicationPartner| it.is_usable_for(has_newer_options));
         let usable = self.candidates.iter().filter(|(id, _)| is_usable(id));
@@ -163,9 +174,9 @@ impl Replicator {
         best.ok_or_else(|| {
             let refusal = |(id, _): &(ServerId, Address)| Some((id.clone(), self.partners.get(id)?.refusal.as_ref()?));
             match self.candidates.iter().find_map(refusal) {
-                Some((id, (why, _))) => format!("master {id} cannot store job copies: {why}"),
-                None if has_newer_options && self.next_backup(false).is_ok() => ONLY_OLDER_MASTERS.to_owned(),
-                None => "no other master of this group is reachable".to_owned(),
+                Some((id, (why, _))) => NoBackup::Refused { id, why: why.clone() },
+                None if has_newer_options && self.next_backup(false).is_ok() => NoBackup::OnlyOlderMasters,
+                None => NoBackup::NoOtherMaster,
             }
         })
     }
@@ -184,7 +195,7 @@ impl Replicator {
             (_, Some(id)) => format!("{taken}{BEING_COPIED} to master {id}"),
             _ => format!(
                 "{taken}it has no current copy: {}",
-                self.next_backup(job.has_newer_options).err().unwrap_or_default()
+                self.next_backup(job.has_newer_options).err().map(|why| why.to_string()).unwrap_or_default()
             ),
         })
     }

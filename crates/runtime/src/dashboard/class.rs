@@ -20,7 +20,7 @@ use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_transport::Certificates;
 use mutirao_wire::time::Time;
-use mutirao_wire::{HEAD_DEADLINE, JsonStream, LINE_DEADLINE, SniffedProtocol, detect_protocol};
+use mutirao_wire::{HEAD_DEADLINE, InvalidInput, JsonStream, LINE_DEADLINE, SniffedProtocol, detect_protocol};
 use serde_json::Value;
 
 use crate::Listener;
@@ -143,7 +143,7 @@ impl ClassConnection<'_> {
         if let Err(error) = self.open(socket)
             && error.kind() == ErrorKind::InvalidData
         {
-            let _ = self.receive(Err(error.to_string()));
+            let _ = self.receive(Err(error.to_string().into()));
         }
     }
 
@@ -219,7 +219,7 @@ impl ClassConnection<'_> {
         }
     }
 
-    fn receive(&mut self, json: Result<Value, String>) -> Result<(), String> {
+    fn receive(&mut self, json: Result<Value, InvalidInput>) -> Result<(), String> {
         let mut board = self.server.board();
         let now = board.now();
         let kept = json.as_ref().ok().filter(|_| board.files.is_some());

@@ -70,7 +70,7 @@ pub(super) fn startup(
 impl CoreDriver {
     pub(super) fn start(startup: Startup, now: Time) -> Result<CoreDriver, RunError> {
         Ok(CoreDriver {
-            node: Core::start(startup, wall_clock(), now).map_err(RunError::Group)?,
+            node: Core::start(startup, wall_clock(), now).map_err(|error| RunError::Group(error.into()))?,
             is_in_burst: false,
             deadline: None,
             heartbeats: 0,

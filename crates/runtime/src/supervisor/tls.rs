@@ -56,7 +56,7 @@ impl Tls {
         trust.roots.add_parsable_certificates(system.certs);
         if let Some(path) = own {
             let added = read(path).and_then(|pem| trust.add(&pem));
-            added.map_err(|what| TlsError::File { path: path.to_owned(), what })?;
+            added.map_err(|what| TlsError::File { path: path.to_owned(), what: what.into() })?;
         }
         if trust.roots.is_empty() {
             let what = system.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();

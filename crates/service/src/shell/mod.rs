@@ -29,7 +29,7 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::slots::{CIRCLE_METHOD, GUEST_METHOD, ISOLATED_METHOD};
 use mutirao_wire::text::bytes_text;
-use mutirao_wire::{Json, ServiceOffer, shell};
+use mutirao_wire::{InvalidInput, Json, ServiceOffer, shell};
 use serde_json::Value;
 
 use self::outputs::OutputCollector;
@@ -129,7 +129,7 @@ impl Service for ShellService {
 ///
 /// # Errors
 /// The errors of [`SandboxPolicy::prepare`].
-pub fn sandboxing_shell(mut policy: SandboxPolicy, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
+pub fn sandboxing_shell(mut policy: SandboxPolicy, private: &[PathBuf]) -> Result<Box<dyn Service>, InvalidInput> {
     let sandbox_error = policy.prepare(private)?;
     Ok(Box::new(ShellService {
         without_grants: policy.without_grants(),

@@ -211,14 +211,16 @@ impl SlurmAgent {
                 let master = shell_word(&self.busiest_masters[kind]);
                 let line =
                     format!("exec {program} up --allocation={home} --for-master={master} --allocation-kind={kind}");
-                let submitted = allocation_kinds(&self.machine).and_then(|kinds| slurm.submit(&kinds[kind], &line));
+                let submitted = allocation_kinds(&self.machine)
+                    .map_err(String::from)
+                    .and_then(|kinds| slurm.submit(&kinds[kind], &line).map_err(|error| error.to_string()));
                 if let Ok(id) = submitted {
                     log(&self.home, &format!("slurm: requested allocation {id}"));
                 }
                 self.handle(SlurmInput::Submitted(submitted));
             }
             SlurmAction::List => {
-                let listing = slurm.list();
+                let listing = slurm.list().map_err(|error| error.to_string());
                 self.on_listing(listing.as_deref().unwrap_or_default());
                 self.handle(SlurmInput::Listed(listing));
             }

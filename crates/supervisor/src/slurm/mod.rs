@@ -29,10 +29,11 @@ use mutirao_lab::LabResult;
 use mutirao_lab::home::{LabFile, LabHome, POLL_INTERVAL};
 use mutirao_lab::roster::MemberRole;
 use mutirao_os::PROGRAM;
-use mutirao_slurm::commands::Slurm;
+use mutirao_slurm::commands::{Slurm, SlurmError};
 use mutirao_slurm::options::SbatchOptions;
 use mutirao_slurm::planner::AllocationTable;
 use mutirao_sorted::SortedMap;
+use mutirao_wire::InvalidInput;
 use serde::{Deserialize, Serialize};
 
 use self::modules::EnvModules;
@@ -65,14 +66,14 @@ pub enum InvalidOptions {
     #[error("--slurm: a client cannot add workers; use an invitation without --client")]
     OnClient,
     #[error("--sbatch: {0}")]
-    Unparsable(String),
+    Unparsable(InvalidInput),
     #[error("--sbatch: expected at most {MAX_KINDS} kinds of allocation, all on one cluster")]
     InvalidKinds,
     #[error("--sbatch: the previous cluster still has allocations; type `{PROGRAM} down` first")]
     ClusterInUse,
-    /// A test submission failed with this message.
+    /// A test submission failed.
     #[error("--slurm: {0}")]
-    Rejected(String),
+    Rejected(SlurmError),
 }
 
 /// The settings for running Slurm's commands on this machine. They are kept after `--unset slurm`, because allocations
@@ -121,7 +122,7 @@ fn sbatch_values(machine: &MachineConfig) -> Vec<String> {
     machine.up_options.get("sbatch").filter(|values| !values.is_empty()).cloned().unwrap_or(vec![String::new()])
 }
 
-fn allocation_kinds(machine: &MachineConfig) -> Result<Vec<SbatchOptions>, String> {
+fn allocation_kinds(machine: &MachineConfig) -> Result<Vec<SbatchOptions>, InvalidInput> {
     sbatch_values(machine).iter().map(|text| SbatchOptions::parse(text)).collect()
 }
 

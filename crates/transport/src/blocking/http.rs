@@ -2,8 +2,7 @@
 //!
 //! Interim responses (1xx, except 101) are skipped, however many there are; the deadline of the stream limits that.
 //!
-//! The read functions return nested results. The outer error is an I/O error; the inner one holds the first line of a
-//! response that is not HTTP.
+//! The read functions return nested results. The outer error is an I/O error; the inner one is [`NotHttp`].
 
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
@@ -11,6 +10,11 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use mutirao_http_framing::{BodyDecoder, Length, MAX_HEAD_BYTES, ResponseHead, field_space};
 
 use super::BlockingStream;
+
+/// A response in another protocol, with its first line.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NotHttp(pub String);
 
 /// Formats a request head. Each line of `fields` must end with CR LF.
 pub fn request(method: &str, target: &str, host: impl Display, fields: &str) -> String {
@@ -43,7 +47,7 @@ pub fn read_short(mut from: BufReader<BlockingStream>) -> io::Result<(u16, Vec<u
 }
 
 /// Reads only the first line of the final response, for callers that accept whatever follows it.
-pub fn read_status(from: &mut dyn BufRead) -> io::Result<Result<u16, String>> {
+pub fn read_status(from: &mut dyn BufRead) -> io::Result<Result<u16, NotHttp>> {
     skip_to_status(from, &mut Vec::new(), is_final)
 }
 
@@ -57,7 +61,7 @@ fn skip_to_status(
     from: &mut dyn BufRead,
     text: &mut Vec<u8>,
     is_wanted: fn(u16) -> bool,
-) -> io::Result<Result<u16, String>> {
+) -> io::Result<Result<u16, NotHttp>> {
     loop {
         match status_line(from, text)? {
             Ok(status) if !is_wanted(status) => read_fields(from, text)?,
@@ -78,7 +82,7 @@ fn read_fields(from: &mut dyn BufRead, text: &mut Vec<u8>) -> io::Result<()> {
     Ok(())
 }
 
-fn status_line(from: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<Result<u16, String>> {
+fn status_line(from: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<Result<u16, NotHttp>> {
     // Detect other protocols from the first byte, since they may never send a newline.
     if from.take(1).read_to_end(line)? == 0 {
         return Err(closed());
@@ -89,7 +93,7 @@ fn status_line(from: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<Result<
     }
     let text = String::from_utf8_lossy(line);
     let status = text.strip_prefix("HTTP/").and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
-    Ok(status.ok_or_else(|| text.lines().next().unwrap_or_default().to_owned()))
+    Ok(status.ok_or_else(|| NotHttp(text.lines().next().unwrap_or_default().to_owned())))
 }
 
 fn closed() -> io::Error {
@@ -113,16 +117,16 @@ pub struct ResponseInfo {
 impl ResponseInfo {
     /// Reads the head of the final response, but not its body. If the header fields are invalid, only the status is
     /// set.
-    pub fn read(from: &mut dyn BufRead) -> io::Result<Result<ResponseInfo, String>> {
+    pub fn read(from: &mut dyn BufRead) -> io::Result<Result<ResponseInfo, NotHttp>> {
         ResponseInfo::read_first(from, is_final)
     }
 
     /// Like [`ResponseInfo::read`], but also stops at the status 100, for a request with `Expect: 100-continue`.
-    pub fn read_or_continue(from: &mut dyn BufRead) -> io::Result<Result<ResponseInfo, String>> {
+    pub fn read_or_continue(from: &mut dyn BufRead) -> io::Result<Result<ResponseInfo, NotHttp>> {
         ResponseInfo::read_first(from, |status| status == 100 || is_final(status))
     }
 
-    fn read_first(from: &mut dyn BufRead, is_wanted: fn(u16) -> bool) -> io::Result<Result<ResponseInfo, String>> {
+    fn read_first(from: &mut dyn BufRead, is_wanted: fn(u16) -> bool) -> io::Result<Result<ResponseInfo, NotHttp>> {
         let mut text = Vec::new();
         let mut head = match skip_to_status(from, &mut text, is_wanted)? {
             Ok(status) => ResponseInfo { status, ..ResponseInfo::default() },

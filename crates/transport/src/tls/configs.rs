@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use memchr::memmem;
+use mutirao_wire::InvalidInput;
 use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::text::to_utf8;
 use rustls::crypto::ring::default_provider;
@@ -52,8 +53,8 @@ impl PemContents {
 
     /// Parses the certificate chain and its key. The paths are only used in error messages.
     fn identity(&self, chain_path: &Path, key_path: &Path) -> Result<Arc<SingleCertAndKey>, CertificateError> {
-        let bad_chain = file_error("cert", chain_path);
-        let bad_key = file_error("key", key_path);
+        let bad_chain = file_error::<String>("cert", chain_path);
+        let bad_key = file_error::<String>("key", key_path);
         let mut chain = certificates(&self.chain).map_err(expecting_pem).map_err(&bad_chain)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| {
             let none = || "the file contains no private key; expected one in PEM form, without a password".to_owned();
@@ -139,7 +140,7 @@ pub fn client_config(trust: TrustStore, identity: Option<Arc<SingleCertAndKey>>)
 }
 
 /// Reads a credential file, converting UTF-16 to UTF-8 and stripping any byte order mark.
-pub fn read(path: &Path) -> Result<Vec<u8>, String> {
+pub fn read(path: &Path) -> Result<Vec<u8>, InvalidInput> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
     let count = read.map_err(|error| format!("cannot read the file: {error}"))?;
@@ -156,10 +157,10 @@ pub(super) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, S
     Ok(found)
 }
 
-fn expecting_pem(reason: String) -> String {
-    reason + "; expected certificates in PEM form"
+fn expecting_pem(reason: impl Into<String>) -> String {
+    reason.into() + "; expected certificates in PEM form"
 }
 
-fn file_error(option: &str, path: &Path) -> impl Fn(String) -> CertificateError {
-    move |reason| CertificateError(format!("--tls-{option} {}: {reason}", path.display()))
+fn file_error<E: Into<String>>(option: &'static str, path: &Path) -> impl Fn(E) -> CertificateError {
+    move |reason| CertificateError::new(Some((option, path.to_owned())), reason.into())
 }

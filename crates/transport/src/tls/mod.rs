@@ -28,8 +28,8 @@ use configs::{PemContents, TlsConfigs};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 pub use errors::explain;
 use mio::net::TcpStream;
-use mutirao_wire::Host;
 use mutirao_wire::expiry::CredentialLifetime;
+use mutirao_wire::{Host, InvalidInput};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 pub use stream::TlsStream;
@@ -112,15 +112,39 @@ impl CertificateFiles {
         let thread = thread::Builder::new()
             .name("certificates".into())
             .spawn(move || reload(&weak, &ended, contents, configure));
-        thread.map_err(|error| CertificateError(format!("cannot watch the certificate files: {error}")))?;
+        thread.map_err(|error| CertificateError::new(None, format!("cannot watch the certificate files: {error}")))?;
         Ok(Certificates(shared))
     }
 }
 
 /// An error from loading certificates. The message identifies the file by its command-line option. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct CertificateError(String);
+#[error("{}{reason}", self.option())]
+pub struct CertificateError {
+    /// The kind of the file (`ca`, `cert` or `key`) and its path, if a file is the cause.
+    file: Option<(&'static str, PathBuf)>,
+    /// What stands before and after the kind in the name of the option.
+    syntax: (&'static str, &'static str),
+    reason: String,
+}
+
+impl CertificateError {
+    fn new(file: Option<(&'static str, PathBuf)>, reason: String) -> CertificateError {
+        CertificateError { file, syntax: ("--tls-", " "), reason }
+    }
+
+    fn option(&self) -> String {
+        let (prefix, separator) = self.syntax;
+        let Some((kind, path)) = &self.file else { return String::new() };
+        format!("{prefix}{kind}{separator}{}: ", path.display())
+    }
+
+    /// Names the file by another family of options, such as `--mqtt-ca FILE` or `ca=FILE`.
+    #[doc(hidden)]
+    pub fn with_option_syntax(self, prefix: &'static str, separator: &'static str) -> CertificateError {
+        CertificateError { syntax: (prefix, separator), ..self }
+    }
+}
 
 /// The certificates of a node or a client. Clones share them.
 #[derive(Clone)]
@@ -152,7 +176,7 @@ impl Certificates {
     pub fn for_servers(authority: Option<PathBuf>) -> Result<Certificates, CertificateError> {
         let files = CertificateFiles { authority, ..CertificateFiles::default() };
         let loaded = files.load_with(TlsConfigs::for_servers, |error| explain(error, "--backend-ca FILE"));
-        loaded.map_err(|error| CertificateError(error.0.replacen("--tls-", "--backend-", 1)))
+        loaded.map_err(|error| error.with_option_syntax("--backend-", " "))
     }
 
     /// Like `for_servers`, for connecting to an MQTT broker. `identity` is this side's certificate and key.
@@ -164,7 +188,7 @@ impl Certificates {
         let explain = |error: &_| explain(error, "--mqtt-ca FILE") + &errors::advice(error, "--mqtt-");
         let files = CertificateFiles { authority, identity, clients_optional: false };
         let loaded = files.load_with(TlsConfigs::for_servers, explain);
-        loaded.map_err(|error| CertificateError(error.0.replacen("--tls-", "--mqtt-", 1)))
+        loaded.map_err(|error| error.with_option_syntax("--mqtt-", " "))
     }
 
     /// The validity periods of the certificate and the CA, with empty holders.
@@ -224,7 +248,7 @@ impl Certificates {
     pub fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
         let config =
             self.configs().client.ok_or_else(|| invalid("connecting to a node with TLS needs --tls-ca".into()))?;
-        let connection = ClientConnection::new(config, server_name(host).map_err(invalid)?);
+        let connection = ClientConnection::new(config, server_name(host).map_err(|error| invalid(error.into()))?);
         let mut stream = TlsStream::new(socket, connection.map_err(io::Error::other)?.into());
         stream.explain = self.0.explain;
         Ok(stream)
@@ -268,11 +292,11 @@ fn reload(shared: &Weak<CertificateState>, ended: &Receiver<()>, loaded: PemCont
 }
 
 /// The server name against which the host's certificate is verified.
-pub fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
+pub fn server_name(host: &Host) -> Result<ServerName<'static>, InvalidInput> {
     match host {
         Host::Ip(ip) => Ok(ip.to_canonical().into()),
         Host::Name(name) => ServerName::try_from(name.clone())
-            .map_err(|_| format!("the name {name} cannot be checked against a certificate")),
+            .map_err(|_| format!("the name {name} cannot be checked against a certificate").into()),
     }
 }
 

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use memchr::memmem;
+use mutirao_wire::InvalidInput;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::ring::default_provider;
@@ -58,7 +59,7 @@ impl TrustStore {
     }
 
     /// Adds the certificates in a file to the trusted ones. There must be at least one.
-    pub fn add(&mut self, pem: &[u8]) -> Result<(), String> {
+    pub fn add(&mut self, pem: &[u8]) -> Result<(), InvalidInput> {
         for certificate in certificates(pem)? {
             self.roots.add(certificate.clone()).map_err(|_| "a certificate in the file is damaged")?;
             self.configured.push(certificate);

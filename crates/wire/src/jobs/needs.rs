@@ -13,7 +13,8 @@ use crate::declaration::parts::{FieldError, JsonParts};
 use crate::declaration::schema::Schema;
 use crate::encode::ObjectWriter;
 use crate::{
-    Attempt, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, NativeWorker, ServiceName, ServiceOffer, Submit, quote,
+    Attempt, InvalidInput, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, NativeWorker, ServiceName, ServiceOffer, Submit,
+    quote,
 };
 
 /// The maximum number of named resources that one job can require.
@@ -39,20 +40,20 @@ impl<const MOST: usize> NamedAmounts<MOST> {
     ///
     /// # Errors
     /// Fails without adding anything if `text` is malformed, the name is a duplicate, or the list is full.
-    pub fn add(&mut self, text: &str) -> Result<(), String> {
+    pub fn add(&mut self, text: &str) -> Result<(), InvalidInput> {
         let wrong = |what: &str| format!("`{}` {what}", quote(text, MAX_QUOTE));
         let (name, count) = text.split_once('=').map_or((text, None), |(name, count)| (name, Some(count)));
         let name = ServiceName::new(name.to_ascii_lowercase())
             .ok_or_else(|| wrong("is not NAME or NAME=COUNT; expected a name of 1 to 64 letters, digits, _ and -"))?;
         if matches!(name.as_str(), "slots" | "memory") {
-            return Err(wrong(&format!("has a reserved name; use --{name} instead")));
+            return Err(wrong(&format!("has a reserved name; use --{name} instead")).into());
         }
         let parse = |count: &str| count.parse().ok().filter(|count| (1..=MAX_COUNT).contains(count));
         let count = count.map(|count| parse(count).ok_or_else(|| wrong("has a bad count; expected 1 to 1024")));
         match self.0.binary_search_by(|(known, _)| known.cmp(&name)) {
-            Ok(_) => return Err(wrong("repeats a name; expected each name once")),
+            Ok(_) => return Err(wrong("repeats a name; expected each name once").into()),
             Err(_) if self.0.len() >= MOST => {
-                return Err(wrong(&format!("is one name too many; expected at most {MOST}")));
+                return Err(wrong(&format!("is one name too many; expected at most {MOST}")).into());
             }
             Err(at) => self.0.insert(at, (name, count.transpose()?)),
         }

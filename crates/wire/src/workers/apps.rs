@@ -8,7 +8,7 @@ use crate::declaration::codecs::{AtMost, InRange, UpTo};
 use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, PagedList, Sparse, declare, words};
 use crate::declaration::schema::Schema;
 use crate::needs::{MAX_MEMORY, NestedNeeds, WorkerResources};
-use crate::{Address, AppName, Json, MAX_SLOTS, Needs, ServerId, destructure};
+use crate::{Address, AppName, InvalidInput, Json, MAX_SLOTS, Needs, ServerId, destructure};
 
 /// The maximum number of apps of a group.
 pub const MAX_APPS: usize = 100;
@@ -416,12 +416,12 @@ impl Environment {
 
     /// Fails if there is a variable that the worker would overwrite.
     #[doc(hidden)]
-    pub fn check_names(&self) -> Result<(), String> {
+    pub fn check_names(&self) -> Result<(), InvalidInput> {
         let own = ["SERVICE", "INDEX", "REVISION", "FENCE", "HOST", "FILES", "RUN"];
         let is_own = |name: &str| name.strip_prefix("MUTIRAO_").is_some_and(|rest| own.contains(&rest));
         match self.pairs().map(|(name, _)| name).find(|name| *name == "PORT" || is_own(name)) {
-            Some("PORT") => Err("the worker sets PORT; remove that variable, or give its number as --port".to_owned()),
-            Some(name) => Err(format!("the worker sets {name}; remove that variable")),
+            Some("PORT") => Err("the worker sets PORT; remove that variable, or give its number as --port".into()),
+            Some(name) => Err(format!("the worker sets {name}; remove that variable").into()),
             None => Ok(()),
         }
     }

@@ -39,7 +39,9 @@ fn imported() -> Vec<PathBuf> {
 
 /// Reads a manifest file like [`TeamManifest::read`], adding the file name to any error.
 fn read_lenient(file: &Path) -> Result<(TeamManifest, Vec<String>), String> {
-    let text = fs::read(file).map_err(|error| format!("cannot read the file: {error}")).and_then(text::decode);
+    let text = fs::read(file)
+        .map_err(|error| format!("cannot read the file: {error}"))
+        .and_then(|bytes| Ok(text::decode(bytes)?));
     let read = text.and_then(|text| TeamManifest::read(&text).map_err(|error| format!("invalid manifest: {error}")));
     read.map_err(|error| printable(&format!("{}: {error}", file.display())))
 }

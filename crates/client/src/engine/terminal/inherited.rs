@@ -119,7 +119,7 @@ fn normalised(name: &str, value: &OsStr) -> Vec<u8> {
 }
 
 fn account_key() -> io::Result<Vec<u8>> {
-    let dir = state_directory().map_err(|variable| io::Error::other(format!("{variable} is not set")))?;
+    let dir = state_directory().map_err(io::Error::other)?;
     let path = dir.join("variables.key");
     if !path.exists() {
         create_scratch_dir(&dir)?;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mutirao_loans::course::{CourseLoanRecord, CourseNotice, CourseRequestPurpose, CourseRequester, WorkerEpoch};
 use mutirao_loans::whole as loans;
-use mutirao_loans::whole::WorkerOffer;
+use mutirao_loans::whole::{LendRefusal, WorkerOffer};
 use mutirao_state_machine::{Effect, LinkId, Output};
 use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;
@@ -61,11 +61,11 @@ impl DialectHandler<'_> {
         let loans = self.loans.as_mut().filter(|_| CourseLoanRecord::has_capacity(&self.course.state().lent));
         let borrower = (&target.party.server_id(), target.party.node_label.as_str());
         let worker = match loans
-            .ok_or("refused")
+            .ok_or(LendRefusal::Refused)
             .and_then(|it| it.choose_worker(borrower, sum_range(), candidates, is_busy, now))
         {
             Ok(worker) => worker,
-            Err(reason) => return Payload::Rejected { reason: reason.to_owned() },
+            Err(reason) => return Payload::Rejected { reason: reason.to_string() },
         };
         let record = self.record_lent(&worker, &self.directory().address_on(link), target, LoanState::Offered);
         self.hold_offer(&record, now);

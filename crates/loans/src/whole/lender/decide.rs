@@ -62,6 +62,19 @@ impl BorrowedCounts {
     }
 }
 
+/// Why a master lends no worker. It is displayed as the course protocol's refusal code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LendRefusal {
+    #[error("refused")]
+    Refused,
+    #[error("high_load")]
+    HighLoad,
+    #[error("no_workers_available")]
+    NoWorkers,
+    #[error("min_home_workers")]
+    MinHomeWorkers,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum LendDecision {
     /// Lend the `chosen` workers.
@@ -73,7 +86,7 @@ pub(super) enum LendDecision {
     /// Refuse the request.
     Refuse {
         /// The reason code defined by the course protocol.
-        reason: &'static str,
+        reason: LendRefusal,
         /// Whether a setting caused the refusal, in which case it starts a cooldown.
         policy: bool,
         /// A one-sentence explanation, including the counts behind the decision.
@@ -90,39 +103,41 @@ pub(super) fn decide(
     let DecisionInputs { config, borrower, .. } = inputs;
     let refuse = |reason, policy, why| LendDecision::Refuse { reason, policy, why };
     if inputs.is_self {
-        return refuse("refused", false, "the request comes from this master itself".to_owned());
+        return refuse(LendRefusal::Refused, false, "the request comes from this master itself".to_owned());
     }
     match config.lend {
-        Lend::Nobody => return refuse("refused", true, "this master lends no workers (lend=nobody)".to_owned()),
+        Lend::Nobody => {
+            return refuse(LendRefusal::Refused, true, "this master lends no workers (lend=nobody)".to_owned());
+        }
         Lend::Group if !inputs.member => {
             let why =
                 format!("this master lends to members of its own group only, and {borrower} is not one (lend=group)");
-            return refuse("refused", true, why);
+            return refuse(LendRefusal::Refused, true, why);
         }
         _ => {}
     }
     if let Some(rest) = inputs.cooldown_left {
         return refuse(
-            "refused",
+            LendRefusal::Refused,
             false,
             format!("{borrower} must wait {} before borrowing again", format_seconds(rest)),
         );
     }
     if !inputs.reachable {
-        return refuse("refused", false, format!("{borrower} gave no address, and none is known here"));
+        return refuse(LendRefusal::Refused, false, format!("{borrower} gave no address, and none is known here"));
     }
     if inputs.saturated {
-        return refuse("high_load", false, "this master is overloaded".to_owned());
+        return refuse(LendRefusal::HighLoad, false, "this master is overloaded".to_owned());
     }
     if let Some(why) = inputs.borrowed.refusal_reason() {
-        return refuse("high_load", false, why);
+        return refuse(LendRefusal::HighLoad, false, why);
     }
     let cap_text = config.cap.map_or("none".to_owned(), |cap| cap.to_string());
     let cap = config.cap.map_or(usize::MAX, |cap| cap as usize).saturating_sub(inputs.already_lent);
     if cap == 0 {
         let why =
             format!("{borrower} already has {} from this master, cap={cap_text}", format_workers(inputs.already_lent));
-        return refuse("refused", true, why);
+        return refuse(LendRefusal::Refused, true, why);
     }
     let here = candidates.len();
     let healthy = count_healthy(&candidates);
@@ -134,24 +149,24 @@ pub(super) fn decide(
     if lendable.is_empty() && idle > 0 {
         let wanted: Vec<&str> = services.iter().map(ServiceName::as_str).take(8).collect();
         return refuse(
-            "no_workers_available",
+            LendRefusal::NoWorkers,
             false,
             format!("no idle worker offers {} ({figures})", wanted.join(", ")),
         );
     }
     if lendable.is_empty() {
-        return refuse("no_workers_available", false, format!("no worker is idle ({figures})"));
+        return refuse(LendRefusal::NoWorkers, false, format!("no worker is idle ({figures})"));
     }
     let spare = healthy.saturating_sub(config.keep as usize);
     if spare == 0 {
         return refuse(
-            "no_workers_available",
+            LendRefusal::NoWorkers,
             false,
             format!("the idle workers are reserved for this master ({figures})"),
         );
     }
     if inputs.loan_capacity == 0 {
-        return refuse("refused", false, inputs.full_reason.to_owned());
+        return refuse(LendRefusal::Refused, false, inputs.full_reason.to_owned());
     }
     // Prefer native workers, because they honour leases and return by themselves.
     lendable.order_by(|a, b| b.native.cmp(&a.native).then_with(|| a.worker.cmp(&b.worker)));
@@ -165,7 +180,7 @@ pub(super) fn decide(
         let others =
             if competitors.len() == 1 { "another waiting master that has" } else { "other waiting masters that have" };
         let why = format!("the free workers are reserved for {others} borrowed no more than the requester ({figures})");
-        return refuse("no_workers_available", false, why);
+        return refuse(LendRefusal::NoWorkers, false, why);
     }
     lendable.truncate(share.min(inputs.loan_capacity));
     let had = inputs.already_lent;
@@ -269,7 +284,7 @@ mod tests {
         }
     }
 
-    fn refusal(inputs: &DecisionInputs<'_>) -> (&'static str, bool, String) {
+    fn refusal(inputs: &DecisionInputs<'_>) -> (LendRefusal, bool, String) {
         match decide(inputs, &request(), vec![candidate()]) {
             LendDecision::Refuse { reason, policy, why } => (reason, policy, why),
             LendDecision::Lend { chosen, why } => panic!("{chosen:?}: {why}"),
@@ -281,41 +296,56 @@ mod tests {
         let is = |inputs: DecisionInputs<'_>, reason, policy, why: &str| {
             assert_eq!(refusal(&inputs), (reason, policy, why.to_owned()))
         };
-        is(DecisionInputs { is_self: true, ..INPUTS }, "refused", false, "the request comes from this master itself");
+        is(
+            DecisionInputs { is_self: true, ..INPUTS },
+            LendRefusal::Refused,
+            false,
+            "the request comes from this master itself",
+        );
         let borrowed_reason = "this master is itself borrowing 2 workers";
         is(
             DecisionInputs { borrowed: BorrowedCounts { here: 2, promised: 0 }, ..INPUTS },
-            "high_load",
+            LendRefusal::HighLoad,
             false,
             borrowed_reason,
         );
         let promised = "this master is itself waiting to borrow 1 worker";
         is(
             DecisionInputs { borrowed: BorrowedCounts { here: 0, promised: 1 }, ..INPUTS },
-            "high_load",
+            LendRefusal::HighLoad,
             false,
             promised,
         );
         let both = "this master is itself borrowing 1 worker and expects 2 more";
-        is(DecisionInputs { borrowed: BorrowedCounts { here: 1, promised: 2 }, ..INPUTS }, "high_load", false, both);
-        is(DecisionInputs { loan_capacity: 0, ..INPUTS }, "refused", false, "it is full");
+        is(
+            DecisionInputs { borrowed: BorrowedCounts { here: 1, promised: 2 }, ..INPUTS },
+            LendRefusal::HighLoad,
+            false,
+            both,
+        );
+        is(DecisionInputs { loan_capacity: 0, ..INPUTS }, LendRefusal::Refused, false, "it is full");
         is(
             DecisionInputs { already_lent: 4, ..INPUTS },
-            "refused",
+            LendRefusal::Refused,
             true,
             "a already has 4 workers from this master, cap=3",
         );
         let cooldown_left = Some(Duration::from_millis(1500));
-        is(DecisionInputs { cooldown_left, ..INPUTS }, "refused", false, "a must wait 1.5 s before borrowing again");
+        is(
+            DecisionInputs { cooldown_left, ..INPUTS },
+            LendRefusal::Refused,
+            false,
+            "a must wait 1.5 s before borrowing again",
+        );
         let competitor = || CompetingBorrower { held: 0, needed: 1, waited_longer: true, services: Vec::new() };
         let one = vec![competitor()];
         let two = vec![competitor(), competitor()];
         let kept = "the free workers are reserved for another waiting master that has borrowed no more than the \
             requester (1 of 1 worker here idle, keep=0)";
-        is(DecisionInputs { competitors: one, ..INPUTS }, "no_workers_available", false, kept);
+        is(DecisionInputs { competitors: one, ..INPUTS }, LendRefusal::NoWorkers, false, kept);
         let kept = "the free workers are reserved for other waiting masters that have borrowed no more than the \
             requester (1 of 1 worker here idle, keep=0)";
-        is(DecisionInputs { competitors: two, ..INPUTS }, "no_workers_available", false, kept);
+        is(DecisionInputs { competitors: two, ..INPUTS }, LendRefusal::NoWorkers, false, kept);
         assert!(matches!(decide(&INPUTS, &request(), vec![candidate()]), LendDecision::Lend { .. }));
     }
 

@@ -26,6 +26,7 @@ mod views;
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub use decide::LendRefusal;
 pub(crate) use decide::{BorrowedCounts, count_healthy, why_unlendable};
 use fairness::WaitingBorrower;
 use ledger::ProposedChange;

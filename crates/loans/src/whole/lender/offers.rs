@@ -5,7 +5,7 @@ use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Epoch, EventKind, LoanId, LoanRequest, NativeLoanRequest, ServerId, ServiceName};
 
-use super::decide::{LendDecision, count_healthy, decide, why_unlendable};
+use super::decide::{LendDecision, LendRefusal, count_healthy, decide, why_unlendable};
 use super::request::NewLoanTerms;
 use super::{LedgerStatus, LendStage, OutgoingLoan, RenewalMode};
 use crate::whole::{LendCandidate, LoanNotice, LoanParty, WorkerLoans};
@@ -34,7 +34,7 @@ impl WorkerLoans {
         mut candidates: Vec<LendCandidate>,
         is_busy: bool,
         now: Time,
-    ) -> Result<ServerId, &'static str> {
+    ) -> Result<ServerId, LendRefusal> {
         candidates.retain(|one| !self.lender.lent.contains_key(&one.worker));
         let services = vec![service];
         let has_idle = candidates.iter().any(|one| why_unlendable(one, &services).is_none());
@@ -50,15 +50,20 @@ impl WorkerLoans {
         let mut inputs = self.decision_inputs(peer, name, competitors, now);
         inputs.saturated |= is_busy;
         let (chosen, why) = match decide(&inputs, &request, candidates) {
-            LendDecision::Lend { mut chosen, why } => (chosen.pop().map(|one| one.worker).ok_or("refused"), why),
-            LendDecision::Refuse { reason, why, .. } if reason == "refused" || (has_idle && !is_kept) => {
+            LendDecision::Lend { mut chosen, why } => {
+                (chosen.pop().map(|one| one.worker).ok_or(LendRefusal::Refused), why)
+            }
+            LendDecision::Refuse { reason, why, .. } if reason == LendRefusal::Refused || (has_idle && !is_kept) => {
                 (Err(reason), why)
             }
             LendDecision::Refuse { why, .. } => {
-                (Err(if has_idle { "min_home_workers" } else { "no_workers_available" }), why)
+                (Err(if has_idle { LendRefusal::MinHomeWorkers } else { LendRefusal::NoWorkers }), why)
             }
         };
-        let text = format!("{name} asked for a worker: {}, {why}", chosen.as_ref().err().unwrap_or(&"offered"));
+        let text = format!(
+            "{name} asked for a worker: {}, {why}",
+            chosen.as_ref().map_or_else(ToString::to_string, |_| "offered".to_owned())
+        );
         let kind = if chosen.is_ok() { EventKind::LoanAccepted } else { EventKind::LoanRefused };
         self.ctx.event(kind, None, Some(peer), Facts::lent_to(name).because(&why).with_text(text.clone()));
         self.ctx.record_repeatable(peer.as_str(), text.clone());

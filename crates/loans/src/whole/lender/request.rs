@@ -16,7 +16,7 @@ use mutirao_wire::{
     OfferedWorker, ServerId, WorkerMove, quote,
 };
 
-use super::decide::{DecisionInputs, LendDecision, decide, needed_services};
+use super::decide::{DecisionInputs, LendDecision, LendRefusal, decide, needed_services};
 use super::fairness::CompetingBorrower;
 use super::{LedgerStatus, LendStage, OutgoingLoan, RenewalMode};
 use crate::whole::address::borrower_address;
@@ -90,7 +90,7 @@ impl WorkerLoans {
             decide(&inputs, &request, candidates)
         } else {
             let why = format!("workers cannot reach {name}, which needs --host 0.0.0.0");
-            LendDecision::Refuse { reason: "refused", policy: false, why }
+            LendDecision::Refuse { reason: LendRefusal::Refused, policy: false, why }
         };
         match verdict {
             LendDecision::Refuse { reason, policy, why } => {
@@ -112,8 +112,8 @@ impl WorkerLoans {
                 // masters get the details.
                 let is_native =
                     request.native.is_some() && (!is_reachable || known.as_ref().is_some_and(|peer| peer.native));
-                self.reject(reply, &peer, &if is_native { format!("{reason}: {why}") } else { reason.to_owned() });
-                if reason == "no_workers_available" {
+                self.reject(reply, &peer, &if is_native { format!("{reason}: {why}") } else { reason.to_string() });
+                if reason == LendRefusal::NoWorkers {
                     self.record_waiting(&peer, &name, request.needed, needed_services(&request), now);
                 }
             }

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{CommandSpec, ResidentRequest};
+use crate::InvalidInput;
 use crate::conda::BUNDLE;
 use crate::setup::SetupSpec;
 
@@ -57,20 +58,22 @@ impl CommandSpec {
     }
 
     /// Validates `command`, `line`, `env`, `dir` and `stdin`. On success, exactly one of `command` and `line` is set.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), InvalidInput> {
         let Value::Object(members) = &self.source else {
-            return Err(format!("PARAMS is {}; expected an object with `command` or `line`", type_name(&self.source)));
+            return Err(
+                format!("PARAMS is {}; expected an object with `command` or `line`", type_name(&self.source)).into()
+            );
         };
         let wrong = |key: &str, expected: &str| {
-            Err(format!("PARAMS `{key}` is {}; expected {expected}", type_name(&self.source[key])))
+            Err(format!("PARAMS `{key}` is {}; expected {expected}", type_name(&self.source[key])).into())
         };
         match (members.get("command"), members.get("line")) {
             (Some(_), None) if self.command.first().is_some_and(|program| !program.is_empty()) => {}
             (Some(_), None) => return wrong("command", "a list of strings, the program first"),
             (None, Some(Value::String(_))) => {}
             (None, Some(_)) => return wrong("line", "a string"),
-            (Some(_), Some(_)) => return Err("PARAMS has both `command` and `line`; expected one of them".to_owned()),
-            (None, None) => return Err("PARAMS has neither `command` nor `line`; expected one of them".to_owned()),
+            (Some(_), Some(_)) => return Err("PARAMS has both `command` and `line`; expected one of them".into()),
+            (None, None) => return Err("PARAMS has neither `command` nor `line`; expected one of them".into()),
         }
         match &self.source["env"] {
             Value::Null => {}
@@ -85,13 +88,13 @@ impl CommandSpec {
 
     /// Validates `setup`, `resident` and `python`, and returns the setup. Only for specs with
     /// [`Self::specifies_setup_or_resident`].
-    pub fn check_setup(&self) -> Result<&SetupSpec, String> {
+    pub fn check_setup(&self) -> Result<&SetupSpec, InvalidInput> {
         let parsed =
             [("setup", self.setup.is_some()), ("resident", self.resident.is_some()), ("python", self.python.is_some())];
         if parsed.iter().any(|(key, is_parsed)| self.specifies(key) && !is_parsed) {
             SetupMembers::deserialize(&self.source).map_err(|error| format!("PARAMS is invalid: {error}"))?;
         }
-        self.setup.as_ref().ok_or_else(|| "PARAMS has `resident` without `setup`; expected both".to_owned())
+        self.setup.as_ref().ok_or_else(|| "PARAMS has `resident` without `setup`; expected both".into())
     }
 
     /// Builds a separate spec for the setup, so that it can be validated. It has this command's environment variables

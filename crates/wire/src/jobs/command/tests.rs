@@ -59,7 +59,7 @@ fn the_error_names_the_invalid_member() {
         (json!({"line": "ls", "dir": true}), "`dir` is true or false"),
         (json!({"line": "ls", "stdin": 1}), "`stdin` is a number"),
     ] {
-        let error = CommandSpec::from(params.clone()).check().unwrap_err();
+        let error = CommandSpec::from(params.clone()).check().unwrap_err().to_string();
         assert!(error.contains(part), "{params}: {error}");
     }
     let valid = json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": null, "stdin": "x"});
@@ -77,7 +77,7 @@ fn the_error_names_an_invalid_setup_or_resident() {
     ] {
         let spec = CommandSpec::from(params);
         assert!(spec.specifies_setup_or_resident());
-        assert_eq!(spec.check_setup().unwrap_err(), expected);
+        assert_eq!(spec.check_setup().unwrap_err().to_string(), expected);
     }
 }
 
