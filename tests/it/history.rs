@@ -50,7 +50,7 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
     master.crash();
     let [out, err] = history(&master, &["--worker", "w1", "--service", "sleep", "--state", "nok"]);
     assert!(out.contains(&format!("{failed}: sleep.run failed on w1")) && err.is_empty(), "{out}{err}");
-    assert_eq!(entries(&master, json!({"STATE": "STOPPING"}))[0]["DETAIL"], "alpha stops");
+    assert_eq!(entries(&master, json!({"STATE": "STOPPING"}))[0]["DETAIL"], "alpha is shutting down");
 
     let stored = stored_job(&master);
     let unstored = entries(&master, json!({"ABOUT": cancelled_job(&master)})).remove(0);

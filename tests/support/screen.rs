@@ -69,6 +69,7 @@ impl EmulatedScreen {
                 self.rows.truncate(self.row + 1);
                 self.rows[self.row].truncate(self.column);
             }
+            ("2", "K") => self.rows[self.row].clear(),
             ("?1049", _) => self.alternate = command == "h",
             ("?25", _) => self.hides_cursor = command == "l",
             (position, "H") => {

@@ -290,7 +290,7 @@ mod tests {
                 "one pool of all 6 workers would take 3.40 s",
                 "time after the jobs were submitted: saturated 0.33 s, home again 4.60 s",
                 "0.12 s from saturation to the first job done by a borrowed worker",
-                "not at home: w4",
+                "workers that have not returned: w4",
                 "problem: w5 ended unexpectedly: exit code 1",
                 "7 nodes were stopped",
             ]

@@ -156,7 +156,7 @@ fn why_explains_a_failing_app_and_shows_its_lines_only_to_those_who_may_read_the
         TestProcess::spawn(&mut worker_command(&master.address(), "w", &["--allow-exec", "--token-file", &token]));
     wait_until("the explanation", || {
         let text = why(&admin);
-        ["0 of 1 ready", "in a row on w: exit code 3", "ago: web.0 has failed", "| the database is missing"]
+        ["0 of 1 ready", "in a row on w: exit code 3", "ago: web.0 failed", "| the database is missing"]
             .iter()
             .all(|words| text.contains(words))
     });

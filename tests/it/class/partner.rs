@@ -95,7 +95,9 @@ fn the_seed_reproduces_the_misbehaviour_until_the_planned_exit() {
 
 #[test]
 fn options_that_cannot_work_are_refused() {
-    for (options, cause) in [("seed --master 127.0.0.1:1", "no workers"), ("2026-1 --host 0.0.0.0", "announced")] {
+    for (options, cause) in
+        [("seed --master 127.0.0.1:1", "no workers"), ("2026-1 --host 0.0.0.0", "is sent to other nodes")]
+    {
         fails(format!("partner --generation {options}").split(' '), 2, cause);
     }
 }

@@ -6,7 +6,7 @@ use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-use mutirao_wire::Address;
+use mutirao_wire::{Address, InvalidInput};
 
 use super::differences::{IdMapping, ReplayFinding};
 use super::{
@@ -50,7 +50,7 @@ pub fn script(
     records: &[TrafficRecord],
     names: [Option<&str>; 2],
     only: &[u64],
-) -> Result<(String, Vec<ReplayStep>), String> {
+) -> Result<(String, Vec<ReplayStep>), InvalidInput> {
     let mut parties = endpoints(records);
     let title = |pair: &[&str; 2]| clipped(&pair.join(" -> "), 90);
     let choices: BTreeSet<String> = parties.values().map(title).collect();

@@ -95,7 +95,7 @@ fn a_client_waiting_for_a_slow_disk_gets_an_error_and_never_an_acceptance() {
     let maybe = "the job may still be accepted, as master-1-";
     assert_eq!(slow(first), (format!("{SLOW} 1.0 s; {maybe}0; ask again with its KEY or JOB_ID").as_str(), true));
     let (detail, retry) = slow(second);
-    assert!(detail.starts_with(&format!("{SLOW} 1.5 s; {maybe}1: ")), "{detail}");
+    assert!(detail.starts_with(&format!("{SLOW} 1.5 s; {maybe}1; check its status first")), "{detail}");
     assert!(!retry, "the same line would make another job");
     assert_eq!(slow(third), (format!("{SLOW} 10.0 s; {maybe}0; ask again with its KEY or JOB_ID").as_str(), true));
 
