@@ -267,7 +267,7 @@ class Executor(concurrent.futures.Executor):
                 note("a nested executor needs resources beyond the outer call's, so its calls wait for more slots")
             return None
         if conda and present.isdisjoint(conda):
-            raise ValueError("an executor inside a call has that call's environment; give this conda= to the outer one")
+            raise ValueError("an executor inside a call has that call's environment; pass conda= to the outer executor")
         from ._nested import Children
 
         paths = []

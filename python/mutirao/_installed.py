@@ -138,7 +138,7 @@ class Package:
             for path, content in _kit._files_at(place)
         }
         if not files:
-            raise SetupError(f"the modules of the editable {self.name} were not found; list {self.project} in packages")
+            raise SetupError(f"found no modules of the editable package {self.name}; list {self.project} in packages")
         return files
 
 

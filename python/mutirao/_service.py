@@ -105,7 +105,7 @@ def request() -> Request:
     try:
         return _current.get()
     except LookupError:
-        raise Error("only a method can call services; in a thread of its own, use mutirao.request().call") from None
+        raise Error("only a method can call services; pass mutirao.request() to threads and use its call()") from None
 
 
 def call(name: str, params: Any = None, *, timeout: float | None = None) -> Any:

@@ -106,9 +106,9 @@ def _relocate(job: Any, script: str, suffix: str, survey: Survey) -> str:
     relative = os.path.relpath(home) if os.path.isdir(home) else None
     is_in_project = relative is not None and is_inside(relative)
     if not is_in_project and re.search(r"__file__|scriptdir|snakemake@source", source):
-        raise RunsHere("its script uses its own directory, which is not below the working directory")
+        raise RunsHere("it uses its script's directory, which is not below the working directory")
     if "bench_iteration" in source:
-        raise RunsHere("its script counts the repetitions of a benchmark")
+        raise RunsHere("its script uses bench_iteration, which is not available on workers")
     if "config" in source:
         survey.read_values(job.rule.workflow.config)
     if suffix == ".py":

@@ -94,7 +94,7 @@ class Lab:
 
     def _add_variables(self, request: Fields, names: frozenset[str]) -> None:
         if withheld := names.intersection(self.bridge.not_inherited or ()):
-            raise RunsHere(f"it uses ${min(withheld)}, which describes this machine")
+            raise RunsHere(f"it uses ${min(withheld)}, which is specific to this machine")
         if names:
             text = base64.b64encode(os.fsencode("".join(f"{name}={os.environ[name]}\0" for name in names))).decode()
             stored = self._once(text, lambda: self._ask({"TASK": "INHERIT", "VARIABLES": text, "STORE": True}))

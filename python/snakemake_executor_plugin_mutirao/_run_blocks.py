@@ -70,7 +70,7 @@ def command_for(job: Any, arguments: dict[str, Any], survey: Survey) -> str:
     snakefiles = set(map(str, arguments["linemaps"]))
     for name in (name for path in snakefiles for name in _statements_in(path)):
         if _may_configure(function.__globals__.get(name), snakefiles):
-            raise RunsHere(f"the Snakefile may change settings of `{name}`, which its run block would miss")
+            raise RunsHere(f"the Snakefile may change settings of `{name}`, which would not apply on a worker")
     passed = dict.fromkeys(name for name in inspect.signature(function).parameters if not name.startswith("__"))
     passed.update({name: arguments[name] for name in ("input", "output", "params", "wildcards", "threads", "log")})
     passed.update(rule=job.rule.name, resources=type(job.resources)(fromdict={**job.resources, "tmpdir": "/tmp"}))

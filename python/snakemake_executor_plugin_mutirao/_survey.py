@@ -60,7 +60,7 @@ class Survey:
         if os.path.isdir(path):
             above = (directory / ".mutiraoignore" for directory in Path(path).parents)
             if any(map(Path.exists, above)) or any(Path(path).rglob(".mutiraoignore")):
-                raise RunsHere(f".mutiraoignore may hide a part of {path}")
+                raise RunsHere(f".mutiraoignore may exclude files in {path}")
         elif os.path.isfile(path) and os.path.getsize(path) <= _MAX_TEXT_BYTES:
             self._read_file(Path(path))
 
@@ -117,7 +117,7 @@ class Survey:
 
     def _read(self, text: str, directory: str | None = None) -> None:
         if outside := _OUTSIDE.search(text):
-            raise RunsHere(f"it uses {outside[0]}, which may lead out of the working directory")
+            raise RunsHere(f"it uses {outside[0]}, which may point outside the working directory")
         for path in set(_ABSOLUTE.findall(text)):
             self._add_absolute(path)
         for word in {*re.findall(r"[\w.+@%/-]+", text), *map("".join, _STRING.findall(text))}:

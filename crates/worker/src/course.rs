@@ -411,7 +411,7 @@ impl WorkerMachine {
                 if may_help || self.course_loan().is_some() {
                     return self.give_up(&why, now);
                 }
-                let text = format!("master {address} {why}; this worker stays, and asks again every 10 s");
+                let text = format!("master {address} {why}; this worker stays with it, and retries every 10 s");
                 self.out.log(if self.course.refusals <= 2 { LogLevel::Warn } else { LogLevel::Debug }, text);
                 HEARTBEAT_INTERVAL
             }

@@ -307,8 +307,10 @@ impl WorkerMachine {
         if master_is_owner {
             // A newer epoch from the owner cancels its earlier command to leave.
             if is_home && terms.epoch > seen && self.ownership.moving.take().is_some() {
-                let text =
-                    format!("staying with this master: a newer request (epoch {}) cancelled the move", terms.epoch);
+                let text = format!(
+                    "staying with this master: a newer request (epoch {}) cancelled the move to another master",
+                    terms.epoch
+                );
                 self.out.log(LogLevel::Info, text.clone());
                 self.out.decision(&self.server_id, text);
             }
@@ -349,7 +351,10 @@ impl WorkerMachine {
         let seen = self.ownership.epoch.unwrap_or_default();
         let lease_end = native.grace.map_or(Time::FAR, |grace| now + grace);
         if native.epoch < seen {
-            let text = format!("ignored an outdated request to move (epoch {}, latest {seen})", native.epoch);
+            let text = format!(
+                "ignored an outdated request to move to another master (epoch {}, latest {seen})",
+                native.epoch
+            );
             return self.log_ignored_command(text);
         }
         if order.kind == MoveKind::Return && !is_home {
@@ -363,7 +368,7 @@ impl WorkerMachine {
         let adopted = native.loan_id.is_none() && native.epoch.generation > seen.generation;
         if !is_home && (!adopted || self.ownership.is_lent_to(&here)) {
             let text = format!(
-                "REDIRECT from the master at {here}, epoch {}, is ignored: this worker belongs to another master and was not adopted",
+                "REDIRECT from the master at {here}, epoch {}, is ignored: this worker belongs to another master, and only that one may move it",
                 native.epoch
             );
             return self.log_ignored_command(text);
@@ -379,7 +384,8 @@ impl WorkerMachine {
             self.ownership.home = Some(here);
             self.ownership.loan = None;
             self.ownership.moving = None;
-            let text = format!("this worker now belongs to its current master (epoch {})", native.epoch);
+            let text =
+                format!("this worker now belongs to the master that it is connected to (epoch {})", native.epoch);
             self.out.log(LogLevel::Info, text.clone());
             self.out.decision(&self.server_id, text);
             return self.refresh(now);
@@ -435,7 +441,7 @@ impl WorkerMachine {
             let ordered_loan = named(&native.loan_id);
             let actual = named(&loan);
             let text = format!(
-                "RETURN from the master at {here} is ignored: it names {ordered_loan}, but this worker is there on {actual}"
+                "RETURN from the master at {here} is ignored: the request names {ordered_loan}, but this worker has {actual}"
             );
             return self.log_ignored_command(text);
         }
@@ -534,13 +540,13 @@ impl WorkerMachine {
             }
             (MoveKind::Redirect, _) => {
                 let text = format!(
-                    "REDIRECT from the master at {here} is ignored: this worker belongs to another master, or is there already"
+                    "REDIRECT from the master at {here} is ignored: this worker belongs to another master, or is already at the destination"
                 );
                 self.log_ignored_command(text);
             }
             (MoveKind::Return, _) => {
                 self.log_ignored_command(format!(
-                    "RETURN from the master at {here} is ignored: that is this worker's own master"
+                    "RETURN from the master at {here} is ignored: this worker is already with its own master"
                 ));
             }
         }

@@ -403,7 +403,7 @@ impl WorkerMachine {
             if !self.jobs.is_idle() {
                 let running = self.jobs.running();
                 let within = Seconds(self.grace);
-                let hint = if self.is_ending() { "" } else { "; a second signal ends the wait" };
+                let hint = if self.is_ending() { "" } else { "; a second signal (Ctrl-C) ends the wait" };
                 self.out.log(
                     LogLevel::Info,
                     format!("draining: waits up to {within} s for {}{hint}", counted(running as u64, "running job")),

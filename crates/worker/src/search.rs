@@ -93,7 +93,7 @@ impl WorkerMachine {
             }
             Some(DiscoveryStep::NoAnswer { delay }) => {
                 let fallback = discovery.fallback.clone();
-                let meanwhile = fallback.as_ref().map(|it| format!(", unless a master is at {it}")).unwrap_or_default();
+                let meanwhile = fallback.as_ref().map(|it| format!(", and trying {it} meanwhile")).unwrap_or_default();
                 let text = format!(
                     "NO_MASTER_FOUND: no master answered; searching again in {} s{meanwhile}. Name a master with --master \
                      HOST:PORT, or start one with --discovery",

@@ -536,7 +536,10 @@ impl WorkerMachine {
         let Some((_, mut stage)) = self.session_link() else { return };
         match (stage, &incoming) {
             (SessionStage::Native { .. }, ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask) => {
-                return self.out.log(LogLevel::Debug, "QUERY or NO_TASK from a mutirão master is ignored".to_owned());
+                return self.out.log(
+                    LogLevel::Debug,
+                    "a classroom message (QUERY or NO_TASK) is ignored: this master uses mutirão's protocol".to_owned(),
+                );
             }
             (SessionStage::Native { .. }, _) => return,
             (SessionStage::Registering { .. }, ThirdPartyMessage::Ack | ThirdPartyMessage::Refused) => {

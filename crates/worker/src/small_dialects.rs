@@ -70,7 +70,7 @@ impl WorkerMachine {
             (SessionStage::AliveSent { .. }, Version1Message::Refused(_))
                 if self.ownership.owner.is_some() || self.ownership.loan.is_some() =>
             {
-                self.give_up("uses protocol version 1.0, and this worker belongs to another master", now)
+                self.give_up("is skipped: it uses protocol version 1.0, and this worker belongs to another master", now)
             }
             (SessionStage::AliveSent { .. }, Version1Message::Refused(_)) => {
                 let mut master = Box::new(master);

@@ -88,7 +88,7 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                      whoever reads it can run any command on the lab's machines."
                 }
                 BackupLabel { belongs_to_lab: true, .. } => {
-                    "\nIt has no credentials, so it cannot bring the lab back on a new machine. For that, \
+                    "\nThis backup has no credentials, so it cannot bring the lab back on a new machine. For that, \
                      type `mutirao admin backup FILE` on the master's own machine."
                 }
                 _ => "",
@@ -192,7 +192,7 @@ fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
             }
             Some(own) if !contents.matches_any_master(&base) => {
                 return Err(refusal(format!(
-                    "the backup may not be of this machine's lab. To replace the jobs of the lab, add --data-dir {}. For a \
+                    "the backup may not belong to this machine's lab. To replace the jobs of the lab, add --data-dir {}. For a \
                  master that you start by hand, add --data-dir {}. Nothing was changed",
                     own.dir.display(),
                     base.display()

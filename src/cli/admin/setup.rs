@@ -125,7 +125,10 @@ impl SetupArgs {
         let masters = machines.values().filter(|machine| machine.roles.contains(&SetupRole::Master));
         let masters: Vec<Address> = masters.map(|machine| machine.address.clone()).collect();
         if masters.is_empty() {
-            Err(format!("{} has no master; name at least one HOST after it. Nothing was written", dir.display()))?;
+            Err(format!(
+                "{} has no master; name at least one HOST after the directory. Nothing was written",
+                dir.display()
+            ))?;
         }
         create_private_dir(&dir)?;
         let keys = ClusterKeys::open(&dir, earlier.as_deref())?;
@@ -156,10 +159,13 @@ impl SetupArgs {
             let new = SetupMachine { address: address.clone(), roles: SortedSet::new(), is_named: true };
             let machine = machines.entry(name).or_insert(new);
             if port.is_some() && role == SetupRole::Proxy {
-                Err(format!("--proxy {address}: expected no port; that is set in mutirao-proxy.env"))?;
+                Err(format!("--proxy {address}: expected no port; set the proxy's port in mutirao-proxy.env"))?;
             }
             if port.is_some() && machine.address != address {
-                Err(format!("{address} is the machine {} with another port. Nothing was written", machine.address))?;
+                Err(format!(
+                    "{address} is already set up as {}, with another port. Nothing was written",
+                    machine.address
+                ))?;
             }
             machine.roles.insert(role);
             machine.is_named = true;
@@ -344,7 +350,7 @@ data-dir = "/var/lib/mutirao"
         let mut notes = self.notes.take();
         if let Some(replaced) = self.replaced.as_ref().filter(|replaced| replaced.exists()) {
             notes += &format!(
-                "All tokens and certificates are new, also any that you had put there yourself.\n\
+                "All tokens and certificates were replaced, including any that you supplied yourself.\n\
                  The previous files are in {}.\n\n",
                 quoted_path(replaced)
             );

@@ -136,7 +136,7 @@ pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
     let timeout = if args.follow && args.tail.is_none() { Duration::ZERO } else { COLLECT_TIMEOUT };
     let (first, is_incomplete) = reader.fetch_all(&mut master, timeout)?;
     if is_incomplete && !timeout.is_zero() {
-        eprintln!("warning: lines may be missing, because not all workers have sent theirs to the new leader yet");
+        eprintln!("warning: lines may be missing, because not all workers have sent their logs to the new leader yet");
     }
     let mut lines = select(first, args.index, args.tail);
     let mut is_failing = false;

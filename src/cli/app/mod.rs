@@ -261,7 +261,7 @@ fn warn_about_lease(change: &AppChange) {
         let silence = Seconds(declaration.lease.unwrap_or(DEFAULT_LEASE) / 10 * 7);
         let name = &declaration.name;
         eprintln!(
-            "note: {name} stops after {silence} s without a majority of the masters; --keep-running prevents that"
+            "note: as a precaution, {name} stops after {silence} s without a majority of the masters; --keep-running prevents that"
         );
     }
 }
@@ -323,13 +323,16 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &A
         if app.revision < revision {
             return Ok(exit::error(exit::FAILURE, format!("{summary}; {more}; {FIXED_PORT_HINT}")));
         } else if app.revision > revision {
-            return Ok(exit::error(exit::FAILURE, format!("{name} was changed again meanwhile")));
+            return Ok(exit::error(
+                exit::FAILURE,
+                format!("{name} was changed again by another command while this one waited"),
+            ));
         } else if app.settled {
             return Ok(args.report(name, "ready", summary));
         } else if let Some(why) = problem(InstanceState::Backoff).filter(|_| has_failed && !app.updating) {
             return Ok(exit::error(
                 exit::FAILURE,
-                format!("{why}; it is restarted until `{PROGRAM} app rm {name}`; {more}"),
+                format!("{why}; the app keeps restarting until you run `{PROGRAM} app rm {name}`; {more}"),
             ));
         }
         match problem(InstanceState::Pending) {

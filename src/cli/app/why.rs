@@ -69,7 +69,7 @@ fn describe_problem(name: &AppName, InstanceView { index, worker, report, .. }: 
     let remedy = match report.cause.unwrap_or_else(|| message_text::instance_cause(reason.unwrap_or_default())) {
         Cause::CannotStart => "Check that its program and its directory exist on that worker",
         Cause::Unhealthy => "Check that it listens on $PORT and answers its health check, or raise --start-within",
-        Cause::Detached => "Turn off the option that makes it a daemon",
+        Cause::Detached => "Run the program in the foreground, not as a daemon",
         Cause::NoScript => "Send that file with --input",
         Cause::OutOfMemory => "Raise --memory",
         _ => "Find the cause in its output",

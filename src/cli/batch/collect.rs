@@ -322,7 +322,10 @@ impl<'a> BatchCollector<'a> {
         let visible = folders.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
         let others = visible.count().saturating_sub(counts.ok + counts.failed + counts.unfinished);
         if others > 0 {
-            eprintln!("warning: {} also has the folders of {others} other jobs", dir.display());
+            eprintln!(
+                "warning: {} also has the folders of {others} other jobs, which are not part of these results",
+                dir.display()
+            );
         }
     }
 

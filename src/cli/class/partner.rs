@@ -85,7 +85,7 @@ pub(crate) fn run(args: PartnerArgs) -> u8 {
             return usage("--host is sent to other nodes; expected an address that they can reach");
         }
         None if generation == CheckedGeneration::G2026_2 && name.is_some() => {
-            return usage("--name: a master of 2026-2 has a fixed label");
+            return usage("--name: a 2026-2 master has a fixed label; remove this option");
         }
         None => match TcpListener::bind((host, port)).and_then(|it| Ok((Address::of(it.local_addr()?), Some(it)))) {
             Ok(bound) => bound,

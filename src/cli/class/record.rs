@@ -127,7 +127,7 @@ fn record(args: &ListenArgs, to: Address) -> Result<Vec<TrafficRecord>, u8> {
         kept.extend((size <= MAX_KEPT_BYTES).then_some(record));
     }
     if size > MAX_KEPT_BYTES {
-        eprintln!("the diagram shows the first {} records; --read draws a whole recording", kept.len());
+        eprintln!("the diagram shows the first {} records; use --read FILE to draw a whole recording", kept.len());
     }
     Ok(kept)
 }

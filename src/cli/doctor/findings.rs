@@ -153,7 +153,10 @@ pub(super) fn timed_out() -> DoctorFinding {
 }
 
 pub(super) fn remote_loopback() -> DoctorFinding {
-    warning("not checked: this is a loopback address of the node's machine", "run `mutirao doctor` on that machine")
+    warning(
+        "not checked: this loopback address is reachable only from the node's machine",
+        "run `mutirao doctor` on that machine",
+    )
 }
 
 pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
@@ -191,7 +194,10 @@ pub(super) fn address(
     }
     match fetch_id(&node.address) {
         Ok(id) if id == node.server_id => ok(format!("{advertised}, which is reachable")),
-        Ok(id) => problem(format!("{advertised}, but that is another node, {}", id.tag()), "correct its --advertise"),
+        Ok(id) => problem(
+            format!("{advertised}, but another node, {}, answers at that address", id.tag()),
+            "correct its --advertise",
+        ),
         Err(error) => {
             problem(format!("{advertised}, but: {error}"), "correct its --advertise, or allow and forward that port")
         }
@@ -285,7 +291,8 @@ pub(super) fn retention(disk: &DiskAnswer) -> Option<DoctorFinding> {
     const WARN_FROM_PERCENT: u64 = 80;
     let (percent, limit) = (disk.kept_bytes_percent, "half of --max-bytes")
         .max((disk.kept_jobs_percent, "--keep-results, or --max-jobs for batches"));
-    let detail = format!("results use {percent}% of their limit ({limit}); at 100%, fetched and old ones expire early");
+    let detail =
+        format!("results use {percent}% of their limit ({limit}); at 100%, fetched and old results expire early");
     let solution = "fetch what you need and remove old batches with `mutirao batch rm`, or raise the limit";
     (percent >= WARN_FROM_PERCENT).then(|| warning(detail, solution))
 }

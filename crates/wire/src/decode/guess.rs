@@ -74,7 +74,7 @@ pub(crate) fn error_for_ignored(line: &[u8], is_first: bool) -> Option<Message> 
     let detail = if task.eq_ignore_ascii_case("REDIRECT") {
         "as a question, REDIRECT needs no other field; with `SERVER_REDIRECT` it is an order, which only a worker's own master can give"
     } else if is_task(&kind) {
-        "the name of a task belongs under `TASK`"
+        "put the name of the task in the `TASK` field"
     } else {
         why_ignored(line)
     };

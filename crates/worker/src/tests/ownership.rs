@@ -149,7 +149,10 @@ fn a_move_without_a_higher_epoch_is_ignored() {
         );
     }
     harness.deliver(link, move_command(MoveKind::Redirect, 9, "M9", "M1", epoch(0, 6), Some(30)));
-    assert!(harness.logged("was not adopted"), "a borrower cannot lend it to another master, whatever epoch it claims");
+    assert!(
+        harness.logged("only that one may move it"),
+        "a borrower cannot lend it to another master, whatever epoch it claims"
+    );
     assert!(harness.seen.iter().all(|effect| !matches!(effect, WorkerEffect::Output(Output::Open { .. }))));
     assert_eq!(harness.worker.ownership_view().epoch, Some(epoch(0, 5)));
 }
@@ -325,7 +328,10 @@ fn obeyed_and_ignored_orders_are_recorded_for_why() {
     assert_eq!(decided(&mut harness), ["moving to 10.0.0.7:9101: lent by its master"]);
     let (mut harness, link) = lent();
     harness.deliver(link, move_command(MoveKind::Redirect, 9, "M9", "M1", epoch(0, 4), Some(30)));
-    assert_eq!(decided(&mut harness), ["ignored an outdated request to move (epoch 0.4, latest 0.5)"]);
+    assert_eq!(
+        decided(&mut harness),
+        ["ignored an outdated request to move to another master (epoch 0.4, latest 0.5)"]
+    );
 }
 
 #[test]
@@ -506,7 +512,7 @@ fn a_third_party_master_sends_its_own_workers_anywhere_and_others_only_home() {
     harness.deliver(link, Body::NoTask);
     harness.take();
     harness.deliver(link, third_party(MoveKind::Return, 3));
-    assert!(harness.logged("that is this worker's own master"));
+    assert!(harness.logged("is already with its own master"));
     harness.take();
     harness.deliver(link, third_party(MoveKind::Redirect, 7));
     let (next, address) = harness.take_connect();
@@ -669,7 +675,7 @@ fn a_borrowers_return_order_changes_neither_home_address_nor_epoch() {
         };
         other.native.as_mut().unwrap().loan_id = wrong;
         harness.deliver(link, Body::Move(other));
-        assert!(harness.logged("this worker is there on loan M1-1"), "{:?}", harness.seen);
+        assert!(harness.logged("this worker has loan M1-1"), "{:?}", harness.seen);
         assert!(
             harness.seen.iter().all(|effect| !matches!(effect, WorkerEffect::Output(Output::Open { .. }))),
             "it names another loan, or none"

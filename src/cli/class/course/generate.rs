@@ -91,7 +91,7 @@ pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Gener
     }
     let started = load.send(connection, &master, seed)?;
     print_line(format!("sent {} tasks in {:.1} s, seed {seed}", load.tasks, started.elapsed().as_secs_f64()));
-    let unknown = "this master does not report when tasks finish; see tasks_completed at the collector";
+    let unknown = "this master does not report when tasks finish; see tasks_completed in the metrics collector";
     print_line(if is_native { load.wait(connection, seed, started)?.1 } else { unknown.to_owned() });
     Ok(())
 }
@@ -111,7 +111,7 @@ pub(crate) fn compare(CompareArgs { load, work }: CompareArgs) -> GenerateResult
     let helped = helped?;
     print_line(format!("without help: {}", alone.1));
     print_line(format!("with help:    {}", helped.1));
-    print_line(format!("with help it took {:.0} % of the time", 100.0 * helped.0 / alone.0));
+    print_line(format!("with help it took {:.0} % of the time needed without help", 100.0 * helped.0 / alone.0));
     Ok(())
 }
 

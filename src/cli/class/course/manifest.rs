@@ -97,10 +97,11 @@ fn create(args: CreateArgs) -> Result<(), String> {
         return Err(unwritten(format!("{} is the manifest of {}; choose another file", file.display(), old.group)));
     }
     let host = args.host.filter(|host| !matches!(host, Host::Ip(ip) if ip.is_unspecified())).or_else(reachable_host);
-    let host = host.ok_or("this machine has no network address; name one with --host, or 127.0.0.1 to rehearse")?;
+    let host =
+        host.ok_or("this machine has no network address; name one with --host, or use 127.0.0.1 for a local test")?;
     let party = |label: String| {
         let id = old.nodes().find(|it| it.node_label == label).map_or_else(Uuid::new_v4, |it| it.node_id);
-        Party::labelled(id, &label).ok_or("there are too many masters")
+        Party::labelled(id, &label).ok_or("there are too many masters for one manifest")
     };
     let collector = args.collector.map_or(old.collector.clone(), |it| it.0.map(|it| Party::collector().at(&it)));
     let mut new = TeamManifest { group, collector, ..TeamManifest::default() };
@@ -174,7 +175,9 @@ fn probe_master(master: &Master) -> Option<String> {
     let answer = identify(&mut Connection::new(master.address(), Duration::from_secs(5)), &master.party);
     match answer.map(|(answer, _)| answer.source) {
         Ok(it) if it == master.party => None,
-        Ok(it) if it == Party::unknown() => Some(format!("{master} does not answer in 2026/2; check the port")),
+        Ok(it) if it == Party::unknown() => {
+            Some(format!("{master} does not answer in the 2026/2 protocol; check the port"))
+        }
         Ok(it) => Some(format!("{master} answers as {it} ({}); restart it with this manifest", it.node_id)),
         Err(error) => Some(format!("{}: {error}; start it, and check its firewall", master.party)),
     }

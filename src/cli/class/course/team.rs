@@ -94,7 +94,7 @@ impl TeamArgs {
             format!("{given}: expected a label in {group}, such as {example}")
         })?;
         check(self.label.is_none() || name.is_none_or(|name| name.0 == full), || {
-            format!("{given} sets the name {full}; expected no other --name")
+            format!("{given} sets the name {full}; remove the conflicting --name")
         })?;
         let listed = own().flat_map(TeamManifest::nodes).filter(|it| it.node_role == role);
         let listed: Vec<String> = listed.map(Party::to_string).collect();
@@ -143,7 +143,10 @@ impl Team {
         let Some(own) = &team.home else { return Ok(team) };
         let address = own.address();
         let port = *args.port.get_or_insert(own.port);
-        let listed = format!("the manifest has {} at {address}, and other programs compare that as text", own.party);
+        let listed = format!(
+            "the manifest has {} at {address}, and other teams' programs expect exactly that address",
+            own.party
+        );
         let fix = format!("leave the option out, or change the manifest with `{PROGRAM} class manifest create`");
         let specified = args.advertise.get_or_insert(AdvertiseArg { host: address.host.clone(), port: None });
         check(specified.host == address.host && specified.port.is_none_or(|port| port == own.port), || {

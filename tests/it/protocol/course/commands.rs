@@ -71,7 +71,7 @@ fn options_that_contradict_the_manifest_are_explained() {
     create(&site, 7, &format!("--port {}", free_port()));
     for (line, expected) in [
         ("--group-label 7 --port 0", "the manifest has grupo_07_master_01 at 127.0.0.1:"),
-        ("--group-label 7 --advertise localhost", "compare that as text"),
+        ("--group-label 7 --advertise localhost", "expect exactly that address"),
         ("--group-label 7 --label master_02", "only grupo_07_master_01"),
         ("--group-label 7 --label worker_01", "such as master_01"),
         ("worker --group-label 7 --label worker_03", "has no grupo_07_master_01_worker_03"),
