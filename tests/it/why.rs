@@ -201,7 +201,10 @@ fn not_lent(master: &TestMaster, worker: &str) -> String {
 fn a_worker_is_kept() {
     let master = master(&["--keep", "1"]);
     let _worker = ScriptedWorker::join(&master, "w1");
-    assert_eq!(not_lent(&master, "w1"), "not lent: reserved for this master (keep=1, 1 worker here)");
+    assert_eq!(
+        not_lent(&master, "w1"),
+        "not lent: reserved for this master's own jobs (lending setting keep=1, 1 worker here)"
+    );
 }
 
 #[test]
@@ -228,7 +231,10 @@ fn a_worker_is_kept_or_not_as_the_group_agrees() {
     assert_eq!(not_lent(&master, "w1"), "not lent: this master lends no workers (lend=nobody)");
     agree("lend", Value::Null);
     agree("keep", Value::Null);
-    assert_eq!(not_lent(&master, "w1"), "not lent: reserved for this master (keep=1, 1 worker here)");
+    assert_eq!(
+        not_lent(&master, "w1"),
+        "not lent: reserved for this master's own jobs (lending setting keep=1, 1 worker here)"
+    );
 }
 
 #[test]
@@ -347,7 +353,8 @@ fn a_worker_is_lent_and_a_second_one_not_because_of_the_cap_and_then_the_cool_do
     request(&master, "Master_A", 1);
     assert_eq!(
         latest(&master),
-        "Master_A asked for 1 worker: refused, Master_A already has 1 worker from this master, cap=1"
+        "Master_A asked for 1 worker: refused, Master_A already has 1 worker from this master, whose limit per \
+         borrower is cap=1"
     );
     request(&master, "Master_A", 1);
     let cooling = latest(&master);
@@ -487,7 +494,10 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
     let over = why(&lender, "LOAN_ID", &loan);
     assert!(over.starts_with("finished ") && over.contains(" was lent to hungry: "), "{over}");
     let gone = why(&borrower, "WORKER_UUID", &uuid);
-    assert!(gone.starts_with("not here: its loan ") && gone.contains("(borrowed from lender) ended "), "{gone}");
+    assert!(
+        gone.starts_with("no longer at this master: its loan ") && gone.contains("(borrowed from lender) ended "),
+        "{gone}"
+    );
     drop(lent);
 }
 

@@ -117,7 +117,7 @@ impl<'a> Head<'a> {
 
     fn body_length(&self) -> Result<Length, Violation> {
         if self.fields.iter().any(|field| resembles_length(field.name)) {
-            return Err(bad("a field name resembles Content-Length or Transfer-Encoding"));
+            return Err(bad("a header name is too similar to Content-Length or Transfer-Encoding"));
         }
         let is_chunked = |coding: &str| coding.trim_ascii().eq_ignore_ascii_case("chunked");
         let length = match (self.single("content-length")?, self.single("transfer-encoding")?) {
@@ -192,8 +192,8 @@ fn to_violation(error: httparse::Error, input: &[u8]) -> Violation {
         _ if input.starts_with(b"PRI * HTTP/2") => {
             Violation { status: 505, detail: "unsupported HTTP version; use HTTP/1.1" }
         }
-        httparse::Error::HeaderName => bad("a field name is invalid; expected `Name: value` on one line"),
-        httparse::Error::HeaderValue => bad("a field value has a control character"),
+        httparse::Error::HeaderName => bad("a header name is invalid; expected `Name: value` on one line"),
+        httparse::Error::HeaderValue => bad("a header value has a control character"),
         _ => bad("the request line is invalid; expected one like `GET /health HTTP/1.1`"),
     }
 }

@@ -42,7 +42,8 @@ impl<'a> ResponseHead<'a> {
             Err(httparse::Error::TooManyHeaders) => return Err(invalid("there are more than 100 HTTP headers")),
             Err(_) => return Err(invalid("the response headers are not valid HTTP/1.1")),
         };
-        let status = response.code.filter(|code| *code >= 100).ok_or(invalid("the status is below 100"))?;
+        let status =
+            response.code.filter(|code| *code >= 100).ok_or(invalid("the HTTP status code is invalid (below 100)"))?;
         let is_http_11 = response.version == Some(1);
         let mut length = None;
         let mut persists = is_http_11;

@@ -71,6 +71,8 @@ fn route(head: &Head<'_>, body: &[u8], backend: &mut impl SupervisorBackend) -> 
         "/cluster/state" => Ok(Response::new(JSON, backend.state().into_bytes())),
         "/cluster/stream" if head.method == "HEAD" || backend.subscribe() => Ok(Response::new(EVENT_STREAM, b"")),
         "/cluster/stream" => Err(Response::error(ErrorCode::Busy, "there are too many viewers; try again later")),
-        path => asset(path).ok_or_else(|| Response::refusal(404, "a supervisor has no such page; open /")),
+        path => {
+            asset(path).ok_or_else(|| Response::refusal(404, "this server has no such page; its dashboard is at /"))
+        }
     }
 }

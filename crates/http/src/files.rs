@@ -158,7 +158,7 @@ fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str
     let unknown = || {
         Response::error(
             ErrorCode::NotFound,
-            "this folder does not belong to an unfinished job with dependencies (AFTER)",
+            "this folder does not belong to an unfinished job that was submitted with --after",
         )
     };
     let job =
@@ -229,7 +229,7 @@ pub fn dependencies_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec
     if node.has_incomplete_dependencies(job)
         || dependencies.iter().any(|it| !it.may_fail && it.job.status != mutirao_wire::JobStatus::Ok)
     {
-        let detail = "the job's dependencies changed while it was starting; retry the job";
+        let detail = "this job's --after jobs changed while it was starting; retry the job";
         return Err(ErrorAnswer::new("", ErrorCode::WrongState, detail));
     }
     let method = |it: &DependencyJob| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));

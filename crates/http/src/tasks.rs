@@ -94,7 +94,9 @@ fn send(context: &RequestContext<'_>, task: &str, fixed: Option<(&str, Json)>) -
             Err(Response::refusal(405, "this request changes something; use POST")
                 .with_header("Allow", "POST, OPTIONS"))
         }
-        (_, Body::Login(_)) => Err(Response::error(ErrorCode::BadField, "over HTTP, the token goes in Authorization")),
+        (_, Body::Login(_)) => {
+            Err(Response::error(ErrorCode::BadField, "over HTTP, the token goes in the Authorization header"))
+        }
         (_, Body::Usage(_)) if !is_safe => {
             let needed = if task == "SUBMIT" { "SERVICE" } else { "JOB_ID" };
             Err(Response::error(ErrorCode::MissingField, format!("`{needed}` is missing in the body")))

@@ -16,7 +16,7 @@ pub fn identity_request(home: &LabHome) -> LabResult<AdmissionRequest> {
 /// The error message for an invitation between two labs that are already neighbours.
 pub fn already_neighbours_message(name: &str) -> String {
     format!(
-        "the two labs are neighbours already, and lend in both directions; one knows the other as {name}. To \
+        "the two labs are neighbours already, and lend in both directions (neighbour name: {name}). To \
          reconnect them, revoke that neighbour first"
     )
 }

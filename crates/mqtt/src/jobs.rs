@@ -391,6 +391,8 @@ fn decode(payload: &[u8], key: &mut Option<String>) -> Result<(Submit, JobOption
         Some(Body::Submit(submit)) => Ok((*submit, JobOptions::default())),
         Some(Body::SubmitWith(with)) => Ok((with.submit, with.options)),
         Some(Body::Error(error)) => Err(*error),
-        _ => Err(bad_field("only jobs are accepted over MQTT; expected `SERVICE`, and no other `TASK` than SUBMIT")),
+        _ => {
+            Err(bad_field("only jobs are accepted over MQTT; expected `SERVICE`, and `TASK` either SUBMIT or omitted"))
+        }
     }
 }

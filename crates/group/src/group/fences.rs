@@ -102,9 +102,8 @@ impl ConsensusGroup {
     pub fn set_wall_clock(&mut self, unix: Duration, now: Time) {
         let is_plausible = (MIN_PLAUSIBLE_TIME..MAX_PLAUSIBLE_TIME).contains(&unix);
         if !is_plausible && !self.wall.warned {
-            let text = "the clock of this machine is wrong by years; until it is set, a new group may grant smaller \
-                        fencing tokens for locks than the one \
-                        before";
+            let text = "the clock of this machine is wrong by years; until it is set, a new group's locks may get \
+                        smaller fencing tokens than the previous group's";
             self.out.log(LogLevel::Warn, text.to_owned());
         }
         self.wall = WallClock { read: is_plausible.then_some((unix, now)), warned: !is_plausible };

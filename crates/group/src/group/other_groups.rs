@@ -35,7 +35,7 @@ impl ConsensusGroup {
         // one and has not done so within the timeout, it must hold data, so this node moves instead.
         let yields = peer.presence.sees > 1 || other < own || first_seen + self.timeout <= now;
         if active.is_unused() && can_admit && yields {
-            let why = format!("its group had no other member, and {} is in group {}", peer.name, other.short());
+            let why = format!("the group had no other member, and {} is in group {}", peer.name, other.short());
             return self.leave_group(&why, now);
         }
         if reported == Some(can_admit) || now < first_seen + self.timeout * 2 {
@@ -49,11 +49,11 @@ impl ConsensusGroup {
                 "To give up this node's settings and locks for those of {name}: `mutirao member join {address}{here}`"
             )
         } else if active.raft_status.leader.is_some() {
-            format!("That group has no leader, so {name} must join this one; its log has the command")
+            format!("That group has no leader, so {name} must join this one; the log of {name} has the command")
         } else {
             format!(
-                "Neither group has a leader. If the missing members never come back, begin on one of the two nodes, here \
-                 with `mutirao member recover --confirm {own}{here}`; the other then shows how to join it"
+                "Neither group has a leader. If the missing members never come back, recover one of the two \
+                 nodes (this one: `mutirao member recover --confirm {own}{here}`); the other node then logs how to join"
             )
         };
         let detail = format!(

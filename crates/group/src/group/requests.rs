@@ -226,7 +226,10 @@ impl ConsensusGroup {
             }
             Body::Members(action) => match &**action {
                 MembersAction::Admit(admit) if admit.group != self.own.group => {
-                    let detail = format!("GROUP is `{}`; this group is `{}`", admit.group, self.own.group);
+                    let detail = format!(
+                        "the request is to join GROUP `{}`, but this group is `{}`",
+                        admit.group, self.own.group
+                    );
                     return self.refuse(&pending, ErrorCode::BadField, &detail);
                 }
                 MembersAction::Admit(admit) => Command::Admit(NewMember {
@@ -310,7 +313,8 @@ impl ConsensusGroup {
         let others = voters.iter().filter(|id| *id != raft_id && active.ledger.member(**id).is_some());
         if voters.contains(raft_id) && others.count() == 0 {
             let detail = format!(
-                "`{}` is the only voter; another member gets a vote once it has caught up and been ALIVE for {} s",
+                "`{}` is the only voter, so it cannot be removed yet; another member gets a vote once it has \
+                 caught up and been ALIVE for {} s",
                 member.name,
                 Seconds(self.timeout * 3)
             );
@@ -330,7 +334,8 @@ impl ConsensusGroup {
         }
         if !active.voters().contains(&raft_id) {
             let detail = format!(
-                "`{name}` has no vote yet; it gets one when it has been ALIVE for three timeouts, or sooner in a group of three"
+                "`{name}` cannot lead: it has no vote yet, and gets one after being ALIVE for three times \
+                 --timeout (sooner in a group of three)"
             );
             return self.refuse(&pending, ErrorCode::WrongState, &detail);
         }
@@ -383,7 +388,9 @@ impl ConsensusGroup {
                 }
                 let index = self.ledger().index();
                 if let Some(group_id) = self.recover(now) {
-                    let detail = format!("this node continues alone as group {group_id} from index {index}");
+                    let detail = format!(
+                        "this node continues alone as group {group_id}, with the cluster state up to change {index}"
+                    );
                     self.members_done(pending.reply, "RECOVER", Some(index), detail);
                 }
             }
@@ -512,7 +519,8 @@ impl ConsensusGroup {
         let implies_not_executed =
             matches!(code, ErrorCode::NoQuorum | ErrorCode::NoLeader | ErrorCode::NoGroup | ErrorCode::Busy);
         let error = if pending.may_have_executed && implies_not_executed {
-            let detail = format!("the previous leader is gone and may have executed the request; now {detail}");
+            let detail =
+                format!("the previous leader is gone and may have executed the request; a retry failed: {detail}");
             ErrorAnswer::new(pending.body.task(), ErrorCode::Lost, &detail)
         } else {
             ErrorAnswer::new(pending.body.task(), code, detail)

@@ -174,7 +174,7 @@ impl ConsensusGroup {
         let timing = RaftTiming { heartbeat: self.settings.heartbeat, election: self.settings.election };
         let engine = RaftEngine::new(&stored, timing, self.rng.next(), self.next_ticket, now)?;
         let text = format!(
-            "group {}: `{}`, member {} at term {}; {} entries after the snapshot at index {}",
+            "group {}: `{}`, member {} at term {}; loaded the cluster state, with {} changes since change {}",
             membership.group_id.short(),
             self.own.group,
             membership.raft_id,
@@ -590,8 +590,10 @@ impl ConsensusGroup {
             // The engine has already accepted the snapshot, but this version cannot read it, so it cannot safely
             // continue.
             Err(why) => {
-                let text =
-                    format!("the snapshot at index {} cannot be read: {why}; this node leaves the group", head.index);
+                let text = format!(
+                    "the saved cluster state (change {}) cannot be read: {why}; this node leaves the group",
+                    head.index
+                );
                 self.out.log(LogLevel::Warn, text);
                 self.leave_group("the cluster state could not be read", now);
             }

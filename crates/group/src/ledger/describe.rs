@@ -99,13 +99,13 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
                 _ => format!("`{holder}` asks for the lease `{name}` for {term}"),
             }
         }
-        Command::Release { name, fence } => format!("lease `{}`, granted by entry {fence}, is released", short(name)),
+        Command::Release { name, fence } => format!("lease `{}` (fencing token {fence}) is released", short(name)),
         Command::Expire { name, fence } => {
-            format!("lease `{}` expires unless it was renewed after entry {fence}", short(name))
+            format!("lease `{}` expires unless it was renewed after log entry {fence}", short(name))
         }
         Command::Tick { name, fence, tick, back } => {
             let back = if *back { ", although a machine with a wrong clock claimed a later one" } else { "" };
-            format!("tick {tick} of lease `{}`, granted by entry {fence}, is claimed{back}", short(name))
+            format!("the run at tick {tick} of schedule `{}` (fencing token {fence}) is claimed{back}", short(name))
         }
         Command::Adopt { workers } => {
             let one = |it: &mutirao_wire::Adoption| {

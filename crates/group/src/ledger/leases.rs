@@ -228,7 +228,7 @@ impl LeaseTable {
                 return wrong("expected names without control characters");
             }
             if state.holder.is_none() && state.tick == 0 {
-                return wrong("expected a holder or a claimed tick");
+                return wrong("expected a holder or a claimed scheduled run for each saved lock");
             }
             if !(1..=state.updated_index).contains(&state.fence) || state.updated_index > index {
                 return wrong("expected `FENCE` <= `HEARD` <= `INDEX` of the cluster state");

@@ -179,7 +179,10 @@ impl Ledger {
     /// Applies the next entry. Its index must be larger than all before.
     pub(crate) fn apply(&mut self, entry: &LedgerEntry) -> ApplyResult {
         if entry.index <= self.index {
-            return ApplyResult::Refused(contradicts(format!("entry {} was already applied", entry.index)));
+            return ApplyResult::Refused(contradicts(format!(
+                "change {} to the cluster state was already applied",
+                entry.index
+            )));
         }
         self.index = entry.index;
         let LedgerItem::Command(command) = &entry.what else { return ApplyResult::Done };
@@ -290,7 +293,9 @@ impl Ledger {
             }
             (SettingName::Capacity, _, Some(release)) if number < release => {
                 let expected = format!("at least the agreed release of {release} jobs");
-                Err(contradicts(format!("`VALUE`: expected {expected} for capacity; lower that first")))
+                Err(contradicts(format!(
+                    "`VALUE`: expected {expected} for capacity; lower the `release` setting first"
+                )))
             }
             _ => Ok(()),
         }

@@ -258,9 +258,9 @@ impl CourseProtocol {
         if let Err(why) = result {
             let outcome = if self.sends_if_store_fails {
                 self.held.drain(..).for_each(|(_, effect)| self.out.push(effect));
-                "this worker continues without storing its loans"
+                "this worker continues without saving its loans to disk"
             } else {
-                "loan messages are delayed until storing succeeds"
+                "loan messages are delayed until the loans can be saved"
             };
             let text = format!("the loans of protocol 2026/2 cannot be stored: {why}; {outcome}");
             self.out.log_limited(LogLevel::Warn, "failures to store the loans of protocol 2026/2", text);

@@ -298,7 +298,8 @@ impl SlotLinks {
         }
         let entry = self.table.get_mut(&link).expect("it is known or was just added");
         if entry.side != side || entry.partner.is_some() || hello.server_id == self.hello.server_id {
-            return Err("this HELLO is repeated, has the wrong SIDE, or comes from the receiver itself");
+            return Err("cannot open a lending connection: the HELLO is repeated, has the wrong SIDE, or was sent by \
+                 this master itself");
         }
         let target = entry.outbound_address.clone().and_then(|address| self.targets.get_mut(&(side, address)));
         let grant = target.as_ref().and_then(|it| it.grant.clone()).or_else(|| self.grants.get(&link).cloned());

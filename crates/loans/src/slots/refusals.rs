@@ -14,7 +14,7 @@ pub(super) const MAX_LENGTH: usize = 2048;
 /// Maximum number of entries in `REFUSALS`. This many fit into a line.
 pub(super) const MAX_LISTED: usize = 32;
 
-pub(super) const NO_COMMANDS: &str = "runs no commands for a master that anybody can reach";
+pub(super) const NO_COMMANDS: &str = "runs no commands for an unprotected master that anybody can reach";
 pub(super) const CANNOT_SANDBOX: &str =
     "has no worker that can confine commands (that needs a recent release on Linux, or --lend-unconfined)";
 const TOO_OLD: &str = "has no worker that is new enough for the options of a job";

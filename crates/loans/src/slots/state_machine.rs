@@ -247,12 +247,12 @@ impl SlotLoans {
             self.lending.released.insert(worker.clone(), now + self.policy.grace);
             self.lending.paused.insert(worker.clone(), now + self.policy.grace + RELEASE_PAUSE);
             return Some(
-                "is released: its guest jobs are stopped after the grace time, and it is lent again 10 minutes later, or \
-                 after `mutirao member resume`",
+                "is released: borrowers' jobs on it are stopped after the grace time; it is lent again 10 \
+                 minutes later, or after `mutirao member resume`",
             );
         }
         self.release_borrowed_worker(worker, now)
-            .then_some("is released: it finishes its jobs, and gets no more of them for now")
+            .then_some("is released: it finishes its jobs, and gets no new ones from this master for now")
     }
 
     /// Explains why a local worker is not being lent, if an operator released it recently.

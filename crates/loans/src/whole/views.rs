@@ -95,7 +95,10 @@ impl WorkerLoans {
         let way = direction(&view);
         let peer = &view.peer;
         let ago = format_seconds(ago);
-        Some(format!("not here: its loan {} ({way} {peer}) ended {ago} ago: {}", view.loan_id, view.reason))
+        Some(format!(
+            "no longer at this master: its loan {} ({way} {peer}) ended {ago} ago: {}",
+            view.loan_id, view.reason
+        ))
     }
 
     /// Explains a loan's state. Returns `None` if the loan is unknown or ended long ago.
@@ -149,7 +152,11 @@ fn why_not_lent(loans: &WorkerLoans, candidate: &LendCandidate, candidates: &[Le
     let free: Vec<LendCandidate> = candidates.iter().filter(|one| !loans.has_lent(&one.worker)).cloned().collect();
     let healthy = count_healthy(&free);
     if healthy <= config.keep as usize {
-        return format!("reserved for this master (keep={}, {} here)", config.keep, format_workers(healthy));
+        return format!(
+            "reserved for this master's own jobs (lending setting keep={}, {} here)",
+            config.keep,
+            format_workers(healthy)
+        );
     }
     let waiting = loans.lender.waiting(now);
     if waiting > 0 {

@@ -396,9 +396,7 @@ fn parse_answer(node: &Address, text: &str, known_group: &Mutex<KnownGroup>) -> 
         Ok(Body::LeaseAnswer(lease)) => CandidateAnswer::Lease(*lease),
         Ok(Body::MembersAnswer(answer)) => {
             if !known_group.lock().expect("no holder of this lock panics").accept(node, &answer) {
-                return CandidateAnswer::Failed(format!(
-                    "{node} was a member, but a master of another group answers there now"
-                ));
+                return CandidateAnswer::Failed(format!("the address {node} now belongs to a master of another group"));
             }
             CandidateAnswer::Members(answer.members.into_iter().map(|(member, _)| member.address).collect())
         }

@@ -548,7 +548,7 @@ impl LockCandidate {
             (Some(_), None) => "; stopping the command".to_owned(),
             (None, _) => String::new(),
         };
-        self.print(format!("lost `{}` (fence {fence}): {why}{consequence}", self.config.name));
+        self.print(format!("lost `{}` (fencing token {fence}): {why}{consequence}", self.config.name));
         let Some(run) = run else { return self.restart(Some(fence), now) };
         let kill_at = if at_once { now.at } else { limits.kill_at };
         self.requests.next_generation();
@@ -617,7 +617,10 @@ impl LockCandidate {
                 }
                 if matches!(end, CommandEnd::NotStarted(_)) && held.start_by.is_some_and(|limit| now.at >= limit) {
                     // A stall of this machine is no fault of the command, so it must not end a schedule.
-                    self.print(format!("lost `{}` (fence {fence}) before the command could start", self.config.name));
+                    self.print(format!(
+                        "lost `{}` (fencing token {fence}) before the command could start",
+                        self.config.name
+                    ));
                     return self.restart(Some(fence), now);
                 }
                 self.on_exit_while_holding(fence, tick, end, now);
@@ -632,7 +635,7 @@ impl LockCandidate {
         match (end, tick) {
             (CommandEnd::Stopped, _) => {
                 self.print(format!(
-                    "lost `{name}` (fence {fence}): the lock could not be renewed in time; {what} was stopped"
+                    "lost `{name}` (fencing token {fence}): the lock could not be renewed in time; {what} was stopped"
                 ));
                 self.restart(Some(fence), now);
             }

@@ -22,7 +22,10 @@ impl SlotLoans {
             let refusal =
                 session.refusal.as_ref().and_then(|sentence| find_applicable(&session.refusals, sentence, ready_queue));
             if !ready_queue.needs.is_plain() && !lender.partner.accepts_needs {
-                clauses.push((Cause::TooOld, format!("{name} is too old for the options of this job")));
+                clauses.push((
+                    Cause::TooOld,
+                    format!("{name} runs a release that is too old for the options of this job"),
+                ));
             } else if !self.may_run_at(id, ready_queue) {
                 clauses.push((
                     Cause::Other,

@@ -336,7 +336,7 @@ impl SlotLoans {
             _ if keep > 0 && healthy <= keep as usize => (Cause::Other, format!("keeps all its workers (keep={keep})")),
             _ if now < borrower.cooldown_until => (
                 Cause::LenderAway,
-                format!("pauses after the last loan (cooldown={} s)", Seconds(self.policy.cooldown)),
+                format!("has paused lending after its last loan (cooldown={} s)", Seconds(self.policy.cooldown)),
             ),
             _ => (Cause::LenderAway, format!("lends no worker now: {}", self.lending.unlendable_reason.as_ref()?)),
         };

@@ -77,7 +77,7 @@ impl SlotLoans {
         }
         let id = borrower.id.clone();
         if let Some(link) = self.lending.link_of(&id) {
-            self.disconnect(link, "reconnecting to report a lost job that was recovered", now);
+            self.disconnect(link, "reconnecting to tell the borrower that a job reported as lost was recovered", now);
         }
         let borrower = self.lending.borrowers.entry(id.clone()).or_insert_with(|| BorrowerState::new(borrower, now));
         borrower.results.retain(|(ended, _)| ended.attempt != key.0 || ended.worker != key.1);

@@ -396,7 +396,10 @@ fn no_command_runs_for_an_unauthenticated_master() {
     cluster.run(SECOND);
     assert_eq!((&cluster.masters[0].jobs[0].state, running(&cluster, 0, 1)), (&FakeJobState::Waiting, 1));
     let why = cluster.masters[0].slots.why_no_slot(&ready_queue("shell", 0));
-    assert_eq!(why, [(Cause::Other, "m1 runs no commands for a master that anybody can reach".to_owned())]);
+    assert_eq!(
+        why,
+        [(Cause::Other, "m1 runs no commands for an unprotected master that anybody can reach".to_owned())]
+    );
     assert!(!cluster.masters[0].slots.why_no_slot(&sleep()).iter().any(|(_, clause)| clause.contains("commands")));
 }
 

@@ -118,7 +118,7 @@ impl WorkerLoans {
     pub(super) fn on_release_failed(&mut self, token: LoanRequestToken, reason: &str, now: Time) -> bool {
         if let Some(pending) = self.borrower.releases.get(&token) {
             let count = format_workers(pending.workers.len());
-            let text = format!("command_release: returned {count} without the lender's answer: {reason}");
+            let text = format!("command_release: gave {count} back, but the lender did not confirm: {reason}");
             self.ctx.out.log(LogLevel::Warn, text);
         }
         self.finish_release(token, now)
@@ -233,7 +233,8 @@ impl WorkerLoans {
             return;
         }
         borrowed.epoch = Some(epoch);
-        let detail = format!("{worker} is recalled by {}, grace {}", borrowed.name, format_seconds(grace));
+        let detail =
+            format!("{worker} is recalled by {}; its jobs have {} to finish", borrowed.name, format_seconds(grace));
         self.ctx.event(EventKind::WorkerRecalled, Some(&worker), Some(from), detail);
         if borrowed.stage == BorrowStage::Expired {
             return self.send_return_command(&worker, now);

@@ -475,7 +475,7 @@ impl WorkerLoans {
         let Some(in_flight) = self.borrower.take_request(token) else { return self.on_failed(token, reason, now) };
         if self.borrower.form_failed(&in_flight.target) {
             let why = format!(
-                "{} does not answer this form of request_help: {}",
+                "{} did not answer a request for workers (request_help) in this format: {}",
                 in_flight.target.name,
                 quote(reason, MAX_QUOTE)
             );

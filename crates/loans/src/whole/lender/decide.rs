@@ -124,7 +124,11 @@ pub(super) fn decide(
         );
     }
     if !inputs.reachable {
-        return refuse(LendRefusal::Refused, false, format!("{borrower} gave no address, and none is known here"));
+        return refuse(
+            LendRefusal::Refused,
+            false,
+            format!("{borrower} gave no address for workers to connect to, and this master knows none"),
+        );
     }
     if inputs.saturated {
         return refuse(LendRefusal::HighLoad, false, "this master is overloaded".to_owned());
@@ -135,8 +139,10 @@ pub(super) fn decide(
     let cap_text = config.cap.map_or("none".to_owned(), |cap| cap.to_string());
     let cap = config.cap.map_or(usize::MAX, |cap| cap as usize).saturating_sub(inputs.already_lent);
     if cap == 0 {
-        let why =
-            format!("{borrower} already has {} from this master, cap={cap_text}", format_workers(inputs.already_lent));
+        let why = format!(
+            "{borrower} already has {} from this master, whose limit per borrower is cap={cap_text}",
+            format_workers(inputs.already_lent)
+        );
         return refuse(LendRefusal::Refused, true, why);
     }
     let here = candidates.len();
@@ -328,7 +334,7 @@ mod tests {
             DecisionInputs { already_lent: 4, ..INPUTS },
             LendRefusal::Refused,
             true,
-            "a already has 4 workers from this master, cap=3",
+            "a already has 4 workers from this master, whose limit per borrower is cap=3",
         );
         let cooldown_left = Some(Duration::from_millis(1500));
         is(

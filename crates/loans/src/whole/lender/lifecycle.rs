@@ -101,8 +101,13 @@ impl WorkerLoans {
         let before = |other: &OutgoingLoan| (other.since, &other.loan_id) < (loan.since, &loan.loan_id);
         let first =
             all.filter_map(|worker| self.lender.lent.get(worker)).filter(|other| other.is_running() && before(other));
-        (first.count() >= cap)
-            .then(|| format!("{} has more than {} from this master, cap={cap}", loan.name, format_workers(cap)))
+        (first.count() >= cap).then(|| {
+            format!(
+                "{} has more than {} from this master, whose limit per borrower is cap={cap}",
+                loan.name,
+                format_workers(cap)
+            )
+        })
     }
 
     /// Records that a worker has arrived at its borrower.

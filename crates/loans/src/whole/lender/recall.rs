@@ -67,9 +67,9 @@ impl WorkerLoans {
         let loan = self.lender.lent.get(worker)?;
         Some(if let LendStage::Proposed { grant } = loan.stage {
             self.cancel_grant(grant, Some("no_workers_available"), why, now);
-            Ok("is released: it stays with its own master")
+            Ok("is released: its pending loan was cancelled")
         } else if loan.stage == LendStage::Offered {
-            Err("is offered to another master, which has 15 s to confirm that")
+            Err("cannot be recalled yet: it is offered to another master, which has 15 s to accept")
         } else if !loan.is_running() {
             Ok("is already returning to its own master")
         } else if (loan.renewal == RenewalMode::Lease || loan.is_at_home) && self.recall_worker(worker, why, now) {
@@ -93,8 +93,10 @@ impl WorkerLoans {
         loan.reason = why.to_owned();
         let name = loan.name.clone();
         let borrower = loan.borrower.peer.clone();
-        let detail =
-            format!("{worker} is recalled from {name}: {why}; grace {}", format_seconds(self.ctx.config.grace));
+        let detail = format!(
+            "{worker} is recalled from {name}: {why}; its jobs have {} to finish",
+            format_seconds(self.ctx.config.grace)
+        );
         self.ctx.record_decision(worker.as_str(), detail.clone());
         let detail = Facts::lent_to(&name).with_text(detail);
         self.ctx.event(EventKind::WorkerRecalled, Some(worker), Some(&borrower), detail);

@@ -89,7 +89,7 @@ impl WorkerLoans {
         let verdict = if is_reachable {
             decide(&inputs, &request, candidates)
         } else {
-            let why = format!("workers cannot reach {name}, which needs --host 0.0.0.0");
+            let why = format!("workers cannot reach {name}; start that master with --host 0.0.0.0");
             LendDecision::Refuse { reason: LendRefusal::Refused, policy: false, why }
         };
         match verdict {
@@ -294,7 +294,7 @@ impl WorkerLoans {
             self.lender.releases.remove(&link);
         }
         for grant in keys_where(&self.lender.pending_grants, |grant| grant.reply.link == link) {
-            self.cancel_grant(grant, None, "the borrower disconnected before it was answered", now);
+            self.cancel_grant(grant, None, "the borrower disconnected before this master answered its request", now);
         }
     }
 

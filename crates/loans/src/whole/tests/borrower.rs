@@ -473,7 +473,10 @@ fn why_shows_a_borrowed_workers_lender_and_figures() {
     assert!(harness.loans.explain_loan(&loan(1), at(2_000)).unwrap().starts_with("w1 is borrowed from B for 2.0 s"));
     harness.loans.on_borrowed_worker_gone(&id("w1"), at(3_000));
     let why = harness.loans.explain_worker(&id("w1"), &[], at(4_000)).unwrap();
-    assert_eq!(why, "not here: its loan B-1 (borrowed from B) ended 1.0 s ago: the worker disconnected");
+    assert_eq!(
+        why,
+        "no longer at this master: its loan B-1 (borrowed from B) ended 1.0 s ago: the worker disconnected"
+    );
     let counts = crate::whole::LoanCounts { local: 4, lent: 1, borrowed: 2 };
     let answer = harness.loans.answer(None, counts, at(4_000));
     assert_eq!((answer.local, answer.lent, answer.borrowed), (4, 1, 2));

@@ -473,7 +473,10 @@ fn why_and_loans_report_correct_figures() {
     assert!(text.contains("the last request was 9.0 s ago: a asked for workers: 2 wanted, 2 given"), "{text}");
     assert_eq!(why(&harness, "unknown", &["w1"]), None);
     let mut harness = WholeLoanHarness::new("B", 9102);
-    assert_eq!(why(&harness, "w1", &["w1"]).unwrap(), "not lent: reserved for this master (keep=1, 1 worker here)");
+    assert_eq!(
+        why(&harness, "w1", &["w1"]).unwrap(),
+        "not lent: reserved for this master's own jobs (lending setting keep=1, 1 worker here)"
+    );
     assert_eq!(why(&harness, "w1", &["w1", "w2"]).unwrap(), "not lent: no master has asked for workers");
     harness.loans.set_load(saturated(101, 4), at(0));
     assert_eq!(why(&harness, "w1", &["w1", "w2"]).unwrap(), "not lent: this master is overloaded");

@@ -359,7 +359,10 @@ fn loans_that_new_settings_forbid_are_not_renewed() {
     );
     let (left, why) = renewed(LoanConfig { cap: Some(2), ..config }, true);
     assert_eq!(left, [0, 1], "those that were lent first stay");
-    assert!(why.ends_with("not renewed: a has more than 2 workers from this master, cap=2"), "{why}");
+    assert!(
+        why.ends_with("not renewed: a has more than 2 workers from this master, whose limit per borrower is cap=2"),
+        "{why}"
+    );
 }
 
 #[test]
