@@ -71,7 +71,7 @@ fn the_project_ends_up_as_after_a_loop() {
 fn a_job_that_conflicts_with_another_is_not_merged_at_all() {
     let project = MergeProject::new();
     let output = project.sh(1, "$M 'cat {} >> log; echo x >> count; rm {}' ::: a b");
-    for part in [r#"conflicting changes to "log""#, r#"counted in "count""#, "2 OK (1 not saved), 0 failed"] {
+    for part in [r#"conflicting changes to "log""#, r#"a counter in "count""#, "2 OK (1 not saved), 0 failed"] {
         assert_contains(&output, part);
     }
     assert_eq!(project.sh(0, "cat log .mutirao-conflicts/*/log b"), "1 2 2");
@@ -84,8 +84,8 @@ fn a_job_that_conflicts_with_another_is_not_merged_at_all() {
 fn identical_changes_by_several_jobs_are_never_silently_merged() {
     let project = MergeProject::new();
     project.sh(0, "echo 'echo $(($(cat a) + 1)) > a' > count; echo 'echo x >> new' > append");
-    assert_contains(&project.sh(1, "$M 'echo x | tee -a log # {}' ::: 1 2"), r#"counted in "log""#);
-    assert_contains(&project.sh(1, "$M 'sh count' ::: 1 2"), r#"counted in "a""#);
+    assert_contains(&project.sh(1, "$M 'echo x | tee -a log # {}' ::: 1 2"), r#"a counter in "log""#);
+    assert_contains(&project.sh(1, "$M 'sh count' ::: 1 2"), r#"a counter in "a""#);
     assert_contains(
         &project.sh(0, "$M 'sh append' ::: 1 2"),
         r#"warning: several jobs wrote the same contents to "new""#,
@@ -101,7 +101,7 @@ fn only_the_version_that_the_job_started_from_is_replaced() {
         &project.sh(1, r#"$M ::: "echo mine > $PWD/a; echo job | tee a new; rm b""#),
         "since they were sent",
     );
-    assert_contains(&project.sh(1, "$M --exclude c ::: 'echo job | tee d/c new'"), "that they did not get");
+    assert_contains(&project.sh(1, "$M --exclude c ::: 'echo job | tee d/c new'"), "were not inputs");
     assert_eq!(project.sh(0, "cat a b d/c; ls; cat .mutirao-conflicts/*/new"), "mine 2 3 a b d job job");
     project.sh(0, "$M --setup 'rm a; echo setup > b' ::: true && test -e a -a -e b");
     project.sh(0, "$M --exclude out ::: 'echo 1 > out'");
@@ -235,7 +235,7 @@ fn credentials_are_never_sent_and_ignored_secrets_are_named() {
     let each = "XDG_STATE_HOME=$PWD/d/state $M ::: 'find * -type f > list'";
     let output = project.sh(0, &format!("{each}; {each}"));
     assert_contains(&output, r#"jobs get ".env""#);
-    assert_contains(&output, "credentials of this program are never sent");
+    assert_contains(&output, "mutirao's own credentials are never sent");
     assert_eq!(project.sh(0, "sort list"), "a b d/c list");
 }
 

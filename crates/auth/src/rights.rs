@@ -119,7 +119,7 @@ impl Rights {
         match (self, self.client_claims()) {
             (Rights::Neighbour(_), _) => self.require(Permission::Submit),
             (Rights::Open, _) if service == "shell" => {
-                Err(unauthorized("commands need a token, even with --allow-open"))
+                Err(unauthorized("shell commands need a token, even with --allow-open"))
             }
             (_, Some(claims)) if service == "shell" || !claims.methods.is_empty() => {
                 let name = format!("{service}.{method}");

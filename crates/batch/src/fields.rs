@@ -22,7 +22,7 @@ pub fn parse_name(text: &str) -> Result<ServiceName, InvalidInput> {
 /// Parses the name of a new batch.
 pub fn parse_batch(text: &str) -> Result<ServiceName, InvalidInput> {
     if ["ls", "retry", "cancel", "results"].contains(&text) {
-        return Err("this is a command of `mutirao batch`; expected another name".into());
+        return Err("this name is a command of `mutirao batch`; expected another name".into());
     }
     parse_name(text)
 }

@@ -75,7 +75,7 @@ impl<R: Read> Read for SpoolingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.source.read(buffer)?;
         self.digest.update(&buffer[..length]);
-        let uncopied = |error| io::Error::other(format!("cannot keep a copy in a temporary file (TMPDIR): {error}"));
+        let uncopied = |error| io::Error::other(format!("cannot copy the jobs to a temporary file (TMPDIR): {error}"));
         self.copy.write_all(&buffer[..length]).map_err(uncopied)?;
         Ok(length)
     }

@@ -235,7 +235,7 @@ fn await_replication(own: &mut Client, peers: &[NodeEntry]) {
         if versions(&mut peers[nth]) == versions(own) {
             return;
         } else if started.elapsed() > HANDOVER_TIMEOUT {
-            return log::warn!("no peer has the same values as this member, so its last writes may be missing there");
+            return log::warn!("no peer has the same values as this member, so this member's last writes may be lost");
         }
         sleep(POLL_INTERVAL);
     }

@@ -73,7 +73,7 @@ pub enum StartError {
     #[error("the operating system provides no random bytes, which are needed to create keys")]
     NoEntropy,
     /// A [`Member`](crate::Member) has reached no peer in time, or still lacks values.
-    #[error("the member has not joined yet ({0}); it keeps trying, and `join` waits again")]
+    #[error("the member has not joined yet ({0}); it keeps trying, so call `join` again to wait longer")]
     NotJoined(String),
     /// The node failed: its settings contradict each other, or the operating system refused something.
     #[error(transparent)]
@@ -238,7 +238,10 @@ impl Setup {
         }
         if self.fresh {
             for aside in StateDir::set_aside(&base, owner)? {
-                log::warn!("state: --fresh moved state from another address or machine name to {}", aside.display());
+                log::warn!(
+                    "state: --fresh moved the state saved under another address or machine name to {}",
+                    aside.display()
+                );
             }
         }
         StateDir::find(&base, owner).map(Some)
@@ -437,7 +440,7 @@ fn open_jobs(
     }
     let Recovered { boot, jobs, bytes, segments, .. } = &recovered;
     let count = jobs.len();
-    log::debug!("jobs: {count} found in {bytes} bytes of {segments} segments; start {boot} of this master");
+    log::debug!("jobs: {count} found in {bytes} bytes of {segments} log files; this is start {boot} of this master");
     Ok((Some(store), Some(recovered)))
 }
 

@@ -136,7 +136,7 @@ impl TeamManifest {
         for (it, home) in &self.workers {
             let listed = self.masters.iter().find(|master| it.node_label.starts_with(&format!("{}_", master.party)));
             let fix = match listed {
-                Some(listed) => format!("programs compare it as text, so write {listed}"),
+                Some(listed) => format!("programs compare the value as text, so write {listed}"),
                 None => "list that master, and start the worker's label with the master's".to_owned(),
             };
             require(listed == Some(home), format!("{it}: its home_master is {home}; {fix}"));

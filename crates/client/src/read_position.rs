@@ -78,7 +78,7 @@ impl PositionReporter {
             }
         };
         if let Err(error) = thread::Builder::new().name("bookmarks".into()).spawn(report) {
-            log::debug!("cannot report how far the output was read: {error}");
+            log::debug!("cannot tell the master how far the output was read: {error}");
         }
     }
 }

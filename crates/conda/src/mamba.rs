@@ -183,7 +183,9 @@ impl Micromamba {
         let lines: io::Result<Vec<_>> = archives.map(|path| self.line_for(&path)).collect();
         let list = explicit(lines?.into_iter());
         let mut command = self.with_own_cache(self.install_command("all.txt", &list)?)?;
-        self.reporter.run("installing the environment for pip", command.args(["--offline", "--no-pyc"])).map(drop)
+        self.reporter
+            .run("installing the environment locally to run pip", command.args(["--offline", "--no-pyc"]))
+            .map(drop)
     }
 
     /// An archive's line for an explicit list. micromamba 1 needs a URL that ends with a platform, and mistakes

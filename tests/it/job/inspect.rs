@@ -70,5 +70,5 @@ fn a_reproduced_job_prints_the_same_and_names_what_it_lacks() {
     assert_contains(&run("cat errors"), "--inherit-env are missing");
     assert_contains(&run("! node job show --key k --reproduce r 2>&1"), "new or empty");
     run("node each --batch b --update 'echo {}' ::: 2");
-    assert_contains(&run("node job show --key k --reproduce later 2>&1"), "dependencies have changed");
+    assert_contains(&run("node job show --key k --reproduce later 2>&1"), "--after jobs have changed");
 }

@@ -96,6 +96,6 @@ fn a_user_changes_only_its_own_jobs() {
     assert_contains(&run("ana", &format!("job show {job} --wait")), "NOK");
     let retry = format!("job retry {job} --input {}", keys.file("forgotten", "found"));
     assert_contains(&run("bob", &retry), "NOT_FOUND");
-    assert_contains(&run("ana", &retry), "replace nothing: \"forgotten\"");
+    assert_contains(&run("ana", &retry), "none with these names: \"forgotten\"");
     assert_contains(&run("ana", &format!("job show {job} --wait")), "\"found");
 }

@@ -88,7 +88,7 @@ impl<R: Read> CsvRows<R> {
         let warning = |(line, empty): &(u64, Vec<usize>)| {
             let name = quote(&self.names[*empty.iter().find(is_odd)?], 40);
             Some(format!(
-                "line {line} has no value for `{name}`, but gets a job; remove it if it holds totals or units"
+                "line {line} has no value for `{name}`, but gets a job; remove the line if it holds totals or units"
             ))
         };
         self.edge_rows.iter().filter_map(warning).collect()

@@ -206,7 +206,9 @@ impl CommandTemplate {
             for value in &values[selected(index, values.len())] {
                 let name = value.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
                 if PARTS[part].ends_with('.') && name.len() > 1 && memchr::memrchr(b'.', name) == Some(0) {
-                    return Some("{.} and {/.} keep a name such as .profile, whereas GNU parallel removes it");
+                    return Some(
+                        "{.} and {/.} keep a name such as .profile, whereas GNU parallel removes it as an extension",
+                    );
                 }
                 if is_code && !str::from_utf8(part_of(value, part)).is_ok_and(|text| shell_word(text) == text) {
                     return Some(
@@ -247,7 +249,7 @@ impl CommandTemplate {
                 if self.may_evaluate && value.iter().skip_while(|byte| **byte != b'[').any(|byte| b"$`".contains(byte))
                 {
                     return Err(format!(
-                        "bash could run a part of `{}` in an expression; use --shell sh",
+                        "bash could run a part of `{}` as code in an expression; use --shell sh",
                         quote(&word, 40)
                     ));
                 }

@@ -293,7 +293,7 @@ impl<'a> LoadGenerator<'a> {
         connection.input = input;
         match bytes {
             0 => Err(CLOSED.to_owned()),
-            _ if left > 4 << 20 => Err("line or head longer than 4 MiB".to_owned()),
+            _ if left > 4 << 20 => Err("line or HTTP header longer than 4 MiB".to_owned()),
             _ => Ok(()),
         }
     }

@@ -82,7 +82,7 @@ impl UpdateWarnings {
         {
             (self.show)(EngineEvent::Explanation(&format!(
                 "warning: this update replaces jobs that batch `{}` got from {directory:?}. If that is another \
-                 project, give this one its own --batch, and repeat the command there: results with a private \
+                 project, use a new --batch here, and repeat that project's command there: results with a private \
                  directory are restored, and the other jobs run again",
                 self.batch
             )));

@@ -59,7 +59,8 @@ impl BatchRun {
         let retry = RetryRequest { job: job.clone(), options, files: None, tree: false };
         ask_about(&mut holder, &job, &Body::Retry(Box::new(retry)))?;
         (self.plan.show)(EngineEvent::Explanation(&format!(
-            "note: job {id} is resumed, because a new job cannot use its checkpoint; only changes to --job-timeout, \
+            "note: job {id} is resumed, not replaced, because a new job cannot use its checkpoint; only changes \
+             to --job-timeout, \
              --memory or --slots apply. Use --again to start over"
         )));
         Ok(Some(id))

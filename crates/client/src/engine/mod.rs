@@ -114,7 +114,8 @@ impl fmt::Display for EngineEvent<'_> {
             ),
             EngineEvent::UnsentFiles(paths) => write!(
                 f,
-                "note: named in the command, but neither sent nor checked for changes without --input or --dataset: {}",
+                "note: named in the command, but neither sent nor checked for changes without \
+                 --input or --dataset: {}",
                 mutirao_wire::text::printable(&paths.join(", "))
             ),
             EngineEvent::AddsToBatch(batch) => write!(
@@ -131,7 +132,7 @@ impl fmt::Display for EngineEvent<'_> {
                 write!(f, "note: {master} does not answer, so it is not known whether it has a job with this key")
             }
             EngineEvent::AwaitsDependencies => {
-                write!(f, "waiting for the dependencies, to see whether their outputs change")
+                write!(f, "waiting for the --after jobs, to see whether their outputs change")
             }
             EngineEvent::Compared(batch, report) => write!(f, "{batch}: {report}"),
             EngineEvent::Changed(files) => {
@@ -174,7 +175,8 @@ pub enum Error {
     KeptJobUnreadable(JobId),
     /// The command reads a file that two runs of this dependency write.
     #[error(
-        "two runs of batch `{0}` both write {1:?}, so the job would find it only in {DIRECTORY}/{0}/NUMBER/; to keep \
+        "two runs of batch `{0}` both write {1:?}, so the job would find that file only in \
+         {DIRECTORY}/{0}/NUMBER/; to keep \
          one run, repeat that batch's command with --update"
     )]
     WrittenTwice(BatchName, TreePath),

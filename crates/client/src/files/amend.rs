@@ -53,7 +53,10 @@ pub fn amend<'a>(
     }
     if !added.is_empty() {
         let names = Vec::from_iter(added.iter().filter_map(|it| listing::unescape(it)).map(|it| format!("{it:?}")));
-        note(&format!("these inputs are new, and replace nothing: {}", quote(&names.join(", "), 300)));
+        note(&format!(
+            "these inputs were added, because the job had none with these names: {}",
+            quote(&names.join(", "), 300)
+        ));
     }
     Ok(hold)
 }

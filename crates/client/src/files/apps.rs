@@ -54,7 +54,7 @@ impl AppArchive {
             match self.send_to(master, &member.address) {
                 Ok(hold) => holds.push(hold),
                 Err(error) => {
-                    note(&format!("cannot send the inputs to one master, which will fetch them later: {error}"))
+                    note(&format!("cannot send the inputs to one of the masters, which will fetch them later: {error}"))
                 }
             }
         }

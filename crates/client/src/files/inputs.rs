@@ -194,7 +194,7 @@ impl InputFiles {
         if !skipped_credentials.is_empty() {
             SHOWN[0].call_once(|| {
                 note(&format!(
-                    "credentials of this program are never sent, so jobs do not get {}",
+                    "mutirao's own credentials are never sent, so jobs do not get {}",
                     format_paths(skipped_credentials)
                 ))
             });
@@ -284,7 +284,7 @@ pub(super) fn name_of(typed: &Path, path: &Path, naming: InputNaming) -> io::Res
     let last = |path: &Path| Some(TreePath::default().child(path.file_name()?));
     let real = || last(&fs::canonicalize(path).ok()?);
     let name = typed.or_else(|| last(path)).or_else(real);
-    name.ok_or_else(|| with_path(path)(io::Error::other("expected a path that has a name")))
+    name.ok_or_else(|| with_path(path)(io::Error::other("expected a path that ends in a file or directory name")))
 }
 
 /// Whether files with this name usually have passwords or keys.

@@ -34,7 +34,7 @@ pub struct Provenance {
 
 /// Explains [`Provenance::is_outdated`].
 pub const OUTDATED: &str =
-    "the job's dependencies have changed, expired or not finished, so their files may differ or be missing";
+    "the job's --after jobs have changed, expired or not finished, so their files may differ or be missing";
 
 pub(super) fn name(text: &str) -> TreePath {
     TreePath::default().child(text.as_ref())

@@ -454,7 +454,7 @@ impl SavedOutputs {
         // edited it.
         if !self.has_created(folder) && folder.join("exit").exists() {
             let aside = self.set_aside(folder, "outdated")?;
-            note(&format!("{folder:?} is no longer a job of the batch, and is set aside as {aside:?}"));
+            note(&format!("{folder:?} belongs to a job that is no longer in the batch, and is set aside as {aside:?}"));
             return Ok(());
         }
         self.remove(&canonical(folder), &|entry| entry.source == FileSource::Written)

@@ -33,7 +33,7 @@ pub enum UndoError {
     /// This directory has no log of the target. Contains another directory that has one, if any.
     #[error("there is no record of it in this directory")]
     NoRecord(Option<PathBuf>),
-    #[error("a command that saves its files is still running; stop that first")]
+    #[error("another command is still saving these files; stop that command first")]
     Running,
     #[error("cannot read the undo log: {0}")]
     Log(#[from] io::Error),

@@ -42,7 +42,7 @@ impl GroupHandler<'_> {
                 }
             }
             Body::FleetSync(_) if !is_member => {
-                let detail = "only a worker may report its instances, on the connection on which it has registered";
+                let detail = "only a worker may report app instances, and only on the connection that it registered on";
                 let error = ErrorAnswer::new("FLEET", ErrorCode::NotNative, detail);
                 return self.outbox.answer(link, id, Body::Error(Box::new(error)));
             }

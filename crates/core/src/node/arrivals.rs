@@ -294,9 +294,8 @@ impl Arrivals<'_> {
         }
         let worker = &alive.worker;
         let is = if lent { "is lent" } else { "is here" };
-        let text =
-            format!("a program at {host} uses the id {worker}, which belongs to a native worker that {is}: NO_TASK");
-        self.outbox.log_limited(LogLevel::Warn, "programs that use the id of a native worker", text, self.own.now);
+        let text = format!("a program at {host} gets no jobs: it uses the id {worker} of a mutirao worker that {is}");
+        self.outbox.log_limited(LogLevel::Warn, "programs that use the id of a mutirao worker", text, self.own.now);
         true
     }
 
@@ -780,12 +779,7 @@ mod tests {
         fixture.receive(10, None, Body::TaskRequest { worker: Some(id("W")) });
         assert_eq!(fixture.sent_on(10), [Body::NoTask]);
         assert_eq!(fixture.loans(), lent);
-        assert!(
-            fixture
-                .logged
-                .iter()
-                .any(|text| text.contains("uses the id W, which belongs to a native worker that is lent"))
-        );
+        assert!(fixture.logged.iter().any(|text| text.contains("uses the id W of a mutirao worker that is lent")));
         assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 0, lent: 1, borrowed: 0 });
         for _ in 0..200 {
             assert_eq!(fixture.alive(10, "W", None), [Body::NoTask]);

@@ -20,7 +20,7 @@ use super::subjects::CallHandler;
 const MIN_SCORE_ADVANTAGE: u64 = 10_000;
 
 const NOT_FORWARDED_REASON: &str =
-    "not called: a master that is open to other machines does not forward commands to this peer";
+    "not called: the master is open to other machines, so for safety it does not forward commands to this peer";
 
 impl CallHandler<'_> {
     pub(super) fn call(&mut self, reply: Reply, call: Call, now: Time) {

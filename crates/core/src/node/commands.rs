@@ -55,7 +55,8 @@ impl WorkerSide<'_> {
         let offered = self.own.offers.iter().any(|offer| offer.name.as_str() == SHELL);
         if has_changed && open && offered && !self.own.config.commands_for_anybody {
             let text = format!(
-                "its master is reachable from other machines, so this worker runs no commands for it; {ALLOW_EXEC_HINT}"
+                "its master is reachable from other machines, so for safety this worker runs no commands for \
+                 it; {ALLOW_EXEC_HINT}"
             );
             self.outbox.log(LogLevel::Warn, text);
         }
@@ -74,7 +75,8 @@ impl WorkerSide<'_> {
         };
         let master = worker.master().map(|(address, _)| address.to_string()).unwrap_or_default();
         let detail = format!(
-            "this worker runs no commands for its master {master}, which is reachable from other machines: anybody there could run anything as \
+            "this worker runs no commands for its master {master}, which is reachable from other machines: \
+             anybody on them could run anything as \
              the user of the worker; {ALLOW_EXEC_HINT}"
         );
         let outcome = Outcome::Failed { detail: detail.clone(), result: None, retry: false };

@@ -70,7 +70,7 @@ impl ControlHandler<'_> {
                 let check = ShutdownCheck { id, name: mark.name, address };
                 let verdict = match mark.master {
                     true if check.id == self.own.identity.server_id => return Some(check),
-                    true => (false, "is drained; only that master knows whether it can be switched off".to_owned()),
+                    true => (false, "is drained; ask that master itself whether it can be switched off".to_owned()),
                     false => self.check_worker(&check.id, now),
                 };
                 self.answer_check(reply, check, verdict);
@@ -119,7 +119,7 @@ impl ControlHandler<'_> {
             self.farm.end_quarantine(&it.worker);
         }
         let resumed = named.pop()?;
-        let detail = format!("{} is resumed: it may again get the kinds of jobs that failed there", resumed.name);
+        let detail = format!("{} is resumed: it may again get the kinds of jobs that failed on it", resumed.name);
         Some(ControlAnswer { worker: resumed.worker, detail, safe: false, address: None })
     }
 

@@ -172,7 +172,7 @@ impl EditLog {
                 saved.record_restored(&report);
                 if !report.is_complete() {
                     note(&format!(
-                        "job {} was interrupted while its files were saved, and some of them remain",
+                        "saving the files of job {} was interrupted, and some changes could not be undone",
                         job.id
                     ));
                 }

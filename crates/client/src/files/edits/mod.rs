@@ -249,7 +249,8 @@ impl EditTracker {
         }
         if !state.maybe_outdated.is_empty() {
             report.errors.push(format!(
-                "{} may be outdated: they or their jobs' programs have changed since those jobs edited them. {start_over}",
+                "{} may be outdated: jobs edited these files, but the files or the jobs' programs have changed \
+                 since. {start_over}",
                 format_paths(&state.maybe_outdated)
             ));
         }

@@ -57,15 +57,15 @@ impl MergeDifference {
                 format!("{names} is never merged, so what the jobs have staged with Git is not staged here")
             }
             MergeDifference::DirectoryMode => {
-                format!("the jobs set the permissions of the directories {names}, which are not merged")
+                format!("the jobs set the permissions of the directories {names}; those permissions are not merged")
             }
             MergeDifference::HardLink => format!("the other hard links to {names} keep the old contents"),
             MergeDifference::DeletionsUnknown => format!(
                 "any files that the jobs {names} deleted or renamed are still here: their worker is too old to report them"
             ),
             MergeDifference::MaybeCumulative => format!(
-                "several jobs wrote the same contents to {names}. If each of them appends or counts there, a loop \
-                 would give another result. {own_file}"
+                "several jobs wrote the same contents to {names}. If each job appends or increments a counter, \
+                 only one job's change was kept. {own_file}"
             ),
             MergeDifference::InGit => format!("changes to .git are never merged: {names}; {fetch}"),
             MergeDifference::InParent => format!(
@@ -77,17 +77,21 @@ impl MergeDifference {
             }
             MergeDifference::Blocked => format!("a link, a directory or another file is in the way of {names}"),
             MergeDifference::NotSent => format!(
-                "jobs wrote or deleted {names}, where you have files that they did not get. Move those away, or send \
+                "jobs wrote or deleted {names}, but your files with those names were not inputs. Move yours \
+                 away, or send \
                  them with --input"
             ),
             MergeDifference::Changed => {
                 format!("jobs changed {names}, which you or another run have changed since they were sent")
             }
             MergeDifference::Cumulative => format!(
-                "several jobs appended to or counted in {names}, each without seeing the others. The first is applied. {own_file}"
+                "several jobs appended to or updated a counter in {names}, each in its own copy. Only the first \
+                 change is applied. {own_file}"
             ),
             MergeDifference::Conflict => {
-                format!("several jobs made conflicting changes to {names}. The first is applied. {own_file}")
+                format!(
+                    "several jobs made conflicting changes to {names}. Only the first change is applied. {own_file}"
+                )
             }
         }
     }

@@ -67,9 +67,9 @@ impl DialectHandler<'_> {
                 let loan_id = loan.loan_id;
                 let stored = self.course.state();
                 let why = if !self.is_target(&loan) {
-                    "the lender's offer names another target_master"
+                    "the lender's offer is addressed to another master"
                 } else if !self.load.report().saturated {
-                    "the lender's offer came when it was no longer needed"
+                    "the lender's offer arrived after this master stopped being overloaded"
                 } else if stored.borrowed(loan_id).is_some() || !CourseLoanRecord::has_capacity(&stored.borrowed) {
                     "the offer reuses a loan_id, or too many loans are open"
                 } else {
@@ -214,7 +214,7 @@ impl DialectHandler<'_> {
                 format!("stale_epoch: expected epoch {}", it.loan.assignment_epoch)
             }
             (Some(it), _) if it.loan.worker.node_id != requester.party.node_id => {
-                format!("identity_conflict: this is the loan of {}", it.loan.worker)
+                format!("identity_conflict: this loan is for another worker, {}", it.loan.worker)
             }
             (_, Some(clash)) => clash,
             (Some(record), None) => {
@@ -295,7 +295,10 @@ impl DialectHandler<'_> {
     pub(super) fn on_worker_returned(&mut self, from: &Party, loan_id: Uuid, now: Time) -> Payload {
         match self.course.state().borrowed(loan_id).filter(|it| it.state.is_open()) {
             Some(record) if record.loan.home_master.party.node_id != from.node_id => {
-                return Payload::error("identity_conflict", "only the home_master of a loan reports the return");
+                return Payload::error(
+                    "identity_conflict",
+                    "only the lender (home_master) may report the worker's return",
+                );
             }
             Some(_) => self.set_borrowed_state(loan_id, LoanState::Closed, now),
             None => {}

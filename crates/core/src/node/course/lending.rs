@@ -43,12 +43,12 @@ impl DialectHandler<'_> {
         let link = requester.reply.link;
         let address = target.address();
         if target.party.node_id != requester.party.node_id {
-            return Payload::error("identity_conflict", "requester_master is not the source of the message");
+            return Payload::error("identity_conflict", "requester_master must be the master that sent the message");
         } else if !self.may_connect(&address, link) {
             let from =
                 self.outbox.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()).unwrap_or_default();
             let detail = format!(
-                "requester_master has the host {}, but connects from {from}; announce that address",
+                "requester_master has the host {}, but connects from {from}; put that address in requester_master",
                 target.host
             );
             return Payload::error("identity_conflict", &detail);
@@ -155,7 +155,7 @@ impl DialectHandler<'_> {
                 ("identity_conflict", "this loan was offered to another master")
             }
             Some(it) if it.state == LoanState::Expired => {
-                ("reservation_expired", "the worker is free again; ask for help again")
+                ("reservation_expired", "the offer expired before it was confirmed; ask for help again")
             }
             Some(it) if !it.state.is_open() => ("invalid_state", "this loan has ended; ask for help again"),
             Some(it) if it.loan.assignment_epoch != epoch => {

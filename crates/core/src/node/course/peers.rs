@@ -86,9 +86,10 @@ impl DialectHandler<'_> {
         }
         let local_address = self.directory().address_on(link);
         let problem = match (&answer.payload, self.course.settings.master_at(&address)) {
-            (_, Some(listed)) if listed.party != party => {
-                Some(format!("it is {party} ({}), but the manifest has {listed}", party.node_id))
-            }
+            (_, Some(listed)) if listed.party != party => Some(format!(
+                "the peer identifies itself as {party} ({}), but the manifest has {listed}",
+                party.node_id
+            )),
             (error, _) if was_known && error.is_error("identity_conflict") => Some(format!(
                 "the peer refuses this master; its list of peers must have exactly {}",
                 self.own_master(&local_address)

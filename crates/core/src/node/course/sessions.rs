@@ -81,7 +81,12 @@ impl DialectHandler<'_> {
                 return None;
             }
             Some((_, offer)) if at_home > known => {
-                self.end_offer(offer.loan_id, LoanState::Cancelled, "the worker has a newer assignment_epoch", now);
+                self.end_offer(
+                    offer.loan_id,
+                    LoanState::Cancelled,
+                    "the worker was reassigned after the offer was made",
+                    now,
+                );
             }
             _ => {}
         }
@@ -113,10 +118,10 @@ impl DialectHandler<'_> {
         let mut others = self.course.sessions.values().map(|it| &it.party).chain(lent.map(|it| &it.loan.worker));
         match others.find(|other| (other.node_id == party.node_id) != (other.node_label == party.node_label)) {
             Some(other) if other.node_id == party.node_id => {
-                Some(format!("identity_conflict: this node_id is that of {other}"))
+                Some(format!("identity_conflict: this node_id is already used by {other}"))
             }
-            Some(other) => Some(format!("identity_conflict: this node_label is that of {}", other.node_id)),
-            None if is_native => Some("identity_conflict: this node_id is that of a native worker".to_owned()),
+            Some(other) => Some(format!("identity_conflict: this node_label is already used by {}", other.node_id)),
+            None if is_native => Some("identity_conflict: this node_id is already used by a mutirao worker".to_owned()),
             None => (self.course.sessions.len() >= MAX_SESSIONS)
                 .then(|| "this master has no room for more workers".to_owned()),
         }
@@ -126,7 +131,8 @@ impl DialectHandler<'_> {
     pub(super) fn warn_of_mismatch(&mut self, claimed: &Master, known: &Master, now: Time) {
         if claimed != known {
             let text = format!(
-                "a message names {claimed}, but it is known here as {known}. Other programs compare these as text and refuse the \
+                "a message names {claimed}, but that master is known here as {known}. Other programs compare \
+                 these as text and refuse the \
                  message; give all nodes the same manifests"
             );
             self.outbox.log_limited(LogLevel::Warn, "messages that differ from the manifest", text, now);
