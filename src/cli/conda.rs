@@ -33,7 +33,7 @@ pub(crate) struct CondaArgs {
     #[arg(long, value_name = "VERSION")]
     python: Option<String>,
 
-    /// Solve the conda environment again; applies even if its file is unchanged
+    /// Solve the conda environment again, even if its file is unchanged
     #[arg(long)]
     solve_again: bool,
 }

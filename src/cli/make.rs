@@ -56,7 +56,7 @@ Examples:
   node make -j 32
   node make -j 8 -C analysis figures
 
-The workers must see the directory on a shared disk; the others are skipped.
+The workers must see the directory on a shared disk, or they are skipped.
 Outside a lab, set the environment variable NODE_TO to the master's address.";
 
 pub(crate) fn run(args: &MakeArgs) -> Result<u8, Box<dyn Error>> {
@@ -174,8 +174,13 @@ impl MakeTarget {
             self.path.with_file_name(format!(".{}.incomplete", self.path.file_name().unwrap_or_default().display()));
         let [path, real_aside] = [&self.path, &aside].map(|path| canonical_parent(path));
         match UserFiles::default().rename(&path, &real_aside, OldVersionPolicy::Output) {
-            Ok(()) => eprintln!("note: {} may be incomplete, and is now {}", self.path.display(), aside.display()),
-            Err(error) => eprintln!("warning: delete {}, which may be incomplete: {error}", self.path.display()),
+            Ok(()) => {
+                eprintln!("note: {} may be incomplete, so it was renamed to {}", self.path.display(), aside.display())
+            }
+            Err(error) => eprintln!(
+                "warning: {} may be incomplete, and cannot be renamed ({error}); delete it",
+                self.path.display()
+            ),
         }
     }
 }

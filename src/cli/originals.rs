@@ -121,8 +121,8 @@ pub(super) fn check_variables(is_worker: bool, is_protected: bool) -> Result<(),
             Secret if !is_protected => {
                 return Err(OptionError(format!(
                     "{name} is set, but secrets are read only from files, so this node would have no authentication. \
-                     Create one with `{PROGRAM} admin secret FILE`, and give --secret-file FILE to all nodes. To run \
-                     without authentication, unset {name}"
+                     Create a secret file with `{PROGRAM} admin secret FILE`, and give --secret-file FILE to \
+                     all nodes. To run without authentication, unset {name}"
                 )));
             }
             Secret => eprintln!("warning: ignoring {name}: only --secret-file and --token-file protect this node"),

@@ -77,7 +77,9 @@ pub(crate) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
     }
     all.retain(is_used);
     let text = |queues: Vec<QueueView>| match &args.name {
-        Some(name) if queues.is_empty() => format!("{name} has no unfinished jobs, weight 1 and no limit"),
+        Some(name) if queues.is_empty() => {
+            format!("{name} has no unfinished jobs, and the default settings (weight 1, no limit)")
+        }
         _ => table(&queues, style),
     };
     Ok(CommandOutput::answer(Ok((lines(&parts), all)), style, text).print())

@@ -25,7 +25,7 @@ pub(crate) struct BatchUndoArgs {
     #[arg(value_parser = parse_name)]
     name: ServiceName,
 
-    /// Undo this many of its latest runs in the current directory
+    /// Undo the batch's last COUNT runs in the current directory
     #[arg(long, value_name = "COUNT", default_value = "1")]
     runs: NonZeroUsize,
 
@@ -81,7 +81,7 @@ impl UndoArgs {
                 return self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print();
             }
             Err(UndoError::NoRecord(Some(dir))) => {
-                format!("its files were saved from {dir:?}; type this command there")
+                format!("its files were saved by a command run in {dir:?}; type this command there")
             }
             Err(UndoError::NoRecord(None)) => format!(
                 "no command in this directory saved its output files in the last 30 days, or the trash was emptied \

@@ -26,7 +26,7 @@ pub(crate) struct ListenArgs {
     /// Server to forward connections to
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "read", value_parser = Address::parse_user_input)]
     to: Option<Address>,
-    /// TCP port that clients call instead of the server; 0 picks a free port
+    /// TCP port that clients use instead of the server; 0 picks a free port
     #[arg(long, default_value = "0", value_parser = parse_port)]
     port: u16,
     /// IP address to listen on

@@ -23,10 +23,10 @@ pub(crate) struct ReplayArgs {
     /// A recording from `class record`
     #[arg(value_parser = path::parser())]
     file: PathBuf,
-    /// Play the client, against this server
+    /// Replay the client to this server
     #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse_user_input)]
     to: Option<Address>,
-    /// Play the server, on this TCP port; 0 picks a free port
+    /// Replay the server on this port; 0 picks a free port
     #[arg(long, value_parser = parse_port)]
     port: Option<u16>,
     /// IP address to listen on

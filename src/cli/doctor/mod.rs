@@ -43,12 +43,12 @@ const MAX_FORWARDED: usize = 64;
 
 /// Options of `node doctor`.
 #[derive(Args, Debug)]
-#[command(mut_arg("patience", |arg| arg.default_value("4.5").help("Time for all checks; each answer may take a third of it")))]
+#[command(mut_arg("patience", |arg| arg.default_value("4.5").help("Time limit for all checks; a third per reply")))]
 pub(crate) struct DoctorArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// How many of its peers to check, up to 200: first those that are not ALIVE, then random ones
+    /// Number of peers to check, up to 200: first those that are not ALIVE, then random ones
     #[arg(long, value_name = "COUNT", default_value = "8", value_parser = clap::value_parser!(u8).range(..=200))]
     peers: u8,
 

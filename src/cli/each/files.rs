@@ -175,7 +175,9 @@ impl BatchPaths {
     pub(super) fn datasets_of(&self, input: &EachInput) -> Result<JobDatasets, String> {
         let own = self.own_datasets(input);
         if !self.transfers_files && own.iter().any(|path| path.is_relative()) {
-            return Err("--dataset: expected an absolute path, like that of the first input".to_owned());
+            return Err(
+                "--dataset: expected an absolute path, because the first job's dataset path is absolute".to_owned()
+            );
         }
         self.datasets.clone().with(&own).map_err(|error| format!("--dataset {error}"))
     }
@@ -292,8 +294,8 @@ impl BatchPaths {
         if !self.has_warned && TreePath::from_path(path).is_none() && line.contains(&*path.to_string_lossy()) {
             self.has_warned = true;
             eprintln!(
-                "warning: in the directory of its job, {} is {:?}; write {{/}} and {{/.}} in the command, or give paths \
-                 below the current directory",
+                "warning: in the job's directory, {} is named {:?}; write {{/}} and {{/.}} in the command, or \
+                 give paths below the current directory",
                 path.display(),
                 name_in_job(path)
             );

@@ -88,7 +88,7 @@ pub(crate) struct EachArgs {
     #[arg(long, alias = "dryrun")]
     dry_run: bool,
 
-    /// Rerun every job; includes those that an interrupted run already submitted or that --update would keep
+    /// Rerun every job, even those that an interrupted run already submitted or that --update would keep
     #[arg(long)]
     again: bool,
 
@@ -182,7 +182,8 @@ fn watch(
     if run.plan.is_resumed() {
         let age = age_text(run.plan.record.age);
         eprintln!(
-            "continuing a run that was interrupted {age} ago: only what is left is run. To run all again: --again"
+            "continuing a run that was interrupted {age} ago: only the remaining jobs will run. To run all \
+             again: --again"
         );
         if run.plan.record.is_old() {
             eprintln!("note: the results reused from that run are up to {} old", age_text(run.plan.record.since_start));

@@ -32,11 +32,11 @@ pub(super) struct ParallelArgs {
     #[arg(short = 'C', long, alias = "col-sep", value_name = "PATTERN", conflicts_with = "csv")]
     colsep: Option<ColumnSeparator>,
 
-    /// Take the names for {NAME} from the first value of each list
+    /// Use each list's first value as its name, for {NAME}
     #[arg(long, value_name = "COLON", value_parser = [":"], conflicts_with = "csv")]
     header: Option<String>,
 
-    /// Give each job this many inputs, as {1}, {2} and so on; 0 runs the command once for each input, without it
+    /// Inputs per job, passed as {1}, {2} and so on; with 0, each input starts a job but is not passed to it
     #[arg(short = 'N', long, value_name = "COUNT", conflicts_with = "csv")]
     max_replace_args: Option<u16>,
 
@@ -134,8 +134,8 @@ pub(super) fn translate(args: &mut EachArgs) {
     // A longer delay is unlikely to be meant as a gap between starts.
     if !args.detach && args.job.delay.is_some_and(|delay| !delay.0.is_zero() && delay.0 <= Duration::from_secs(60)) {
         eprintln!(
-            "warning: --delay postpones all jobs alike, whereas GNU parallel staggers them; -j limits how many \
-             start at once"
+            "warning: --delay postpones all jobs by the same time, whereas GNU parallel staggers them; -j \
+             limits how many start at once"
         );
     }
     let line = args.inputs.command.as_slice();

@@ -243,7 +243,7 @@ impl JobSource for EachJobSource<'_> {
             }
         }
         if self.inputs.take().is_some() {
-            print_over_bar("note: outputs are no longer collected, so further inputs were not read");
+            print_over_bar("note: this command stopped collecting outputs, so further inputs were not read");
         }
         true
     }

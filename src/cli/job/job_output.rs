@@ -373,7 +373,8 @@ impl OutputWriter {
         let mut errors = Vec::new();
         if let Some((attempt, bytes)) = self.earlier.filter(|_| self.is_mixed) {
             errors.push(format!(
-                "attempt {attempt} was lost after it had printed {bytes} bytes; they were printed before the output of attempt {}",
+                "attempt {attempt} was lost after it had printed {bytes} bytes; those bytes appear before the \
+                 output of attempt {}",
                 self.attempt
             ));
         }

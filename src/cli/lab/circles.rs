@@ -192,8 +192,9 @@ pub(super) fn findings(circle: &CircleView) -> Vec<DoctorFinding> {
     }
     if circle.founder_unreachable {
         found.push(ok(format!(
-            "circle {}: its founder {} does not answer, which affects only joining and removing. If it is lost \
-             without a backup, type `{PROGRAM} invite --circle NEW-NAME --uses {}` and let the members join that",
+            "circle {}: its founder {} does not answer, which affects only adding and removing members. If the founder \
+             is lost without a backup, type `{PROGRAM} invite --circle NEW-NAME --uses {}` and let the members \
+             join the new circle",
             circle.name,
             circle.founder,
             circle.members.len()

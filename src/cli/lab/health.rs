@@ -33,7 +33,7 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
         }
         let detail =
             format!("the {} of this machine is not running; see {}", node.as_str(), home.path("log").display());
-        found.push(warning(detail, "`mutirao up` starts it, or says why that fails"));
+        found.push(warning(detail, "`mutirao up` starts it, or shows why it cannot start"));
     }
     if machine.max_allocations().is_some() && !home.is_running(SUPERVISOR) {
         found.push(problem("the process that asks Slurm for allocations is not running", "`mutirao up` starts it"));

@@ -222,8 +222,8 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Lab
     let has_new_secret = renewal::revoke(&home, name, &ended)?;
     if has_new_secret {
         report += &format!(
-            ". That machine had the secret, so the lab switches to a new one within a minute. Tokens from `{PROGRAM} \
-             admin token` must be created again"
+            ". That machine had the cluster secret, so the lab switches to a new one within a minute. Tokens \
+             from `{PROGRAM} admin token` must be created again"
         );
     }
     let mut output = request.style().text_or_json(report, &json!({"REVOKED": name}));

@@ -107,7 +107,7 @@ fn redeem(
         }
         Err(CredentialError::Unreachable(why)) => Err(format!(
             "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If the master has \
-             another address from here, put that before the `/`. {}",
+             another address from here, put that before the `/` of the invitation. {}",
             PROGRAM.substitute(IPV6_HINT)
         ))?,
         Err(refusal) => Err(format!("{refusal}. Nothing was changed"))?,
@@ -201,8 +201,8 @@ fn join_as_neighbour(
 ) -> LabResult<String> {
     if own.fingerprint == invitation.fingerprint {
         Err(format!(
-            "this invitation is for another lab, but this machine belongs to the lab that created it. It was not \
-             used. To become a neighbour instead, type `{PROGRAM} down --leave` and join again"
+            "this invitation is for another lab to use, but this machine belongs to the lab that created it. It \
+             was not used. To become a neighbour instead, type `{PROGRAM} down --leave` and join again"
         ))?;
     }
     if change.machine.role != MemberRole::Master {

@@ -84,7 +84,9 @@ fn retire_master(home: &LabHome, machine: &MachineConfig, force: bool) -> LabRes
     }
     if !home.is_running("master") {
         if !is_last {
-            Err(format!("the other masters need this one for their majority; type `{PROGRAM} up` first"))?;
+            Err(format!(
+                "this master must be running to leave, or the others may lose their majority; type `{PROGRAM} up` first"
+            ))?;
         }
         return Ok(());
     }

@@ -65,7 +65,7 @@ fn machine_options() -> [Arg; 5] {
         data_dir
             .help("Directory for jobs and their files [default: that of the credentials; for a worker, a local disk]"),
         autostart.help("Start automatically at boot; uses systemd or cron [default: true]"),
-        slurm.help("Run jobs in up to MOST Slurm allocations; requested on demand. No jobs run on this login node"),
+        slurm.help("Run jobs in up to MOST Slurm allocations, requested on demand. No jobs run on this login node"),
         sbatch.help("Options to pass to sbatch; for example '-p short -t 2:00:00 -c 16'. Repeat per allocation type"),
     ]
     .map(complete)

@@ -147,7 +147,7 @@ impl MachineChange {
             let [from, to] =
                 [&*before, &*machine].map(|it| it.data_dir(home, MemberRole::Master).display().to_string());
             Err(usage(format!(
-                "--data-dir: the jobs are in {from}; after `{PROGRAM} down`, move that directory to {to}"
+                "cannot change --data-dir: the jobs are in {from}; after `{PROGRAM} down`, move that directory to {to}"
             )))?;
         }
         let keeps_port = before.role == MemberRole::Master && before.bind().port() == machine.bind().port();
@@ -186,7 +186,9 @@ impl MachineChange {
             )))?;
         }
         if let Some(host) = self.home.other_host_dirs().iter().find_map(LabHome::host) {
-            eprintln!("note: this starts a new lab, separate from that of {host}, which has the same home directory");
+            eprintln!(
+                "note: this starts a new lab, separate from the lab on {host}, which has the same home directory"
+            );
         }
         Ok(())
     }
@@ -378,7 +380,9 @@ impl MachineChange {
             eprintln!("warning: no local disk was found, so caches and jobs are on the network; --data-dir moves them");
         }
         match super::health::sandbox() {
-            _ if in_allocations.is_some() => text += "guests     each allocation tests its sandbox when it starts\n",
+            _ if in_allocations.is_some() => {
+                text += "guests     each Slurm allocation tests its sandbox when it starts\n"
+            }
             sandbox @ SandboxSupport::WithoutNamespaces(_) => {
                 eprintln!("note: {sandbox}. To change that, {NAMESPACES_HINT}");
                 text += "guests     this machine can run neighbours' commands in a sandbox, without namespaces\n";

@@ -112,7 +112,9 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
         }),
     );
     let how = match Path::new("/var/lib/mutirao-worker").exists() {
-        true => "; for the service, put `sudo -u mutirao-worker env HOME=/var/lib/mutirao-worker/home` before it",
+        true => {
+            "; for the service, put `sudo -u mutirao-worker env HOME=/var/lib/mutirao-worker/home` before the command"
+        }
         false => "",
     };
     let note = |(process, is_own): &(u32, bool)| match is_own {
@@ -120,8 +122,8 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
             "error: the worker with process id {process} did not respond; it is stuck, or runs an earlier release\n"
         ),
         false => format!(
-            "note: nothing has changed for the worker with process id {process}, which has another user or home; repeat \
-             this command as that user{how}\n"
+            "note: nothing has changed for the worker with process id {process}, which has another user or home \
+             directory; repeat this command as that user{how}\n"
         ),
     };
     let has_failed =

@@ -47,7 +47,7 @@ pub(crate) enum ControlCommand {
         #[command(flatten)]
         args: ControlArgs,
 
-        /// Wait until its machine can be switched off; with a value, at most this long
+        /// Wait until the machine can be switched off; with a value, at most this long
         #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true,
               default_missing_value = WaitLimit::FOR_EVER)]
         wait: Option<WaitLimit>,

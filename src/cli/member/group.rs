@@ -73,7 +73,7 @@ pub(crate) enum GroupCommand {
     },
     /// Last resort: continue with one master after losing quorum for good
     Recover {
-        /// Id of the old group, which `mutirao member recover` prints without this option
+        /// Id of the group to recover; run without this option to see it
         #[arg(long, value_name = "GROUP_ID", value_parser = parse_group_id)]
         confirm: Option<GroupId>,
 

@@ -86,7 +86,7 @@ pub(crate) fn legend(view: &ConsoleView, shown: &[String]) -> Vec<String> {
         ("  HOT", format!("HOT: CPU load is above {threshold} %{result}")),
         ("  SCORE", "SCORE: from CPU and round trip (RTT); the lowest gets redirected clients".to_owned()),
         ("  LEARNT", "LEARNT: whether a peer was named with --peer, or found by its heartbeat".to_owned()),
-        ("no majority", "no majority: elections, locks and settings wait for more than half of the voters".to_owned()),
+        ("no majority", "no majority: elections, locks and settings need over half of the voting masters".to_owned()),
         (" leads", "leads: this master was elected to manage locks and settings".to_owned()),
     ];
     let is_shown = |word: &str| shown.iter().any(|line| line.contains(word));

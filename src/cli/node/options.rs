@@ -94,8 +94,8 @@ impl NodeOptions {
         check(timeout <= MAX_TIMEOUT, || format!("--timeout {}: expected at most 24 h", DurationArg(timeout)))?;
         check(interval < timeout, || {
             format!(
-                "--interval {} is not below --timeout {}; expected a shorter one, such as a third of it, so that a peer \
-                 can answer in time",
+                "--interval {} is not below --timeout {}; expected a shorter interval, such as a third of the \
+                 timeout, so that a peer can answer in time",
                 DurationArg(interval),
                 DurationArg(timeout)
             )
@@ -167,7 +167,7 @@ impl NodeOptions {
             "--supervisor-name needs --supervisor".to_owned()
         })?;
         if let Some(path) = &args.supervisor_ca {
-            let needs = "is only for a supervisor over TLS; expected also --supervisor tls://HOST:PORT";
+            let needs = "is only for a supervisor over TLS; expected --supervisor tls://HOST:PORT";
             let tls = args.supervisor.as_ref().is_some_and(|supervisor| supervisor.tls);
             check(tls, || format!("--supervisor-ca {} {needs}", path.display()))?;
         }
@@ -462,7 +462,7 @@ mod tests {
             ("--retry-pause 6m", "--retry-pause is 360s; expected 0 to 5 min"),
             ("--keep-for 0", "--keep-for is 0ns; expected 1 s to 365 days"),
             ("--supervisor a:8000 --supervisor-ca f", "--supervisor-ca f is only for a supervisor over TLS"),
-            ("--supervisor-ca f", "expected also --supervisor tls://HOST:PORT"),
+            ("--supervisor-ca f", "expected --supervisor tls://HOST:PORT"),
             ("--host 0.0.0.0 --insecure --allow-exec", "anybody who reaches this address could run any command"),
             ("--host 0.0.0.0", "add --insecure"),
             ("--host 192.168.1.7 --insecure=false", "add --insecure"),

@@ -54,8 +54,8 @@ pub(super) fn start(setup: &Setup, bound: SocketAddr, identity: &Identity, is_fi
         if !is_first_sprint {
             let risk = if protection.is_empty() { "" } else { ", if you trust everybody on this network" };
             return log::warn!(
-                "the peer at {first} cannot connect to this node, which listens only on {bound}. Start it like \
-                 this{risk}: {command}"
+                "the peer at {first} cannot connect to this node, which listens only on {bound}. Start this \
+                 node like this{risk}: {command}"
             );
         }
         log::info!(

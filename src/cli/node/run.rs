@@ -247,7 +247,7 @@ fn warn_of_unused(dir: &StateDir) {
     let others = newest_first(dir.unused());
     let Some(newest) = others.first() else { return };
     let what = match dir.age() {
-        Some(_) => "there is other, unused state for the same port or name",
+        Some(_) => "another directory has unused state for the same port or name",
         None => {
             "nothing is stored for this port yet, so this node starts with empty state; found state for other ports"
         }

@@ -228,7 +228,7 @@ After Ctrl-C or SIGTERM the worker finishes its running jobs, within --grace; a
 second signal kills them. `node member drain` only pauses it.
 
 State: a worker finds its id again by its --name. Without a name, it takes the
-first number that no other worker without a name is using.";
+first number that no other unnamed worker is using.";
 
 impl AsMut<SharedArgs> for WorkerArgs {
     fn as_mut(&mut self) -> &mut SharedArgs {
@@ -261,7 +261,7 @@ impl WorkerArgs {
         for master in &masters {
             check(master.workers.is_none(), || {
                 format!(
-                    "--master {}: workers=PORT is only for --peer; expected the port for workers as PORT",
+                    "--master {}: workers=PORT is only for --peer; expected the master's worker port in HOST:PORT",
                     master.address
                 )
             })?;
@@ -279,7 +279,9 @@ impl WorkerArgs {
         let searches = worker.masters.is_empty();
         let discovery = self.discovery.map_or(Some(DISCOVERY_PORT), |discovery| discovery.0).filter(|_| searches);
         check(!searches || discovery.is_some(), || {
-            "--discovery=false without --master: the worker could not find a master; change one of them".to_owned()
+            "--discovery=false without --master: the worker has no way to find a master; add --master or enable \
+             discovery"
+                .to_owned()
         })?;
         let uses_defaults = searches && self.discovery.is_none();
         let exec_from_anybody = self.allow_exec_from_anybody == Some(true);
@@ -479,7 +481,7 @@ mod tests {
             ("--has memory=16", "a number without a unit counts bytes"),
             ("--end-when-idle 0", "--end-when-idle: expected a time above 0"),
             ("--grace 366d", "--grace is 31622400s; expected 0 to 365 days"),
-            ("--discovery=false", "could not find a master"),
+            ("--discovery=false", "no way to find a master"),
             ("--master a:1,dialect=seed --master a:1,dialect=native", "--master a:1: given twice"),
             ("--master a:1,workers=2", "--master a:1: workers=PORT is only for --peer"),
             ("--host 0.0.0.0", "add --insecure"),

@@ -39,11 +39,11 @@ pub(crate) enum BackendCommand {
         #[command(flatten)]
         backend: BackendArgs,
 
-        /// Its share of the requests, relative to the others [default: 1, or its current weight]
+        /// The backend's relative share of the requests [default: 1, or its current weight]
         #[arg(long, value_name = "N")]
         weight: Option<u32>,
 
-        /// The route to add it to, if the proxy has several
+        /// Route for the backend, if the proxy has several
         #[arg(long, value_name = "NAME")]
         route: Option<String>,
     },
@@ -159,7 +159,7 @@ fn drain(args: &BackendArgs, timeout: Option<DurationArg>) -> BackendCommandResu
         answer["backend"] = status["node_stats"][&url].clone();
     }
     let what = if answer["backend"].is_null() { "removed" } else { "added again" };
-    Err(format!("{url} was {what} meanwhile; it may still have requests").into())
+    Err(format!("{url} was {what} during the drain; it may still have requests").into())
 }
 
 /// Describes a backend's open connections. `None` if it is idle.

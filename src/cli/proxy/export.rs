@@ -144,7 +144,7 @@ impl Exporter<'_> {
             eprintln!("wrote {shown}; servers of {}: {}", self.args.service, self.sockets.values().flatten().count());
         }
         if let Some(command) = self.args.reload.as_deref().filter(|_| reload_due.exists()) {
-            reload(command).map_err(|error| format!("{shown} is written, but the reload command failed: {error}"))?;
+            reload(command).map_err(|error| format!("{shown} was written, but the reload command failed: {error}"))?;
             fs::remove_file(&reload_due).map_err(|error| format!("cannot remove {}: {error}", reload_due.display()))?;
             eprintln!("reloaded");
         }

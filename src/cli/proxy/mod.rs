@@ -62,7 +62,7 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', default_value = crate::cli::node_args::DEFAULT_NODE, value_parser = Address::parse_user_input)]
     registry: Vec<Address>,
 
-    /// Number of event loops [default: one for each core, at most 8]
+    /// Threads that forward requests [default: one for each core, at most 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
 
@@ -70,7 +70,7 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "SECONDS", default_value = "10")]
     grace: DurationArg,
 
-    /// Where the key of sticky cookies is kept without --secret-file [default: as for a master]
+    /// Directory for the sticky cookie key; unused with --secret-file [default: as for a master]
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
     data_dir: Option<PathBuf>,
 

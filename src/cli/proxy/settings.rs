@@ -84,7 +84,7 @@ pub(super) struct RouteArgs {
     #[arg(long, value_name = "N")]
     health_fall: Option<NonZeroU32>,
 
-    /// Time in which a new or recovered backend reaches its full share [default: 5]
+    /// Time to ramp a new or recovered backend up to full traffic [default: 5]
     #[arg(long, value_name = "SECONDS")]
     slow_start: Option<DurationArg>,
 }
@@ -108,7 +108,7 @@ pub(super) struct ForwardingArgs {
     #[arg(long, value_name = "SECONDS")]
     idle_timeout: Option<DurationArg>,
 
-    /// Other backends to try after a failure, where that is safe [default: 2]
+    /// Other backends to try if a failed request is safe to retry [default: 2]
     #[arg(long, value_name = "N")]
     retries: Option<u8>,
 

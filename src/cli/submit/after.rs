@@ -48,7 +48,9 @@ fn counts_at(connection: &mut Connection, name: &ServiceName) -> Result<Dependen
 /// several masters.
 pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, String> {
     if names.len() > MAX_AFTER {
-        return Err(format!("--after is given more than {MAX_AFTER} times; put the jobs into a batch, and name that"));
+        return Err(format!(
+            "--after is given more than {MAX_AFTER} times; put the jobs into a batch, and pass the batch to --after"
+        ));
     }
     let connection = to.join().map_err(|error| error.to_string())?;
     // Get each batch's total size before the per-master counts, because the batch may grow in between.
@@ -94,6 +96,6 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
     }
     masters.retain(|(_, shares)| shares.iter().zip(&sizes).all(|(share, size)| share.jobs >= *size));
     let home = masters.into_iter().min_by_key(|(_, shares)| shares.iter().map(|share| share.delayed).sum::<u64>());
-    let apart = "the jobs that --after names are at several masters, and a job can wait only at one";
+    let apart = "the --after jobs are at several masters, but must all be at the same one";
     home.map(|(master, _)| master).ok_or_else(|| format!("{apart}; submit them all with the same --to"))
 }

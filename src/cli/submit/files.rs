@@ -265,7 +265,7 @@ impl OutputSaver<'_> {
                 .check()
                 .and_then(|()| outputs.save_all(dir, &TreePath::default(), &[], &self.saved.for_job(&job.job_id)))?,
             Err(error) => {
-                eprintln!("note: nothing is saved: {error}; add --files to save the current files of a running job")
+                eprintln!("note: nothing was saved: {error}; add --files to save the current files of a running job")
             }
         }
         Ok(())
@@ -316,7 +316,7 @@ impl OutputSaver<'_> {
         let at_top = Vec::from_iter(own.iter().filter(|(name, _)| name.depth() == 1));
         let hint = own
             .first()
-            .map(|(name, _)| format!("; it has written {name:?}, which --output-dir saves"))
+            .map(|(name, _)| format!("; the job wrote {name:?}, which --output-dir saves"))
             .unwrap_or_default();
         let path = match missing[..] {
             [] => return saved.map(|()| false),

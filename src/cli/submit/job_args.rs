@@ -103,7 +103,7 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
     conda: Option<PathBuf>,
 
-    /// Solve the conda environment again; applies even if its file is unchanged
+    /// Solve the conda environment again, even if its file is unchanged
     #[arg(long, requires = "conda")]
     solve_again: bool,
 

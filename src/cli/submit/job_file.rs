@@ -327,7 +327,9 @@ impl FileJobSource<'_> {
         let printed = if is_reserved { writeln!(io::stderr(), "{sum}") } else { writeln!(io::stdout(), "{sum}") };
         outcome.map_err(|error| watch.failure(error))?;
         if let (missing @ 1.., Some(error)) = (self.stats.total - submitter.added, self.rejected) {
-            return Err(watch.failure(format!("{missing} jobs are too long with --input: {error}")));
+            return Err(watch.failure(format!(
+                "{missing} jobs were not submitted, because they are too long with --input: {error}"
+            )));
         }
         let (code, have_ended) = results.map_or((exit::OK, true), report_results);
         if submitter.exchange.jobs.gave_up {

@@ -55,8 +55,8 @@ pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
         let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_fallback();
         if is_absent && crate::cli::lab::login_node::is_login_node() {
             let detail = format!(
-                "the lab of this login node is down; type `{PROGRAM} up`, or set MUTIRAO_IGNORE_SLURM=1 to compute \
-                 here"
+                "the lab of this login node is down; type `{PROGRAM} up`, or set MUTIRAO_IGNORE_SLURM=1 to run jobs \
+                 on the login node itself"
             );
             println!("{}", json!({"EVENT": "FAILED", "DETAIL": detail}));
             return Ok(exit::FAILURE);

@@ -29,10 +29,10 @@ pub(crate) struct LoadArgs {
     /// Requests per second [default: as fast as the answers come]
     #[arg(long, value_name = "N", value_parser = parse_rate)]
     rate: Option<f64>,
-    /// Connections [default: 100; in thread mode one per thread]
+    /// Open connections [default: 100; thread mode: 1/thread]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     concurrent: Option<u16>,
-    /// Threads [default: 1; in thread mode 10]
+    /// Number of threads that send requests [default: 1; in thread mode 10]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=4096))]
     workers: Option<u16>,
     /// Requests in flight on each connection
@@ -47,7 +47,7 @@ pub(crate) struct LoadArgs {
     /// Redirects to follow per request; 0 only counts them
     #[arg(long, value_name = "N", default_value = "5")]
     redirects: u8,
-    /// The line to send [default: a heartbeat]
+    /// Request to send [default: a heartbeat]
     #[arg(long, value_name = "LINE")]
     send: Option<String>,
     /// HTTP method [default: GET, or POST with a body]

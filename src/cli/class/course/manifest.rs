@@ -34,7 +34,7 @@ pub(crate) enum ManifestCommand {
     Import {
         #[command(flatten)]
         check: ManifestCheckArgs,
-        /// Import them despite problems, if their entries can be read
+        /// Import readable manifests even if they have problems
         #[arg(long)]
         force: bool,
     },

@@ -31,7 +31,10 @@ pub(super) struct GossipArgs {
 /// Runs the gossip experiments. `seeds` is the number of repetitions of the short ones.
 pub(super) fn run(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> u8 {
     if args.partition.0 < Duration::from_secs(60) {
-        return exit::error(exit::USAGE, "--partition is too short to be noticed; expected at least 60 seconds");
+        return exit::error(
+            exit::USAGE,
+            "--partition is too short for the nodes to detect; expected at least 60 seconds",
+        );
     }
     report(args, plot, seed, seeds).map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
 }

@@ -29,7 +29,7 @@ pub(super) fn run(args: &LendingArgs, plot: Option<&Path>, seed: u64) -> u8 {
 }
 
 fn report(max_masters: usize, plot: Option<&Path>, seed: u64) -> Result<(), String> {
-    println!("seed {seed}; messages are those between masters about slots and loans, without heartbeats and gossip");
+    println!("seed {seed}; only messages between masters about slots and loans are counted, not heartbeats or gossip");
     println!("                                         time / that of an ideal pool");
     println!("masters   slots  workload        jobs    last result   mean of a job   messages per job");
     let mut rows = Vec::new();
