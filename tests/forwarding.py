@@ -103,7 +103,7 @@ def a_corrupt_cache_reaches_no_job(new):
     for option in "--input", "--dataset":
         lab.copies_sent(option)
     logs = "".join(log.read_text() for worker in lab.workers for log in worker.home.glob("**/log"))
-    assert "has arrived damaged" in logs or holder.traffic()[0] < SIZE
+    assert "arrived damaged" in logs or holder.traffic()[0] < SIZE
 
 
 def an_old_worker_fetches_from_the_master_beside_the_chain(new, old):

@@ -46,7 +46,7 @@ impl CapturedStream {
         match self.write(&workspace, more) {
             Ok(()) => self.workspace = Some(workspace),
             Err(error) => {
-                log::warn!("cannot keep the {} of a command: {error}", self.stream.as_str());
+                log::warn!("cannot save the {} of a command: {error}", self.stream.as_str());
                 self.file = None;
                 self.spill_error = Some(error);
                 // Delete the partial file, so that it is not mistaken for the complete output.

@@ -188,7 +188,7 @@ impl Config {
             is_worker == self.worker.is_some(),
             "role",
             role,
-            "worker if worker settings are given, and master otherwise",
+            "the role `worker` if worker settings are given, and `master` otherwise",
         )?;
         if let Some(supervisor) = &self.supervisor {
             let expected = "no supervisor on a worker, because its master reports for it";

@@ -218,10 +218,10 @@ impl StoredGroup {
             GroupWrite::Begin(stored) => *self = *stored,
             GroupWrite::Vote { term, vote, commit } => {
                 if term < self.term {
-                    return Err("the election term is lower than the stored one");
+                    return Err("the cluster state goes back to an earlier leader election");
                 }
                 if term == self.term && self.vote.is_some() && vote != self.vote {
-                    return Err("the vote changed within one election term");
+                    return Err("this master's vote changed within one leader election");
                 }
                 self.term = term;
                 self.vote = vote;
@@ -230,14 +230,14 @@ impl StoredGroup {
             GroupWrite::Append(entries) => {
                 let Some(first) = entries.first().map(|entry| entry.index) else { return Ok(()) };
                 if entries.iter().zip(first..).any(|(entry, index)| entry.index != index) {
-                    return Err("there is a gap between the log entries");
+                    return Err("there is a gap between the updates to the cluster state");
                 }
                 let begin = self.snapshot_index();
                 if first <= begin {
-                    return Err("the log entries are older than the snapshot");
+                    return Err("the updates are older than the saved cluster state");
                 }
                 if first > self.last() + 1 {
-                    return Err("there is a gap before the new log entries");
+                    return Err("there is a gap between the saved cluster state and the new updates");
                 }
                 self.entries.truncate((first - begin - 1) as usize);
                 self.entries.extend(entries);
@@ -245,7 +245,7 @@ impl StoredGroup {
             GroupWrite::Snapshot { head, text } => {
                 let begin = self.snapshot.as_ref().map_or((0, 0), |(head, _)| (head.index, head.term));
                 if head.index < begin.0 || head.index == 0 {
-                    return Err("the snapshot is older than the stored one");
+                    return Err("the new copy of the cluster state is older than the saved one");
                 }
                 // Keep later entries only if the log matches the snapshot's index and term.
                 let known = self.entries.iter().find(|entry| entry.index == head.index).map(|entry| entry.term);
@@ -351,9 +351,15 @@ mod tests {
         group.apply(append(&[(2, 2)])).unwrap();
         assert_eq!(terms(&group), [(1, 1), (2, 2)]);
         let before = group.clone();
-        assert_eq!(group.apply(append(&[(4, 2)])), Err("there is a gap before the new log entries"));
-        assert_eq!(group.apply(append(&[(3, 2), (5, 2)])), Err("there is a gap between the log entries"));
-        assert_eq!(group.apply(append(&[(0, 2)])), Err("the log entries are older than the snapshot"));
+        assert_eq!(
+            group.apply(append(&[(4, 2)])),
+            Err("there is a gap between the saved cluster state and the new updates")
+        );
+        assert_eq!(
+            group.apply(append(&[(3, 2), (5, 2)])),
+            Err("there is a gap between the updates to the cluster state")
+        );
+        assert_eq!(group.apply(append(&[(0, 2)])), Err("the updates are older than the saved cluster state"));
         group.apply(append(&[])).unwrap();
         assert_eq!(group, before);
     }
@@ -367,13 +373,16 @@ mod tests {
             group.apply(snapshot(index, term)).unwrap();
             assert_eq!((terms(&group), group.commit, group.snapshot_index()), (kept, index, index));
             group.apply(snapshot(index, term)).unwrap();
-            assert_eq!(group.apply(snapshot(index - 1, term)), Err("the snapshot is older than the stored one"));
-            assert_eq!(group.apply(append(&[(index, 9)])), Err("the log entries are older than the snapshot"));
+            assert_eq!(
+                group.apply(snapshot(index - 1, term)),
+                Err("the new copy of the cluster state is older than the saved one")
+            );
+            assert_eq!(group.apply(append(&[(index, 9)])), Err("the updates are older than the saved cluster state"));
             let next = group.last() + 1;
             group.apply(append(&[(next, 9)])).unwrap();
             assert_eq!(group.last(), next);
         }
-        assert_eq!(group().apply(snapshot(0, 0)), Err("the snapshot is older than the stored one"));
+        assert_eq!(group().apply(snapshot(0, 0)), Err("the new copy of the cluster state is older than the saved one"));
     }
 
     #[test]
@@ -383,9 +392,9 @@ mod tests {
         group.apply(vote(3, Some(2), 0)).unwrap();
         group.apply(vote(3, Some(2), 7)).unwrap();
         let before = group.clone();
-        assert_eq!(group.apply(vote(3, Some(1), 7)), Err("the vote changed within one election term"));
-        assert_eq!(group.apply(vote(3, None, 7)), Err("the vote changed within one election term"));
-        assert_eq!(group.apply(vote(2, Some(2), 7)), Err("the election term is lower than the stored one"));
+        assert_eq!(group.apply(vote(3, Some(1), 7)), Err("this master's vote changed within one leader election"));
+        assert_eq!(group.apply(vote(3, None, 7)), Err("this master's vote changed within one leader election"));
+        assert_eq!(group.apply(vote(2, Some(2), 7)), Err("the cluster state goes back to an earlier leader election"));
         assert_eq!(group, before);
         group.apply(vote(4, Some(1), 6)).unwrap();
         assert_eq!((group.term, group.vote, group.commit), (4, Some(RaftId(1)), 6));

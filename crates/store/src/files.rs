@@ -156,7 +156,7 @@ impl FileStore {
                 if self.set_dir(&set) != dir {
                     return Err(io::Error::new(
                         ErrorKind::InvalidData,
-                        "the directory contains a file from another file set",
+                        "an upload's directory contains a file that belongs to another upload",
                     ));
                 }
                 found.push((SetDirEntry { set, folder, name, ..entry }, content.len));

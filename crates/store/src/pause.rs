@@ -56,7 +56,7 @@ impl PauseDir {
     /// The latest request, if there is one. A damaged request counts as a pause, which is the safer mistake.
     pub fn read(&self) -> io::Result<Option<PauseRequest>> {
         let damaged = |_| PauseRequest {
-            reason: format!("{PAUSE} is damaged, see `mutirao loan resume`"),
+            reason: format!("{PAUSE} is damaged; reset it with `mutirao loan resume`"),
             ..PauseRequest::default()
         };
         Ok(if_found(fs::read(self.0.join(PAUSE)))?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_else(damaged)))

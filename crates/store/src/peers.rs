@@ -40,7 +40,10 @@ impl PeersStore {
     /// Opens the store and loads its peers. An unreadable file is deleted with a warning.
     pub fn open(dir: &DataDir) -> (PeersStore, Vec<(Address, ExpectedMaster)>) {
         let stored = load(dir).unwrap_or_else(|error| {
-            log::warn!("{}: {error}; it is deleted, and each --peer counts as new", dir.join(FILE).display());
+            log::warn!(
+                "{}: {error}; deleting the file and forgetting which master was at each --peer",
+                dir.join(FILE).display()
+            );
             // If this fails, the next save replaces the file.
             let _: io::Result<()> = std::fs::remove_file(dir.join(FILE));
             Vec::new()

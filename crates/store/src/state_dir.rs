@@ -224,7 +224,10 @@ impl StateDir {
     /// Renames the directory to the name that release 0.1 looks for. If that fails, the old name stays in use.
     fn renamed(mut self, name: PathBuf) -> StateDir {
         if let Err(error) = self.move_to(name) {
-            log::debug!("state: cannot rename {}: {error}; using it as it is", self.path.display());
+            log::debug!(
+                "state: cannot rename {}: {error}; using the directory under its old name",
+                self.path.display()
+            );
         }
         self
     }

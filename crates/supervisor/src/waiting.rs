@@ -100,7 +100,7 @@ pub(crate) fn upgrade_blocker(home: &LabHome, machine: &MachineConfig) -> Option
         return if answers.iter().all(Option::is_none) { read_reason(home, machine, MemberRole::Worker) } else { None };
     };
     Some(format!(
-        "The new program and all new options wait until the worker of the earlier release is idle. It runs {jobs}, and \
+        "The upgrade and new options take effect once the worker of the earlier release is idle. It runs {jobs}, and \
          takes new ones unless you drain it."
     ))
 }

@@ -52,7 +52,7 @@ impl Transfers<'_> {
         rights.require_method(service.as_str(), method.as_str()).map_err(to_io_error)?;
         // Check ownership, because the caller learns the new set's name, and can read all of the job's inputs with it.
         if !rights.has_all_methods() && view.owner_of(&named) != rights.owner() {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "only its owner may change the inputs of a job"));
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "only a job's owner may change its inputs"));
         }
         let options = view.job_options(&job);
         let old_set = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
@@ -113,7 +113,8 @@ fn replace(tree: &mut Tree, newer: &Tree, paths: &[String], keeps_paths: bool) -
     let mut targets = Vec::new();
     for path in paths {
         let found = listing::unescape(path).and_then(|name| Some((newer.get(&name)?, name)));
-        let (node, name) = found.ok_or_else(|| refused("PATHS must name files of the file set in FROM"))?;
+        let (node, name) =
+            found.ok_or_else(|| refused("PATHS must list only files from the upload that FROM names"))?;
         let target = if keeps_paths { name.clone() } else { target_path(&name, tree) };
         placed.insert(target.clone(), node.clone())?;
         for (below, node) in newer.descendants(&name) {

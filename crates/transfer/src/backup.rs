@@ -48,7 +48,7 @@ impl BackupSource {
         snapshot
             .write(&mut to)
             .inspect_err(|error| log::warn!(target: crate::LOG, "a backup was interrupted: {error}"))?;
-        log::info!(target: crate::LOG, "a backup of this master was sent");
+        log::info!(target: crate::LOG, "a backup of this master was sent to a client");
         Ok(None)
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn serve_space_requests(state: PathBuf, shared: Weak<SharedFiles>) {
         }
     };
     if let Err(error) = thread::Builder::new().name("caches".into()).spawn(serve) {
-        log::warn!(target: crate::LOG, "this worker cannot free disk space for its master: {error}");
+        log::warn!(target: crate::LOG, "cannot start the thread that frees this worker's cache: {error}");
     }
 }
 

@@ -74,7 +74,7 @@ impl Transfers<'_> {
         lender: Option<String>,
         request: &LinkRequest,
     ) -> io::Result<TransferGrant> {
-        let unwanted = || forbidden("the job was not cancelled during this attempt");
+        let unwanted = || forbidden("partial outputs are refused: the job was not cancelled during this attempt");
         let now = self.now;
         let view = self.host.view();
         let attempt = attempt_of(folder).ok_or_else(unwanted)?;

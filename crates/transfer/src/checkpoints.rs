@@ -124,7 +124,10 @@ impl Transfers<'_> {
     ) -> io::Result<TransferGrant> {
         let job = &attempt.job_id;
         if self.status_with_checkpoint(job).is_none() {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "the job does not need a checkpoint"));
+            return Err(io::Error::new(
+                ErrorKind::PermissionDenied,
+                "the job has finished or does not use --checkpoint",
+            ));
         }
         let running = self.host.view().running_attempt(job).map(|(running, _)| running);
         if running.is_some_and(|running| running < attempt.attempt) {
@@ -146,7 +149,7 @@ impl Transfers<'_> {
             (Some(number), [Folder { roots, .. }]) if roots.len() == 1 => {
                 vec![Folder { set, folder: folder_of(job, attempt.attempt, number), roots: roots.clone() }]
             }
-            _ => return Err(refused("expected CHECKPOINT with one of FOLDERS and one of ROOTS, or neither")),
+            _ => return Err(refused("a CHECKPOINT request needs one item each in FOLDERS and ROOTS, or none")),
         };
         Ok(TransferGrant::Write(WriteGrant { scope, folders, hold: None, attempt: Some(attempt), is_newest }))
     }

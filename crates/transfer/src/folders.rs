@@ -305,7 +305,7 @@ impl SharedFiles {
                 && self.is_lost(location)?
             {
                 let job = &header.job_id;
-                return Err(refused(format!("the master lost outputs of dependency {job}; run that job again")));
+                return Err(refused(format!("the master lost outputs of the --after job {job}; run that job again")));
             }
             let outputs = location.map(|location| self.outputs(&location, &mut writer, keepalive)).transpose()?;
             layout.add(&header, &outputs.unwrap_or_default())?;
@@ -333,7 +333,7 @@ pub(crate) fn check_inputs(listing: &FolderListing) -> io::Result<()> {
         return Err(refused(format!("the upload of `{name}` was not complete when the job began")));
     }
     if listing.files.is_empty() {
-        return Err(refused("the master has no files in the set that FILES names; upload them before the job"));
+        return Err(refused("the master has no files under the name given in FILES; upload them before the job"));
     }
     Ok(())
 }

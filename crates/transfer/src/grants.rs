@@ -77,7 +77,7 @@ pub(crate) fn forbidden(detail: &str) -> io::Error {
 }
 
 fn only_for_workers() -> io::Error {
-    forbidden("only the workers of this master forward files to each other")
+    forbidden("only the workers of this master may forward files to each other")
 }
 
 pub(crate) fn to_io_error(error: ErrorAnswer) -> io::Error {
@@ -188,10 +188,10 @@ impl Transfers<'_> {
         let name =
             ServiceName::new(set).filter(|_| !set.starts_with(APP_SET_PREFIX) && (is_replica || !is_optional(set)));
         let name =
-            name.ok_or_else(|| refused("expected a SET of 1 to 64 letters, digits, _ and -, without _ first"))?;
+            name.ok_or_else(|| refused("expected a SET of 1 to 64 letters, digits, _ and -, not starting with _"))?;
         match rights.user() {
             _ if is_replica && (rights.has_all_methods() || has_ticket(set)) => Ok(name),
-            _ if is_replica => return Err(forbidden("only masters may name a FOLDER")),
+            _ if is_replica => return Err(forbidden("only masters may set FOLDER in a file transfer request")),
             Some(user) => user.stored_set(set),
             None => rights.require(Permission::Submit).map(|()| name),
         }
@@ -238,7 +238,7 @@ impl Transfers<'_> {
         if is_speculative {
             job.worker = Some(self.host.view().speculating_worker(&attempt).ok_or_else(ended)?.clone());
             if request.saving.is_some() {
-                return Err(forbidden("the second copy of a slow job cannot save checkpoints"));
+                return Err(forbidden("only the original run of a slow job may save checkpoints, not its second copy"));
             }
             if request.action == LinkAction::Put {
                 // Use the folder that clients read if the speculative attempt wins. A guest's folder is named after

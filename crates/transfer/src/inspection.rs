@@ -122,7 +122,7 @@ impl Transfers<'_> {
                 secret.ticket_allows(ticket, OBJECTS, "*", false, wall_clock().as_secs())
             });
             if !is_master && !rights.has_all_methods() {
-                return Err(forbidden("only masters may name a BORROWER"));
+                return Err(forbidden("only masters may set BORROWER in a request to view a job's files"));
             }
             return Ok(self.route_to_worker(request.peek.clone()));
         }
@@ -139,7 +139,7 @@ impl Transfers<'_> {
         };
         let member = view.masters(self.now).into_iter().find(|it| it.server_id.as_ref() == Some(lender));
         let at_neighbour =
-            || io::Error::other("the job runs at a neighbour; its files arrive when it ends or is cancelled");
+            || io::Error::other("the job runs on a neighbour's worker; its files arrive when it ends or is cancelled");
         let address = member.ok_or_else(at_neighbour)?.address;
         peek.borrower = Some(view.identity().server_id.to_string());
         let request = LinkRequest { peek, ticket: self.ticket(OBJECTS, "*", Duration::ZERO), ..LinkRequest::default() };

@@ -335,7 +335,7 @@ fn begin_upload<'a>(
     if folder == INPUTS && shared.store.roots(set, folder)?.is_some() {
         return Err(io::Error::new(
             ErrorKind::AlreadyExists,
-            "this file set was uploaded as a whole, and cannot be changed",
+            "these files were uploaded as a whole, and cannot be changed individually",
         ));
     }
     let write = || shared.sets.write(set, folder, name, from, total);
@@ -379,7 +379,7 @@ fn resolve_range(range: (Option<u64>, Option<u64>), size: u64) -> (Response, u64
         (Some(first), last) => (first, last.map_or(size, |last| last.saturating_add(1).min(size))),
     };
     if from >= end {
-        let response = Response::refusal(416, format!("the file has {size} bytes"));
+        let response = Response::refusal(416, format!("invalid byte range: the file has {size} bytes"));
         return (response.with_header("Content-Range", &format!("bytes */{size}")), 0, 0);
     }
     let range = format!("bytes {from}-{}/{size}", end - 1);
@@ -412,7 +412,9 @@ fn receive(mut upload: FileUpload<'_>, body: Length, from: impl Read) -> io::Res
 
 fn refusal(name: &str, error: &io::Error) -> Response {
     match error.kind() {
-        ErrorKind::NotFound => Response::error(ErrorCode::NotFound, format!("there is no complete file `{name}`")),
+        ErrorKind::NotFound => {
+            Response::error(ErrorCode::NotFound, format!("the file `{name}` is missing or not fully uploaded"))
+        }
         ErrorKind::FileTooLarge => Response::refusal(413, error.to_string()),
         ErrorKind::AlreadyExists => Response::error(ErrorCode::WrongState, error.to_string()),
         ErrorKind::InvalidInput => Response::refusal(416, error.to_string()),

@@ -47,7 +47,8 @@ pub fn load_key(dir: Option<&DataDir>) -> Option<Secret> {
 pub(crate) fn new_key(dir: Option<&DataDir>) -> Secret {
     let key = nonce() + &nonce();
     if let Some(Err(error)) = dir.map(|dir| transfer_key::save(dir, &key)) {
-        log::warn!(target: crate::LOG, "jobs with files that run during a restart will start again: {error}");
+        log::warn!(target: crate::LOG, "cannot save the file transfer key, so a restart reruns \
+            running jobs that have files: {error}");
     }
     Secret::new(key).expect("it is long enough")
 }

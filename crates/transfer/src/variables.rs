@@ -45,7 +45,10 @@ impl SharedFiles {
     pub(crate) fn store_variables(&self, set: &str, request: &LinkRequest) -> io::Result<LinkAnswer> {
         let text = serde_json::to_vec(&request.variables.as_ref().map(|(_, variables)| variables))?;
         if text.len() > MAX_VARIABLES_BYTES {
-            return Err(io::Error::new(ErrorKind::FileTooLarge, "the variables have more than 3 MiB in Base64"));
+            return Err(io::Error::new(
+                ErrorKind::FileTooLarge,
+                "the --inherit-env variables take more than 3 MiB in Base64",
+            ));
         }
         if self.sets.read(set, VARIABLES_FILE, VARIABLES_FILE).is_err() {
             let mut file = self.sets.write(set, VARIABLES_FILE, VARIABLES_FILE, 0, Some(text.len() as u64))?;

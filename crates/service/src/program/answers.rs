@@ -157,9 +157,9 @@ fn classify_object(fields: &SortedMap<String, &RawValue>, text: &str) -> ParsedO
     let id = match id {
         Some((_, Some(id))) => id,
         Some((id, None)) => {
-            return unreadable(&format!("its `ID` is {}; expected that of the request", log_excerpt(id, 40)));
+            return unreadable(&format!("its `ID` is {}; expected the request's `ID`", log_excerpt(id, 40)));
         }
-        None => return unreadable("it has no `ID`; expected that of the request"),
+        None => return unreadable("it has no `ID`; expected the request's `ID`"),
     };
     let json = |text: &str| if text.contains('\n') { Json::compact(text) } else { Json::trusted(text) };
     let outcome = match (field("ERROR").filter(|error| *error != "null"), field("RESULT")) {

@@ -56,7 +56,12 @@ pub(super) fn read(text: &str) -> Result<RequestedCall, String> {
         timeout_ms: Option<u64>,
     }
     let line: RawCallLine = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let request = line.id.get().trim_matches('"').parse().map_err(|_| "the call's `ID` matches no request")?;
+    let request = line
+        .id
+        .get()
+        .trim_matches('"')
+        .parse()
+        .map_err(|_| "the call's `ID` matches no request sent to the program")?;
     let params = line.params.map_or_else(Json::null, |params| Json::compact(params.get()));
     Ok(RequestedCall { request, method: line.call, params, timeout: line.timeout_ms.map(Duration::from_millis) })
 }

@@ -140,7 +140,7 @@ impl ManifestDirectory {
     pub(super) fn rescan(&mut self) -> Option<ManifestChanges> {
         let changes = self.scan();
         if let (Err(error), false) = (&changes, self.is_unreadable) {
-            log::warn!("{}: {error}; its services stay as they are", self.path.display());
+            log::warn!("{}: {error}; the services already loaded stay as they are", self.path.display());
         }
         self.is_unreadable = changes.is_err();
         changes.ok()

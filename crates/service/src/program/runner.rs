@@ -574,7 +574,7 @@ impl ProgramRunner {
             RunStopReason::TimedOut => "another request timed out",
             RunStopReason::Stopped => "its request was stopped",
         };
-        self.terminate(format!("the program was ended: {reason}"), self.restart_timing(), now);
+        self.terminate(format!("the program was terminated because {reason}"), self.restart_timing(), now);
         if let (ProgramPhase::Stopping { kill_at: at, .. }, Some(force)) = (&mut self.phase, running.kill_at()) {
             *at = force.min(*at);
         }
@@ -721,7 +721,8 @@ impl ProgramRunner {
 
     /// Processes a line that was too long.
     fn on_truncated_line(&mut self, text: &str) {
-        let too_long = || Err(format!("it is longer than {} bytes, the limit `output`", self.manifest.output));
+        let too_long =
+            || Err(format!("it is longer than {} bytes, the limit `output` in the manifest", self.manifest.output));
         if let Some(requested) = as_call(text, too_long) {
             return self.call(requested);
         }

@@ -101,7 +101,7 @@ impl SetupCache {
         if let Err(error) = moved.and_then(|()| mutirao_os::remove_all(&trash))
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            log::warn!("cannot delete the directory of a setup, {}: {error}", self.cache_dir.join(name).display());
+            log::warn!("cannot delete the --setup directory {}: {error}", self.cache_dir.join(name).display());
         }
     }
 }

@@ -72,7 +72,7 @@ impl ShellService {
         let has_directory = spec.resident.as_ref().is_none_or(|resident| resident.has_outputs);
         if spec.specifies_visible_datasets() && (datasets_of(context).is_empty() || !has_directory) {
             return Err(Failure::refused(
-                "a command with `datasets` must be a job with FILES, and not resident without `has_outputs`",
+                "a command with `datasets` must be a job with FILES; with `resident` it also needs `has_outputs`",
             ));
         }
         if let Some((path, why)) = self.differing_dataset(method, spec) {

@@ -110,7 +110,7 @@ pub(super) fn explain(path: Option<&str>, violations: &[SandboxViolation], is_st
     }
     if let Some(failed) = violations.iter().find(|violation| matches!(violation, SandboxViolation::Interrupted(_))) {
         return Some(format!(
-            "the sandbox {failed}; install its handler with SA_RESTART, or run the job without a sandbox"
+            "the sandbox {failed}; install the signal handler with SA_RESTART, or run the job without a sandbox"
         ));
     }
     if is_strict { describe(violations) } else { None }

@@ -43,7 +43,7 @@ pub(super) fn find(wanted: Option<&[String]>, dir: &Path, driver: &Path) -> io::
             None => (present.len() == 1 && (described.is_empty() || name.starts_with("MIG-"))).then_some(0),
         };
         let index = name.parse().ok().or_else(by_uuid).filter(|index| *index < present.len());
-        chosen.push(index.ok_or_else(|| io::Error::other(format!("the device file of its GPU {name} is not known")))?);
+        chosen.push(index.ok_or_else(|| io::Error::other(format!("cannot find the device file of GPU {name}")))?);
     }
     files.extend(chosen.iter().map(|index| present[*index].1.clone()));
     let renumbered = |(name, index): (&String, &usize)| match name.parse::<usize>() {

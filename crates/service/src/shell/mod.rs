@@ -233,7 +233,7 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
             context.0.stop_reason().map_or_else(without_status, |why| context.0.stop_failure(why))
         }
         (Some(status), Some(error)) => {
-            let failure = Failure::refused(format!("cannot keep what the command printed: {error}"));
+            let failure = Failure::refused(format!("cannot save the command's output: {error}"));
             // Omit an exit code of 0, because clients exit with the command's code and the job has failed.
             return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), &end)));
         }

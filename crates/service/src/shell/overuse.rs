@@ -20,7 +20,7 @@ pub(super) fn oom_reason(end: &TreeExit, sandbox: Option<&SandboxSpec>) -> Optio
     let largest = end.oom_suspect?;
     if end.is_over_budget {
         let peak = bytes_text(largest);
-        return Some(format!("out of memory: the command was killed at {peak}, because its allocation was full"));
+        return Some(format!("out of memory: the command was killed at {peak}, because its Slurm allocation was full"));
     }
     let memory = usable_memory();
     // A shell exits with 128 plus the number of the signal that killed its child.

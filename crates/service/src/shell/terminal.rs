@@ -118,7 +118,7 @@ impl PreparedCommand {
         if terminal.refuses_copy && self.differences.is_copy {
             context.0.report_cause(Cause::NoDirectory);
             return Err(Failure::refused(
-                "the worker has only a copy of the directory, which must be on a shared disk",
+                "the job needs its directory on a shared disk, but the worker has only a copy of the directory",
             ));
         }
         Ok(())

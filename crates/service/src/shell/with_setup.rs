@@ -231,7 +231,7 @@ impl ShellService {
         let python = all.iter().find(is_usable).ok_or_else(|| match all.is_empty() {
             true => setup_failure(format!("the worker has no Python {version}")),
             false => setup_failure(format!(
-                "sandboxed commands cannot read the worker's Python {version}; its owner can --share it"
+                "sandboxed commands cannot read the worker's Python {version}; the worker's owner can --share it"
             )),
         })?;
         let mut new = crate::child_command(python);

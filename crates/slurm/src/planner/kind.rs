@@ -67,7 +67,10 @@ impl KindState {
     pub(super) fn count_unused(&mut self, id: super::AllocationId, now: Time) {
         self.unused += 1;
         if self.unused >= MAX_UNUSED {
-            self.fail(format!("allocation {id} stayed idle, although waiting jobs seemed to fit its resources"), now);
+            self.fail(
+                format!("allocation {id} stayed idle, although it seemed large enough for the waiting jobs"),
+                now,
+            );
         }
     }
 

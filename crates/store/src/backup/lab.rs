@@ -63,7 +63,7 @@ pub fn add_lab(backup: &mut (impl Write + Seek), label: BackupLabel, files: &Lab
     let mut beginning = Vec::new();
     BackupWriter::new(&mut beginning, label.created_at).metadata(LABEL, &(serde_json::to_string(&label)? + "\n"))?;
     if beginning.len() != 2 * TWO_BLOCKS {
-        return Err(invalid("the backup's label is too long"));
+        return Err(invalid("the backup's header is too long"));
     }
     backup.rewind()?;
     backup.write_all(&beginning[..TWO_BLOCKS])?;

@@ -67,7 +67,7 @@ fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<BackupLab
     if label["format"] != FORMAT {
         return Err(invalid(&format!("the backup has format {}; this version reads format {FORMAT}", label["format"])));
     }
-    serde_json::from_value(label).map_err(|error| invalid(&format!("the backup's label is damaged: {error}")))
+    serde_json::from_value(label).map_err(|error| invalid(&format!("the backup's header is damaged: {error}")))
 }
 
 /// Passes each file to `each`. The files are valid only if the result is `Ok`, because the checksum comes last.

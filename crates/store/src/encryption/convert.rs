@@ -78,7 +78,9 @@ impl StateDir {
             (Some(_), true) => {
                 self.stage(Cipher::default(), owner)?;
                 self.commit(ConversionTarget::Plain)?;
-                log::warn!("seal: the state is not encrypted any more; leave out --seal-key-file and --unseal now");
+                log::warn!(
+                    "seal: the state is not encrypted any more; leave out --seal-key-file and --unseal from now on"
+                );
             }
             _ => {}
         }

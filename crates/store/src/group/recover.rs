@@ -45,7 +45,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, fresh: GroupId) -> R
 fn apply_first_frame(records: &[u8], file: u32, master: &ServerId, group: &mut StoredGroup) -> Result<(), String> {
     let mut lines = record::read_all(records);
     let Some(GroupRecord::File { number, master: found }) = lines.next().transpose()? else {
-        return Err("the file does not start with a FILE line".to_owned());
+        return Err("the file does not start with its header (a FILE line)".to_owned());
     };
     if number != u64::from(file) {
         return Err(format!("the file was renamed; its header identifies it as file {number}"));
@@ -59,7 +59,7 @@ fn apply_first_frame(records: &[u8], file: u32, master: &ServerId, group: &mut S
 fn apply_record(line: GroupRecord, group: &mut StoredGroup) -> Result<(), String> {
     match line {
         GroupRecord::Write(write) => group.apply(write).map_err(str::to_owned),
-        GroupRecord::File { .. } => Err("unexpected FILE line after the first line".to_owned()),
+        GroupRecord::File { .. } => Err("the file has a second header (a FILE line)".to_owned()),
     }
 }
 

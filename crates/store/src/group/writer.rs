@@ -52,7 +52,7 @@ impl<D: LogDisk, T: Fn(GroupNote)> LogBackend<LogTicket, GroupWrite> for GroupTh
                 Ok(()) => self.last_buffered = Some(ticket),
                 Err(what) => {
                     let reason = format!("write {} cannot be stored: {what}", ticket.0);
-                    log::error!("group: {reason}; later changes of the group are not stored either; restart this node");
+                    log::error!("group: {reason}; the cluster state is no longer being saved; restart this node");
                     self.is_poisoned = true;
                     (self.notify)(GroupNote::Trouble { reason });
                 }

@@ -69,7 +69,9 @@ pub(super) fn read(dir: &DataDir) -> Result<Option<BootRecord>, StateError> {
     let file = dir.join(BOOT);
     let Some(text) = dir.read(BOOT).map_err(unreadable(&file))? else { return Ok(None) };
     let what = match serde_json::from_slice::<BootRecord>(&text) {
-        Ok(BootRecord { format: FORMAT | NEWER_FORMAT, boot: 0, .. }) => "boot is 0; expected 1 or more".to_owned(),
+        Ok(BootRecord { format: FORMAT | NEWER_FORMAT, boot: 0, .. }) => {
+            "the restart counter `boot` is 0; expected 1 or more".to_owned()
+        }
         Ok(content @ BootRecord { format: FORMAT | NEWER_FORMAT, .. }) => return Ok(Some(content)),
         Ok(content) => format!("format is {}; this version reads up to format {NEWER_FORMAT}", content.format),
         Err(error) => error.to_string(),

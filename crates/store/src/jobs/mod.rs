@@ -170,8 +170,8 @@ impl JobStore {
         let highest = scan.highest.map_or(0, |number| number.boot());
         let before = last.as_ref().map(|start| start.boot);
         if highest > before.unwrap_or(0) {
-            let counted = before.map_or("no master start is recorded".to_owned(), |before| {
-                format!("{before} master starts are recorded")
+            let counted = before.map_or("the master's restart counter is missing".to_owned(), |before| {
+                format!("the master's restart counter is {before}")
             });
             let what = format!("{counted}, but {} has jobs from start {highest}", dir.join(JOBS).display());
             return Err(StateError::Damaged { file: dir.join(BOOT), what });

@@ -92,7 +92,7 @@ fn length(bytes: &[u8]) -> Result<usize, &'static str> {
     let head: [u8; 4] = bytes.get(..4).and_then(|head| head.try_into().ok()).ok_or("a job record has no length")?;
     let length = u32::from_le_bytes(head) as usize;
     if length > MAX_RECORD_BYTES || length > bytes.len() - 4 {
-        return Err("a job record is longer than its frame");
+        return Err("a job record extends past the end of the saved data");
     }
     Ok(4 + length)
 }

@@ -61,7 +61,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
                 return Err(damaged(
                     segment,
                     0,
-                    &format!("the file was renamed; its header identifies it as segment {}", header.segment),
+                    &format!("the file was renamed; its header identifies it as log file {}", header.segment),
                 ));
             }
             Ok(header) => drop(headers.insert(segment, header)),
@@ -89,11 +89,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
     }
     notes.extend(tail.torn.clone());
     if oldest > newest {
-        return Err(damaged(
-            newest,
-            tail.end.end as usize,
-            "the file's last batch of records refers to later segments",
-        ));
+        return Err(damaged(newest, tail.end.end as usize, "the file refers to later job log files that are missing"));
     }
     if let Some(missing) = (oldest..newest).find(|segment| !headers.contains_key(segment)) {
         return Err(damaged(missing, 0, "the file is missing, and the log cannot be read without it"));
@@ -121,7 +117,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
         if found.batch.checked_add(1) != Some(next.first_batch) {
             let last = found.batch;
             let first = next.first_batch;
-            let what = format!("the file ends with batch {last}, but the next segment begins with batch {first}");
+            let what = format!("the file ends with batch {last}, but the next file begins with batch {first}");
             return Err(damaged(segment, kept.len(), &what));
         }
         older.insert(segment, end);
@@ -256,7 +252,7 @@ impl ReplayedJobs {
         let mut index = JobIndex::default();
         for (number, ReplayedJob { put, state }) in self.found {
             let Some((spec, accepted, put)) = put else {
-                return Err(format!("job {} has a stored state but no content", number.0));
+                return Err(format!("the job log has the status of job {}, but not the job itself", number.0));
             };
             let fresh = (StoredState::Open { attempt: 0, spared: 0 }, accepted, RecordLocation::default());
             let (state, stored, location) = state.unwrap_or(fresh);

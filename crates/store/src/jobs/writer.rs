@@ -58,7 +58,7 @@ impl<D: LogDisk, T: Fn(StoreNote)> LogBackend<Ticket, Box<JobWrite>> for JobThre
             match result {
                 Ok(()) => {
                     if std::mem::take(&mut self.failing) {
-                        log::info!("jobs: storing works again");
+                        log::info!("jobs: storing jobs on disk works again");
                     }
                     (self.notify)(StoreNote::Written { through });
                 }

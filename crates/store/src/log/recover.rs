@@ -55,7 +55,7 @@ pub(crate) fn read_newest<F: LogFormat>(
         torn = Some(format!("{}: at byte {at}: {what}", disk.path(file).display()));
     }
     if claimed > end.batch {
-        return Err(damaged::<F>(disk, file, at, "the file's last batch of records refers to later ones"));
+        return Err(damaged::<F>(disk, file, at, "the file refers to later records that are missing"));
     }
     let unconfirmed = frames.iter().find(|(batch, _)| *batch > claimed).map_or(end.end, |(_, at)| *at);
     Ok(NewestFile { file, end, size: bytes.len() as u64, unconfirmed, torn })
@@ -75,7 +75,7 @@ pub(crate) fn read_frames<F: LogFormat>(
     while let Some(frame) = F::parse(&bytes[at..]) {
         let expected = batch.wrapping_add(1);
         if frame.batch != expected {
-            let what = format!("found batch {}; expected batch {expected}", frame.batch);
+            let what = format!("records are out of sequence: found batch {}; expected batch {expected}", frame.batch);
             return Err(damaged::<F>(disk, file, at, &what));
         }
         let read = frame
@@ -109,6 +109,6 @@ pub(crate) fn read_all(disk: &impl LogDisk, file: u32) -> Result<Vec<u8>, StateE
 pub(crate) fn damaged<F: LogFormat>(disk: &impl LogDisk, file: u32, at: usize, what: &str) -> StateError {
     let file = disk.path(file);
     let dir = file.parent().unwrap_or(&file).display();
-    let what = format!("at byte {at}: {what} (to keep the id but {}, move {dir} away)", F::COST_TEXT);
+    let what = format!("at byte {at}: {what} (to keep this node's id but {}, move {dir} away)", F::COST_TEXT);
     StateError::Damaged { file, what }
 }

@@ -44,7 +44,7 @@ pub(super) enum DemandError {
     Unreachable,
     #[error("no allocation is requested until a master is upgraded to a release with --slurm")]
     TooOld,
-    #[error("the lab has revoked this machine, so it has no allocations")]
+    #[error("the lab has revoked this machine's membership, so no Slurm allocations are requested")]
     Revoked,
 }
 

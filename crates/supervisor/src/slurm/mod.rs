@@ -195,7 +195,7 @@ pub fn capture_modules(machine: &mut MachineConfig, replace: bool) -> Option<Str
     let is_changed = found.loaded != loaded_modules(machine);
     if is_changed && !replace {
         return Some(
-            "note: jobs keep their saved modules, which differ from this terminal's; add --slurm to update them".into(),
+            "note: jobs keep their saved modules, not those loaded in this terminal; add --slurm to update them".into(),
         );
     }
     if is_changed {

@@ -94,7 +94,7 @@ impl Reloader {
         if options_differ(LIFETIME_OPTIONS, &self.in_use, &next) {
             (self.cli.apply_lifetime)(lifetime.unwrap_or_default(), crate::lifetime::elapsed(home), controls);
         }
-        log::info!("lab: now in use: {}", changes(&self.in_use, &next).join(", "));
+        log::info!("lab: options now in use: {}", changes(&self.in_use, &next).join(", "));
         self.in_use = next;
         Ok(())
     }

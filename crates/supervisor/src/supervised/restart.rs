@@ -70,7 +70,7 @@ impl PendingRestart {
         let (awaited, meanwhile) = if self.initial_attempts.is_empty() {
             (held, "Until then the worker takes no new jobs")
         } else {
-            (&self.initial_attempts[..], "Until then the worker takes new jobs, and it finishes those too")
+            (&self.initial_attempts[..], "Until then the worker takes new jobs, which also delay the restart")
         };
         if awaited.is_empty() {
             return None;
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(
             restart.wait_reason(&held(&["a", "b"])).unwrap(),
             "The worker must restart to use --timeout, and waits for the job a. Until then the worker takes new \
-             jobs, and it finishes those too."
+             jobs, which also delay the restart."
         );
         assert!(!restart.accepts_jobs(&held(&["b"])));
         assert_eq!(

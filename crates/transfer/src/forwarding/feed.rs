@@ -103,7 +103,7 @@ impl Fetcher<'_> {
         let state = match &outcome {
             Ok(()) => ForwardedFetchState::Complete,
             Err(error) if error.kind() == ErrorKind::InvalidData => {
-                log::warn!(target: crate::LOG, "an input has arrived damaged, and is fetched again: {error}");
+                log::warn!(target: crate::LOG, "an input file arrived damaged; fetching it again: {error}");
                 ForwardedFetchState::Damaged
             }
             Err(_) => ForwardedFetchState::Stopped,

@@ -117,7 +117,7 @@ impl ForwardPort {
             return Err(ErrorKind::InvalidInput.into());
         }
         let Some(cache) = self.admit(&request) else {
-            return link.answer(Err(forbidden("expected GET with a valid ticket for these objects")));
+            return link.answer(Err(forbidden("this port only serves downloads that the master has authorized")));
         };
         cache.readers.fetch_add(1, SeqCst);
         let sent = link.answer_with_objects(&request.objects, &mut &*cache);

@@ -160,7 +160,7 @@ impl ForwardTracker {
         now: Time,
     ) -> io::Result<FetchRoute> {
         if parts.is_empty() || parts.len() > BATCH_OBJECTS || !self.evict_inactive(now) {
-            return Err(refused("these files are not forwarded between workers; fetch them with GET"));
+            return Err(refused("these files are not forwarded between workers; fetch them from the master"));
         }
         let origin =
             self.choose_source(forwarder, parts, load, now).map_or(FetchOrigin::Master, FetchOrigin::TrackedFetch);

@@ -91,7 +91,7 @@ impl Transfers<'_> {
             |transfers, result| {
                 transfers.files.saving -= 1;
                 if let Err(error) = result {
-                    log::warn!(target: crate::LOG, "the last checkpoint of a job is not saved: {error}");
+                    log::warn!(target: crate::LOG, "cannot save the last checkpoint of a job: {error}");
                 }
             },
         );
@@ -203,7 +203,7 @@ impl CheckpointUploader {
                 Ok(()) => unsent = None,
                 Err(_) if is_closed(&ended) => {}
                 Err(error) => {
-                    log::warn!(target: crate::LOG, "a checkpoint of a job is not saved: {error}");
+                    log::warn!(target: crate::LOG, "cannot save a checkpoint of a job: {error}");
                     self.run_files.report_saving(&self.run_files.pool, true, Some(error.to_string()));
                 }
             }

@@ -58,7 +58,7 @@ impl RunInputs {
         if let Some(after) = after {
             if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != TreeNode::Directory) {
                 return Err(refused(format!(
-                    "the input name `{DIRECTORY}` is reserved for the files of the job's dependencies"
+                    "the input name `{DIRECTORY}` is reserved for the outputs of --after jobs"
                 )));
             }
             tree.merge_missing(after);

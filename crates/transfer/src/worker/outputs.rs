@@ -256,7 +256,9 @@ fn drop_unsupported(run_files: &RunFiles, outputs: &mut RunOutputs) -> io::Resul
         let is_empty = outputs.tree.descendants(&name).next().is_none();
         match outputs.tree.remove(&name) {
             Some(TreeNode::File(_)) if name.depth() == 1 && archive_bytes.is_none() => {
-                outputs.refusals.push(format!("the job wrote {name:?}; expected {FILE_NAME_FORM}, and fewer files"));
+                outputs.refusals.push(format!(
+                    "the job wrote too many files, or the name {name:?} is invalid; expected {FILE_NAME_FORM}"
+                ));
             }
             Some(TreeNode::Directory) if is_empty => {}
             Some(TreeNode::Directory) => outputs.left_behind.push(format!("{name}/")),
@@ -275,7 +277,10 @@ fn send_plain(run_files: &RunFiles, outputs: &mut RunOutputs, archive_bytes: Opt
     let archive_bytes = if has_name_clash { remote.list()?.max_bytes } else { archive_bytes };
     let packed = PackedTree::new(&outputs.tree, FolderKind::Outputs, archive_bytes)?;
     outputs.refusals.extend(
-        packed.omitted.iter().map(|name| format!("the output {name:?} is lost: the master's version cannot store it")),
+        packed
+            .omitted
+            .iter()
+            .map(|name| format!("the output {name:?} is lost: the master's version is too old to store it")),
     );
     for (name, file) in &packed.files {
         loop {

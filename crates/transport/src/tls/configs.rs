@@ -70,7 +70,9 @@ impl PemContents {
         let identity = CertifiedKey::new(chain, key);
         identity.keys_match().map_err(|_| {
             let chain = chain_path.display();
-            bad_key(format!("the key does not match any certificate in {chain}; give the key that it was made for"))
+            bad_key(format!(
+                "the key does not match any certificate in {chain}; give the certificate's own private key"
+            ))
         })?;
         Ok(Arc::new(identity.into()))
     }

@@ -10,13 +10,13 @@ pub fn explain(error: &Error, option: &str) -> String {
         format!("its certificate comes from an authority that is not trusted here; name the authority with {option}");
     match error {
         Error::InvalidCertificate(Fault::UnknownIssuer) => {
-            untrusted + ". If an intermediate authority has signed it, append that one to the file of the certificate"
+            untrusted + ". If an intermediate authority signed it, append the intermediate to the certificate file"
         }
         Error::InvalidCertificate(Fault::BadSignature) => {
             untrusted + ". If you already did, an RSA key in its chain has fewer than 2048 bits and must be replaced"
         }
         _ if cause(error) == Some(&webpki::Error::CaUsedAsEndEntity) => format!(
-            "its certificate is marked as an authority (CA:TRUE) and is not trusted here; name this very certificate \
+            "its certificate is marked as an authority (CA:TRUE) and is not trusted here; trust this certificate \
              with {option}, or issue it again with basicConstraints=CA:FALSE"
         ),
         Error::InvalidCertificate(_) => format!("its certificate was rejected: {}", remedy(error)),
@@ -42,7 +42,7 @@ pub(super) fn remedy(error: &Error) -> String {
             format!("{fault}; issue it again with subjectAltName={kind}:{name}, as the common name (CN) does not count")
         }
         (Fault::Expired | Fault::ExpiredContext { .. }, _) => format!("{fault}; renew it, or check the clocks"),
-        (Fault::NotValidYetContext { .. }, _) => format!("{fault}; check the clocks, also where it was issued"),
+        (Fault::NotValidYetContext { .. }, _) => format!("{fault}; check the clocks, including the issuer's"),
         (Fault::InvalidPurpose | Fault::InvalidPurposeContext { .. }, _) => {
             "its extended key usage does not allow this use; issue it again with extendedKeyUsage=serverAuth,clientAuth"
                 .to_owned()
@@ -58,7 +58,7 @@ pub(super) fn remedy(error: &Error) -> String {
                 .to_owned()
         }
         (_, Some(webpki::Error::EndEntityUsedAsCa | webpki::Error::PathLenConstraintViolated)) => {
-            "an intermediate certificate may not sign it; issue that one again with basicConstraints=CA:TRUE, and \
+            "an intermediate certificate may not sign others; reissue that one with basicConstraints=CA:TRUE, and \
              check the pathlen of those above it"
                 .to_owned()
         }
@@ -77,7 +77,9 @@ pub(super) fn cause(error: &Error) -> Option<&webpki::Error> {
 pub(super) fn explain_for_node(error: &Error) -> String {
     let advice = match error {
         Error::InvalidMessage(_) => "; a node needs --tls-cert and --tls-key for that".to_owned(),
-        Error::NoCertificatesPresented => "; --tls-client-auth optional admits clients without one".to_owned(),
+        Error::NoCertificatesPresented => {
+            "; --tls-client-auth optional admits clients without a certificate".to_owned()
+        }
         _ => advice(error, "--tls-"),
     };
     explain(error, "--tls-ca FILE") + &advice
@@ -87,7 +89,9 @@ pub(super) fn explain_for_node(error: &Error) -> String {
 pub(super) fn explain_for_neighbour(error: &Error) -> String {
     let advice = match error {
         Error::InvalidMessage(_) => "; to connect without TLS, add ca=none to --neighbour",
-        Error::AlertReceived(_) => "; give a certificate from its authority with ca=, cert= and key= in --neighbour",
+        Error::AlertReceived(_) => {
+            "; give a certificate that the neighbour trusts with ca=, cert= and key= in --neighbour"
+        }
         _ => "",
     };
     explain(error, "ca=FILE in --neighbour") + advice
@@ -127,7 +131,7 @@ pub(super) fn conversion_hint(file: &[u8], tool: &str) -> Option<String> {
             "the key has a password; remove it with `openssl pkey -in FILE -out NEW`".to_owned()
         }
         _ if has("CERTIFICATE REQUEST-----") => {
-            "it is a request for a certificate; have it signed with `openssl x509 -req`".to_owned()
+            "it is a certificate signing request; have it signed with `openssl x509 -req`".to_owned()
         }
         _ => return None,
     })

@@ -41,7 +41,7 @@ impl UdpState {
     pub fn explanation(self) -> &'static str {
         match self {
             UdpState::On => "full-size UDP packets arrive and are answered",
-            UdpState::Unanswered => "UDP works from here, but its peers answer its probes only over TCP",
+            UdpState::Unanswered => "UDP works from here, but the node reaches its peers only over TCP",
             UdpState::Off => "TCP only, because of --no-udp",
             UdpState::Taken => "TCP only, because its UDP port could not be opened",
             UdpState::Discovery => "TCP only, because this UDP port is reserved for discovery",

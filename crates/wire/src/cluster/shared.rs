@@ -143,7 +143,7 @@ codec! {
         ]))
         read(parts, key) {
             match (ValueContent::read(parts, key)?, parts.flag_or_false("DELETE")?) {
-                (None, false) => Err(parts.missing(key, "a string, or else VALUE_BASE64, or DELETE true")),
+                (None, false) => Err(parts.missing(key, "a string, unless VALUE_BASE64 is given or DELETE is true")),
                 (Some(_), true) => Err(FieldError::bad("DELETE", "conflicts with the value; expected only one of them")),
                 (value, _) => Ok(value),
             }

@@ -361,7 +361,7 @@ mod tests {
         );
         assert_eq!(
             error(r#"{"INDEX":1,"TERM":1,"CHANGE":{"ADD_VOTERS":[0]}}"#),
-            "`CHANGE`: `ADD_VOTERS`: expected numbers of members, 1 or more"
+            "`CHANGE`: `ADD_VOTERS`: expected member ids of 1 or more"
         );
         assert_eq!(error(r#"{"INDEX":1,"TERM":1,"DO":{},"CHANGE":{}}"#), "`CHANGE`: cannot be combined with `DO`");
         let sets = VoterSets::from_json(r#"{"VOTERS":[3,1,3],"DATA":"x"}"#).unwrap();

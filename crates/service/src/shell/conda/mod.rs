@@ -114,7 +114,7 @@ impl ShellService {
         }
         if is_modified && lease.stop_sharing() {
             return Err(Failure::broken(format!(
-                "a job has changed the conda environment while several jobs used it{}; add what is missing to the \
+                "a job has changed the conda environment while several jobs used it{}; add missing packages to the \
                  environment file",
                 lease.describe_change()
             )));
@@ -288,7 +288,7 @@ impl CondaInstaller {
             self.prepared.violations.extend_from_slice(&end.violations);
         }
         let denial = match end.violations.iter().find(|violation| matches!(violation, SandboxViolation::Network(_))) {
-            Some(violation) if archive.is_some() => Some(format!("it needs the network, and the sandbox {violation}")),
+            Some(violation) if archive.is_some() => Some(format!("it needs the network, but the sandbox {violation}")),
             _ => denial::explain(end.denied.as_deref(), &end.violations, false),
         };
         let why = match (exceeded.or(denial), end.status) {

@@ -223,7 +223,7 @@ fn mismatched_files_are_refused_with_the_reason() {
     );
     let renamed = message(&disk.renamed(last, Some(last + 1)));
     assert!(
-        renamed.contains(&format!("the file was renamed; its header identifies it as segment {last}")),
+        renamed.contains(&format!("the file was renamed; its header identifies it as log file {last}")),
         "{renamed}"
     );
     let other = ServerId::new("other").unwrap();

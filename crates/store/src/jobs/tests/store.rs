@@ -160,7 +160,7 @@ fn a_boot_number_is_never_reused() {
     fs::remove_file(dir.path().join(BOOT)).unwrap();
     let error = JobStore::open(dir.path(), Durability::Fsync, &master()).unwrap_err().to_string();
     assert!(
-        error.contains(BOOT) && error.contains("no master start is recorded") && error.contains("start 1"),
+        error.contains(BOOT) && error.contains("restart counter is missing") && error.contains("start 1"),
         "{error}"
     );
     assert!(!dir.path().join(BOOT).exists());

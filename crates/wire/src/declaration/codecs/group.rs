@@ -199,16 +199,22 @@ impl Codec<Vec<LedgerEntry>> for AppendEntries {
         let mut entries = Vec::with_capacity(texts.len());
         for text in texts {
             if text.len() > MAX_ENTRY_BYTES {
-                return Err(bad(format!("an entry has {} bytes; expected at most {MAX_ENTRY_BYTES}", text.len())));
+                return Err(bad(format!(
+                    "a cluster state entry has {} bytes; expected at most {MAX_ENTRY_BYTES}",
+                    text.len()
+                )));
             }
             let entry = LedgerEntry::from_json(text).map_err(|why| bad(quote(&why, MAX_QUOTE)))?;
             let LedgerEntry { index, term, .. } = entry;
             if index != last + 1 {
-                return Err(bad(format!("an entry has `INDEX` {index}; expected {}, without gaps", last + 1)));
+                return Err(bad(format!(
+                    "a cluster state entry has `INDEX` {index}; expected {}, without gaps",
+                    last + 1
+                )));
             }
             if !(min..=max).contains(&term) {
                 let expected = format!("expected {min} (the previous term) to {max} (the leader's term)");
-                return Err(bad(format!("the entry of `INDEX` {index} has `TERM` {term}; {expected}")));
+                return Err(bad(format!("the cluster state entry of `INDEX` {index} has `TERM` {term}; {expected}")));
             }
             last = index;
             min = term;
@@ -235,7 +241,7 @@ codec! {
                 let last = ids.last().filter(|_| !is_stored).map_or(0, |id| id.0);
                 match json.parse() {
                     Ok(number) if number > last && (is_stored || number <= MAX_TERM) => ids.push(RaftId(number)),
-                    _ => return Err(FieldError::bad(key, format_args!("expected numbers of members, 1 or more{order}"))),
+                    _ => return Err(FieldError::bad(key, format_args!("expected member ids of 1 or more{order}"))),
                 }
             }
             Ok(ids)
@@ -251,10 +257,10 @@ codec! {
             let VoterSets { voters, learners, voters_outgoing, learners_next, auto_leave } = &sets;
             let overlap = |some: &[RaftId], others: &[RaftId]| some.iter().any(|id| others.contains(id));
             if voters.is_empty() {
-                return Err(FieldError::bad("VOTERS", "the list is empty; expected at least one voter"));
+                return Err(FieldError::bad("VOTERS", "the list is empty; expected at least one voting master"));
             }
             if overlap(learners, voters) || overlap(learners, voters_outgoing) {
-                return Err(FieldError::bad("LEARNERS", "the list includes a voter; expected only non-voting members"));
+                return Err(FieldError::bad("LEARNERS", "the list includes a voting master; expected none"));
             }
             if overlap(learners_next, voters) || learners_next.iter().any(|id| !voters_outgoing.contains(id)) {
                 let why = "expected only members of `VOTERS_OUTGOING` that are not in `VOTERS`";
