@@ -21,7 +21,7 @@ impl Presenter for DashboardPresenter {
                 open_browser(&format!("http://{address}/"));
                 self.0.bold(&format!("\nThe dashboard is at http://{address}/"))?;
                 self.0.line(&format!("In a terminal: {} top {address}", ProgramName::invocation()))?;
-                self.0.line("The masters get too many jobs in turn, and help each other. Ctrl-C stops all nodes.\n")
+                self.0.line("The masters are overloaded in turn, and help each other. Ctrl-C stops all nodes.\n")
             }
             _ => Ok(()),
         }

@@ -146,7 +146,7 @@ fn caption(phase: DemoPhase, plan: &ClusterPlan) -> String {
         DemoPhase::Saturated => {
             format!("Saturated. More than {capacity} jobs, the capacity of m1, have waited for 0.3 s.")
         }
-        DemoPhase::Asked => "Asked. m1 asks its neighbour for workers, over a line of JSON.".to_owned(),
+        DemoPhase::Asked => "Asked. m1 asks its neighbour for workers by sending a line of JSON.".to_owned(),
         DemoPhase::Agreed => "Agreed. m2 has nothing to do itself: it lends workers, and keeps one.".to_owned(),
         DemoPhase::Redirected => {
             "Redirected. m2 tells its workers to go to m1. Only their owner may do that.".to_owned()

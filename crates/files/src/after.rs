@@ -101,12 +101,12 @@ impl DependencyLayout {
     /// Adds the next dependency, whose outputs are already stored or being written to the store.
     pub fn add(&mut self, header: &DependencyHeader, outputs: &Tree) -> io::Result<()> {
         let DependencyHeader { name, number, job_id, row, params, result, .. } = header;
-        let path = |text: String| TreePath::parse(text).ok_or_else(|| refused("a dependency has an invalid name"));
+        let path = |text: String| TreePath::parse(text).ok_or_else(|| refused("an --after job has an invalid name"));
         let folder = format!("{DIRECTORY}/{name}/{number}");
         let outputs = &outputs.without_links()?;
         self.count += outputs.len();
         if self.count > MAX_OUTPUTS {
-            return Err(refused(format!("the job's dependencies wrote more than {MAX_OUTPUTS} files")));
+            return Err(refused(format!("the --after jobs wrote more than {MAX_OUTPUTS} files")));
         }
         let json = Json::new(result.as_str()).unwrap_or_else(Json::null);
         let internal = internal_outputs(outputs, &json);
@@ -148,7 +148,7 @@ impl DependencyLayout {
             Some(TreeNode::File(file)) => SummaryPiece::Stored(file.content, 0),
             _ if fields["STDOUT_LEFT_OUT"].as_u64() > Some(0) => {
                 return Err(refused(format!(
-                    "only the end of the output of dependency {job_id} was kept; submit that job with --batch, which \
+                    "only the end of the output of --after job {job_id} was kept; submit that job with --batch, which \
                      keeps all of it"
                 )));
             }
@@ -190,7 +190,7 @@ impl DependencyLayout {
             let before = chosen.len();
             self.find(pattern, &mut chosen)?;
             if chosen.len() == before {
-                return Err(refused(format!("--take {pattern:?} matches no file that the dependencies wrote")));
+                return Err(refused(format!("--take {pattern:?} matches no file that the --after jobs wrote")));
             }
         }
         Ok(chosen)
@@ -208,8 +208,8 @@ impl DependencyLayout {
             // A long list is truncated and ends with a count, so it does not say which files are missing.
             let listed = serde_json::from_str::<Vec<String>>(&format!("[{names}]")).ok();
             if take.is_empty() || listed.is_none_or(|names| names.iter().any(is_taken)) {
-                let advice = "let that job remove them, or name the needed files with --take";
-                return Err(refused(format!("dependency {job} left {names} on its worker; {advice}")));
+                let advice = "make that job delete those files, or name the needed files with --take";
+                return Err(refused(format!("--after job {job} left {names} on its worker; {advice}")));
             }
         }
         Ok(())
@@ -311,7 +311,7 @@ pub fn check_clashes(params: &Json, tree: &Tree, clashes: &[TreePath]) -> io::Re
             && tree.files().any(|(name, _)| pattern.matches(name))
         {
             return Err(refused(format!(
-                "several dependencies wrote {path:?}, so {word} would miss it; give their files different names, or \
+                "several --after jobs wrote {path:?}, so {word} cannot include that file; use different names, or \
                  read {DIRECTORY}/*/*/{word}"
             )));
         }
@@ -359,7 +359,7 @@ impl TakePattern {
         let invalid = |why: &dyn std::fmt::Display| refused(format!("--take {text:?}: {why}"));
         let pattern = text.trim_start_matches("./").trim_end_matches('/');
         if TreePath::parse(pattern).is_none() {
-            return Err(invalid(&"expected a path inside the directory of a dependency"));
+            return Err(invalid(&"expected a path inside the directory of an --after job"));
         }
         let mut path = String::new();
         let mut chars = pattern.chars();

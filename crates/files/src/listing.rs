@@ -100,7 +100,7 @@ fn parse_line(line: &str) -> Option<(TreePath, ListingEntry)> {
 
 /// Fails if a listing is too large to be read.
 pub fn check_size(listing: Object) -> io::Result<()> {
-    let detail = || format!("a directory has a listing of more than {MAX_LISTING_BYTES} bytes");
+    let detail = || format!("a directory has too many files: their list takes more than {MAX_LISTING_BYTES} bytes");
     if listing.size > MAX_LISTING_BYTES { Err(refused(detail())) } else { Ok(()) }
 }
 

@@ -184,7 +184,7 @@ impl InputWalker<'_> {
         if target.is_dir() {
             let real = fs::canonicalize(path).map_err(with_path(path))?;
             if path.ancestors().skip(1).any(|above| fs::canonicalize(above).is_ok_and(|above| above == real)) {
-                return Err(with_path(path)(refused("this link leads to a directory that contains it")));
+                return Err(with_path(path)(refused("this symbolic link points to one of its own parent directories")));
             }
         }
         self.add(name, path, within, &target, 0)

@@ -60,7 +60,7 @@ fn the_owner_is_told_that_its_slots_are_lent() {
     pair.gated(&pair.alpha, "guest");
     pair.wait_starts("guest", 1);
     let own = pair.gated(&pair.beta, "own");
-    wait_why(&pair.beta, &own, "1 slot is lent, and a guest job is stopped for a job that has waited 600");
+    wait_why(&pair.beta, &own, "1 slot is lent, and a guest job is stopped once a job of this master has waited 600");
     pair.open("guest");
     pair.wait_starts("own", 1);
 }

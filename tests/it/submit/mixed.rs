@@ -78,7 +78,10 @@ fn a_taken_file_beats_an_input_and_a_name_with_two_writers_is_not_overlooked() {
         "a.several-writers.out",
     );
     fixture.node("each --batch c --input merge.sh 'echo {} > {/}.out' ::: x/a y/a b");
-    assert_contains(&fixture.exits(1, "submit --after c --wait -- sh -c 'cat *.out | sort'", "").1, "would miss it");
+    assert_contains(
+        &fixture.exits(1, "submit --after c --wait -- sh -c 'cat *.out | sort'", "").1,
+        "cannot include that file",
+    );
     assert_contains(
         &fixture.exits(2, &format!("each --after b --take {} cat ::: a", "*a".repeat(50_000)), "").1,
         "expected at most",

@@ -93,7 +93,7 @@ fn inputs_that_cannot_be_sent_are_named_before_a_job_exists() {
     symlink("../absent", site.path("dangling/link")).unwrap();
     for (inputs, expected) in [
         ("large", "--max-file-bytes"),
-        ("loop", "loop/self: this link leads to a directory that contains it"),
+        ("loop", "loop/self: this symbolic link points to one of its own parent directories"),
         ("dangling", "dangling/link: broken symbolic link"),
         ("loop/a --input dangling/a", "two inputs are named"),
     ] {

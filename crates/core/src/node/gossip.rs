@@ -48,7 +48,7 @@ impl Peers<'_> {
     pub(super) fn on_gossip_request(&mut self, reply: &Reply, request: Request, now: Time) {
         self.update_profile(Some(reply.link), now);
         let (Some(gossip), Some(link)) = (&mut self.gossip, self.outbox.links.get(reply.link)) else {
-            let detail = "this node takes no part in gossip; ask a master";
+            let detail = "this node does not track the cluster's members (gossip); ask a master";
             return self.outbox.reply_error(reply, ErrorAnswer::new("GOSSIP", ErrorCode::WrongState, detail));
         };
         let answer = gossip.on_request(request, |claimed| self.registry.connect_address(claimed, link.remote), now);

@@ -83,7 +83,8 @@ impl Peers<'_> {
             }
             return self.registry.on_peer_left(server_id, now);
         }
-        let detail = "LEAVE is accepted only on a connection on which SERVER_ID has sent native heartbeats";
+        let detail =
+            "LEAVE is accepted only on a connection on which SERVER_ID has sent heartbeats in mutirão's own protocol";
         let error = ErrorAnswer::new("LEAVE", ErrorCode::NotNative, detail);
         self.outbox.answer(link, id, Body::Error(Box::new(error)));
     }

@@ -77,7 +77,7 @@ impl CallHandler<'_> {
     /// Handles a nested call that a worker or peer has forwarded to this master.
     pub(super) fn on_inner_call(&mut self, reply: Reply, mut call: InnerCall, now: Time) {
         if call.origin.take().is_some_and(|attempt| !self.farm.has_assigned(reply.link, &attempt)) {
-            let detail = "a worker may call services only while it has a job or a call of this master";
+            let detail = "a worker may call services only while it is running a job or a call for this master";
             return self.outbox.reply_error(&reply, ErrorAnswer::new("CALL", ErrorCode::Forbidden, detail));
         }
         self.route_inner_call(reply, call, now);

@@ -129,7 +129,9 @@ impl Peers<'_> {
         let own = self.directory().own_address();
         let is_ours = |address: &Address| *address == own || self.registry.rows().any(|row| row.address == *address);
         match peers.iter().find(|peer| peer.server_id.is_none() && !is_ours(&peer.address)) {
-            Some(peer) => NewcomerVerdict::Refuse(format!("it waits for its own --peer {}", peer.address)),
+            Some(peer) => {
+                NewcomerVerdict::Refuse(format!("it is still trying to reach its own --peer {}", peer.address))
+            }
             None => NewcomerVerdict::AskForValues,
         }
     }

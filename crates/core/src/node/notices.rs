@@ -319,8 +319,8 @@ impl Node {
             }
             GossipNotice::UnknownNode { at, node, member } if self.registry.rows().all(|row| row.address != at) => {
                 let text = format!(
-                    "refused {} at {at}: the member {member} had that address, but this node is not of this cluster. It joins \
-                     only through a --peer",
+                    "refused {} at {at}: the member {member} had that address, but the new node is not of this cluster. \
+                     It joins only through a --peer",
                     node.tag()
                 );
                 self.outbox.log(LogLevel::Warn, text);

@@ -91,7 +91,9 @@ impl Lending<'_> {
                 Ok(Body::Error(error)) => {
                     loans.on_not_understood(token, &format!("{}: {}", error.code.as_str(), error.detail), now);
                 }
-                Ok(_) => loans.on_failed(token, "the answer is a bare ACK", now),
+                Ok(_) => {
+                    loans.on_failed(token, "the other master only acknowledged the request, without answering it", now)
+                }
                 Err((RequestFailure::Disconnected, reason)) => loans.on_not_understood(token, &reason, now),
                 Err((_, reason)) => loans.on_failed(token, &reason, now),
             },
@@ -121,8 +123,8 @@ impl Lending<'_> {
         };
         let peer = self.registry.peer_of(link).map_or_else(|| "somebody".to_owned(), ToString::to_string);
         self.outbox.log_loan_message(false, kind, id, &peer, now);
-        let text = format!("{kind} of {peer} is ignored: it came too late, or was not requested");
-        self.outbox.log_limited(LogLevel::Info, &format!("late or unrequested {kind} of {peer}"), text, now);
+        let text = format!("the {kind} message from {peer} is ignored: it came too late, or was not requested");
+        self.outbox.log_limited(LogLevel::Info, &format!("late or unrequested {kind} messages from {peer}"), text, now);
     }
 
     /// Sends a pending request once its dedicated connection has opened.

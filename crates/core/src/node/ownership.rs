@@ -69,7 +69,7 @@ impl Ownership<'_> {
             let detail = &error.detail;
             self.outbox.log(
                 LogLevel::Info,
-                format!("the group has not assigned new owners to orphaned workers yet: {code}: {detail}"),
+                format!("workers that lost their master have not been assigned a new one yet: {code}: {detail}"),
             );
         }
     }

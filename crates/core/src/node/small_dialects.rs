@@ -125,7 +125,7 @@ impl DialectHandler<'_> {
         if self.farm.is_borrowed(id).is_some() || self.loans.as_ref().is_some_and(|it| it.has_lent_native(id)) {
             return Err((
                 "duplicate_identity",
-                "a worker with this id is already registered; try again when it is offline",
+                "a worker with this id is already registered; try again when that worker is offline",
             ));
         }
         if !self.farm.enrol(link, host, (id.clone(), label.to_owned()), None, None, now) {

@@ -113,7 +113,7 @@ impl ValueRequests<'_> {
         let watcher = self.value_clients.watchers.get_mut(&link)?;
         let table = values.table();
         if table.lost > watcher.sent.max(watcher.start_sequence) {
-            let detail = "this stream was read too slowly and has missed removals; watch again";
+            let detail = "the client read too slowly and missed the removal of some values; watch again";
             return Some(Body::Error(Box::new(ErrorAnswer::new("WATCH", ErrorCode::Busy, detail))));
         }
         let next = table.after(watcher.sent).find(|(number, record)| {
@@ -263,7 +263,7 @@ impl ValueClients {
             bytes.extend_from_slice(piece);
             if more {
                 self.uploads.retain(|_, (.., last)| now < *last + UPLOAD_IDLE_TIMEOUT);
-                check_limit(self.uploads.len(), MAX_UPLOADS, "values are arriving in pieces")?;
+                check_limit(self.uploads.len(), MAX_UPLOADS, "large values are already being uploaded")?;
                 let answer = Published { key: key.clone(), version: None, size: bytes.len() as u64 };
                 self.uploads.insert(reply.link, (key, bytes, now));
                 return Ok(Some(Body::PublishAnswer(Box::new(answer))));

@@ -109,7 +109,7 @@ impl<'a> WaitExplainer<'a> {
             more => format!("{more} slots are lent"),
         };
         let grace = Seconds(slots.policy().grace);
-        Some(format!("{lent}, and a guest job is stopped for a job that has waited {grace} s"))
+        Some(format!("{lent}, and a guest job is stopped once a job of this master has waited {grace} s"))
     }
 
     /// Explains that no worker here offers a service because they are all lent, if so.

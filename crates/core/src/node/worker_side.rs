@@ -74,7 +74,7 @@ impl WorkerSide<'_> {
         }
         self.outbox.log(
             LogLevel::Debug,
-            "ignored a request to move that did not come from this worker's third-party master".to_owned(),
+            "ignored a request to move this worker: the sender is not its third-party master".to_owned(),
         );
         if is_native {
             return self.outbox.skip_answer(reply);

@@ -55,7 +55,7 @@ impl FarmReport {
     /// Parses a report. The error tells the sender what to change.
     pub(super) fn read(json: &Value) -> Result<FarmReport, String> {
         if !json.is_object() {
-            return Err("expected a JSON object, encoded only once".into());
+            return Err("expected a JSON object; check that the report is not JSON-encoded twice".into());
         }
         let task = text(find(json, &["task", "type"]));
         if !task.is_empty() && !task.eq_ignore_ascii_case("performance_report") {

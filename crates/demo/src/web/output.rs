@@ -42,7 +42,7 @@ impl MergedOutput {
                     printer.bold(&with_prefix(
                         at - started_at,
                         CLUSTER_LABEL,
-                        &format!("{count} lines are missing: the output was not read"),
+                        &format!("{count} lines are missing, because this output was read too slowly"),
                     ))?;
                 }
             }

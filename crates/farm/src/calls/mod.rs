@@ -316,7 +316,8 @@ impl CallRouter {
             return;
         }
         let Some(pending) = self.pending.get(&call) else {
-            return self.on_part_ended(call, Err(&format!("lost during the call, which may have run: {reason}")));
+            return self
+                .on_part_ended(call, Err(&format!("the node was lost during the call, which may have run: {reason}")));
         };
         self.breakers.record_failure(&pending.current.server_id, now);
         if pending.current.idempotent && self.try_next(call, now) {

@@ -119,7 +119,8 @@ impl WorkerFailureStats {
             _ => FIRST_QUARANTINE,
         };
         let reason = format!(
-            "failed {service} {streak} times in a row, each within {} s, while others succeed; no work for {} s",
+            "failed {service} {streak} times in a row, each within {} s, while other workers succeed; \
+             it gets no work for {} s",
             FAST_FAILURE_LIMIT.as_secs(),
             length.as_secs()
         );

@@ -215,7 +215,7 @@ impl Farm {
                     "ignored the result of {}, because its sender gave no worker id",
                     describe_attempt(&attempt)
                 );
-                self.out.log_limited(LogLevel::Warn, "STATUS of a sender without an id", text);
+                self.out.log_limited(LogLevel::Warn, "job results sent without a worker id", text);
                 self.out.push(FarmEffect::Unanswered { reply });
             }
             (_, None) if !status.ok && !self.should_ack_stray_nok(reply.link) => {
@@ -223,8 +223,8 @@ impl Farm {
             }
             (id, None) => {
                 let who = id.as_ref().map_or("a worker without WORKER_UUID", ServerId::as_str);
-                let text = format!("{who} has finished a job, but it has none here: acknowledged and ignored");
-                self.out.log_limited(LogLevel::Info, "STATUS of workers that have no job here", text);
+                let text = format!("{who} sent a result, but has no job from this master; the result was ignored");
+                self.out.log_limited(LogLevel::Info, "results from workers that have no job here", text);
                 self.out.answer(reply, Body::StatusAck(Box::new(StatusAck { worker: id, attempt: None })));
             }
         }

@@ -76,7 +76,7 @@ impl Farm {
         self.advance(now);
         let here = self.worker_on(reply.link).or_else(|| self.pushed_move_on(reply.link)).cloned();
         let Some(id) = id.or(here) else {
-            let text = "a worker asked for a task without giving its id; answered NO_TASK";
+            let text = "a worker asked for a task without giving its id, so it gets no job";
             self.out.log_limited(LogLevel::Info, text, text.to_owned());
             return self.out.answer(reply, Body::NoTask);
         };
@@ -130,8 +130,8 @@ impl Farm {
                 key
             }
             Some(_) => {
-                let text = format!("a program at {host} uses the id {id}, which belongs to a native worker: NO_TASK");
-                self.out.log_limited(LogLevel::Warn, "third-party programs that use the id of a native worker", text);
+                let text = format!("a program at {host} gets no job, because its id {id} belongs to another worker");
+                self.out.log_limited(LogLevel::Warn, "third-party programs that use the id of another worker", text);
                 return None;
             }
             None => {
@@ -139,7 +139,7 @@ impl Farm {
                 let kind = WorkerKind::ThirdParty(ThirdPartyState::new(self.now));
                 let borrowed = owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
                 let Some(key) = self.join(id.clone(), name, owner, host, kind) else {
-                    let text = format!("this master has too many workers; answered NO_TASK to {id} at {host}");
+                    let text = format!("this master has too many workers, so {id} at {host} gets no job");
                     self.out.log_limited(LogLevel::Debug, "workers refused because this master has too many", text);
                     return None;
                 };
@@ -249,10 +249,10 @@ impl Farm {
             !status.ok && matches!(third_party.stage, ThirdPartyStage::Idle { .. }) && !third_party.rejects_acks;
         third_party.rejects_acks |= begins;
         let text = match begins {
-            true => format!("worker {called} answers NO_TASK or ACK with NOK: from now on it is only sent tasks"),
+            true => format!("worker {called} rejects messages other than tasks, so from now on it is only sent tasks"),
             false => format!("ignored a result from worker {called}, which has no job here"),
         };
-        self.out.log_limited(LogLevel::Info, "STATUS of workers that have no job here", text);
+        self.out.log_limited(LogLevel::Info, "results from workers that have no job here", text);
         self.reindex(key);
         true
     }

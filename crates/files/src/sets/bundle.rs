@@ -74,7 +74,7 @@ pub fn read(from: &mut dyn BufRead, writer: &mut StoreWriter<'_>) -> io::Result<
                 && it.files.iter().all(|(name, _)| is_file_name(name))
         };
         let header = serde_json::from_slice(&line).ok().filter(is_valid);
-        let header = header.ok_or_else(|| io::Error::other("the outputs of the dependencies arrived damaged"))?;
+        let header = header.ok_or_else(|| io::Error::other("the outputs of the --after jobs arrived damaged"))?;
         let mut unpacker = Unpacker::new(FolderKind::Outputs);
         for (name, size) in &header.files {
             let mut content = from.take(*size);

@@ -128,7 +128,7 @@ impl RaftEngine {
         let me = membership.raft_id;
         let group_id = membership.group_id.clone();
         if me.0 == 0 {
-            return Err("the stored raft id is 0; expected 1 or more".to_owned());
+            return Err("the saved cluster state is damaged: this master's member number is 0".to_owned());
         }
         let log = load(stored)?;
         let hard = log.initial_hard_state.clone();
@@ -528,7 +528,7 @@ impl RaftEngine {
         self.stash.clear();
         match stepped {
             Err(raft::Error::StepPeerNotFound) => {
-                Err(RaftRefusal::Invalid(format!("FROM is {from}, which is not a member")))
+                Err(RaftRefusal::Invalid(format!("the sender (FROM is {from}) is not a member of this group")))
             }
             _ => Ok(()),
         }
@@ -623,13 +623,13 @@ fn load(stored: &StoredGroup) -> Result<RaftLog, String> {
     if head.index > 0
         && let Some(why) = invalid_sets(&head.members)
     {
-        return Err(format!("the stored snapshot has invalid voters: {why}"));
+        return Err(format!("the saved cluster state has an invalid list of voting masters: {why}"));
     }
     let mut before = (head.index, head.term);
     for entry in &stored.entries {
         if entry.index != before.0 + 1 || entry.term < before.1.max(1) {
             return Err(format!(
-                "the stored entry {} of term {} does not follow entry {}",
+                "the saved cluster state is damaged: log entry {} of term {} does not follow entry {}",
                 entry.index, entry.term, before.0
             ));
         }

@@ -62,13 +62,13 @@ impl RaftValidator<'_> {
 
     fn validate_envelope(&self, envelope: &Envelope) -> Result<(), RaftRefusal> {
         if envelope.group_id != *self.group_id {
-            return invalid("GROUP_ID belongs to another group");
+            return invalid("the message is for another group of masters (GROUP_ID differs)");
         }
         if envelope.to != self.me {
             return invalid(format!("TO is {}; expected {}", envelope.to, self.me));
         }
         if envelope.from == self.me || envelope.from.0 == 0 {
-            return invalid(format!("FROM is {}; expected another member", envelope.from));
+            return invalid(format!("the sender (FROM is {}) is not another master of this group", envelope.from));
         }
         let limit = self.term.saturating_add(MAX_TERM_STEP);
         if envelope.term == 0 || envelope.term > limit {
@@ -82,13 +82,13 @@ impl RaftValidator<'_> {
         match elect.kind {
             ElectKind::Vote { last_log_index, last_log_term, commit_index, commit_term, .. } => {
                 if last_log_index > MAX_INDEX || last_log_term >= term {
-                    return invalid("LAST_LOG_INDEX or LAST_LOG_TERM is out of range for TERM");
+                    return invalid("invalid vote request: LAST_LOG_INDEX or LAST_LOG_TERM is too large");
                 }
                 if (last_log_index == 0) != (last_log_term == 0) {
-                    return invalid("LAST_LOG_TERM and LAST_LOG_INDEX must both be 0, or both be positive");
+                    return invalid("invalid vote request: only one of LAST_LOG_TERM and LAST_LOG_INDEX is 0");
                 }
                 if commit_index > last_log_index || commit_term > last_log_term {
-                    return invalid("COMMIT_INDEX or COMMIT_TERM is beyond the candidate's log");
+                    return invalid("invalid vote request: COMMIT_INDEX or COMMIT_TERM is too large");
                 }
                 Ok(MessageVerdict::Accept)
             }
@@ -102,11 +102,11 @@ impl RaftValidator<'_> {
 
     fn validate_vote(&self, vote: &ElectVote) -> Result<MessageVerdict, RaftRefusal> {
         if vote.commit_index > MAX_INDEX || vote.commit_term > vote.envelope.term {
-            return invalid("COMMIT_INDEX or COMMIT_TERM is out of range for TERM");
+            return invalid("another master sent an invalid vote: COMMIT_INDEX or COMMIT_TERM is too large");
         }
         let from = vote.envelope.from;
         if !self.members.voters.contains(&from) && !self.members.voters_outgoing.contains(&from) {
-            return invalid(format!("FROM is {from}, which is not a voter"));
+            return invalid(format!("a vote came from a master that is not a voter (FROM is {from})"));
         }
         // A rejection with a newer term is accepted regardless of which request it answers.
         if !vote.granted && vote.envelope.term > self.term {
@@ -123,27 +123,37 @@ impl RaftValidator<'_> {
     fn validate_agree(&self, agree: &Agree) -> Result<MessageVerdict, RaftRefusal> {
         let Envelope { from, term, .. } = agree.envelope;
         if term == self.term && self.leader.0 != 0 && self.leader != from {
-            return invalid(format!("FROM is {from}, but {} leads in TERM {term}", self.leader));
+            return invalid(format!(
+                "the sender (FROM is {from}) acts as leader, but master {} leads in TERM {term}",
+                self.leader
+            ));
         }
         match &agree.kind {
             AgreeKind::Append { prev_log_index, prev_log_term, entries, leader_commit } => {
                 let prev_index = *prev_log_index;
                 let prev_term = *prev_log_term;
                 if prev_index > MAX_INDEX || prev_term > term || (prev_index == 0) != (prev_term == 0) {
-                    return invalid("PREV_LOG_INDEX or PREV_LOG_TERM is out of range for TERM");
+                    return invalid("invalid update from the leader: PREV_LOG_INDEX or PREV_LOG_TERM is out of range");
                 }
                 let mut before = (prev_index, prev_term);
                 for entry in entries {
                     if entry.index != before.0 + 1 {
-                        return invalid(format!("INDEX of an entry is {}; expected {}", entry.index, before.0 + 1));
+                        return invalid(format!(
+                            "invalid update from the leader: INDEX of an entry is {}; expected {}",
+                            entry.index,
+                            before.0 + 1
+                        ));
                     }
                     if entry.term < before.1.max(1) || entry.term > term {
-                        return invalid(format!("TERM of entry {} is out of order", entry.index));
+                        return invalid(format!(
+                            "invalid update from the leader: TERM of entry {} is out of order",
+                            entry.index
+                        ));
                     }
                     before = (entry.index, entry.term);
                 }
                 if *leader_commit > MAX_INDEX {
-                    return invalid("LEADER_COMMIT is larger than any log");
+                    return invalid("invalid update from the leader: LEADER_COMMIT is too large");
                 }
                 if term >= self.term && prev_index >= self.committed {
                     let agreed = self.log.term_at(self.committed).unwrap_or_default();
@@ -156,7 +166,9 @@ impl RaftValidator<'_> {
             AgreeKind::Heartbeat { leader_commit, context } => {
                 if term >= self.term && *leader_commit > self.log.last() {
                     let last = self.log.last();
-                    return invalid(format!("LEADER_COMMIT is {leader_commit}, but the log here ends at {last}"));
+                    return invalid(format!(
+                        "invalid heartbeat from the leader: LEADER_COMMIT is {leader_commit}; expected at most {last}"
+                    ));
                 }
                 self.validate_context(context.as_deref())
             }
@@ -165,17 +177,19 @@ impl RaftValidator<'_> {
                     return Ok(MessageVerdict::Drop);
                 }
                 if *last_index == 0 || *last_index > MAX_INDEX || *last_term == 0 || *last_term > term {
-                    return invalid("LAST_INCLUDED_INDEX or LAST_INCLUDED_TERM is out of range for TERM");
+                    return invalid(
+                        "the leader sent cluster state with an invalid LAST_INCLUDED_INDEX or LAST_INCLUDED_TERM",
+                    );
                 }
                 if let Some(why) = invalid_sets(members) {
                     return invalid(why);
                 }
                 let end = usize::try_from(*offset).ok().and_then(|offset| offset.checked_add(data.len()));
                 if data.len() > AGREE_BYTES || end.is_none_or(|end| end > MAX_SNAPSHOT_BYTES) {
-                    return invalid("OFFSET and DATA exceed the maximum snapshot size");
+                    return invalid("the cluster state sent by the leader is too large (OFFSET and DATA)");
                 }
                 if data.is_empty() && !done {
-                    return invalid("DATA is empty, but the snapshot is incomplete");
+                    return invalid("the leader sent an invalid part of the cluster state: DATA is empty");
                 }
                 if *last_index <= self.committed && self.log.term_at(*last_index).is_some_and(|mine| mine != *last_term)
                 {
@@ -203,20 +217,20 @@ impl RaftValidator<'_> {
             AgreeAnswerKind::Append { success, match_index, hint, commit_index } => {
                 if *match_index > last || *commit_index > last {
                     return invalid(format!(
-                        "MATCH_INDEX or COMMIT_INDEX is beyond the leader's log, which ends at {last}"
+                        "a master confirmed more than the leader's {last} updates (MATCH_INDEX or COMMIT_INDEX)"
                     ));
                 }
                 if *success != hint.is_none() {
-                    return invalid("HINT_INDEX and HINT_TERM are allowed only in refusals");
+                    return invalid("invalid reply to the leader: HINT_INDEX and HINT_TERM belong only in refusals");
                 }
                 if hint.is_some_and(|(index, hinted)| index > *match_index || hinted > term) {
-                    return invalid("HINT_INDEX or HINT_TERM is beyond the rejected entry");
+                    return invalid("invalid reply to the leader: HINT_INDEX or HINT_TERM is too large");
                 }
                 Ok(MessageVerdict::Accept)
             }
             AgreeAnswerKind::Heartbeat { context, commit_index } => {
                 if *commit_index > last {
-                    return invalid(format!("COMMIT_INDEX is beyond the leader's log, which ends at {last}"));
+                    return invalid(format!("a master confirmed more than the leader's {last} updates (COMMIT_INDEX)"));
                 }
                 self.validate_context(context.as_deref())
             }
@@ -226,7 +240,7 @@ impl RaftValidator<'_> {
 
     fn validate_context(&self, context: Option<&str>) -> Result<MessageVerdict, RaftRefusal> {
         match context.is_some_and(|context| context.len() > MAX_CONTEXT) {
-            true => invalid(format!("CONTEXT is longer than {MAX_CONTEXT} bytes")),
+            true => invalid(format!("invalid heartbeat: CONTEXT is longer than {MAX_CONTEXT} bytes")),
             false => Ok(MessageVerdict::Accept),
         }
     }
@@ -242,10 +256,10 @@ pub(super) fn invalid_sets(sets: &VoterSets) -> Option<String> {
     ];
     for (name, ids) in fields {
         if ids.iter().any(|id| id.0 == 0) || !ids.is_sorted_by(|one, next| one < next) {
-            return Some(format!("{name} must be positive numbers in ascending order"));
+            return Some(format!("the member list {name} must be positive numbers in ascending order"));
         }
         if ids.len() > MAX_MEMBERS {
-            return Some(format!("{name} has more than {MAX_MEMBERS} entries"));
+            return Some(format!("the member list {name} has more than {MAX_MEMBERS} entries"));
         }
     }
     let has = |ids: &[RaftId], id: &RaftId| ids.binary_search(id).is_ok();
@@ -256,7 +270,7 @@ pub(super) fn invalid_sets(sets: &VoterSets) -> Option<String> {
         return Some("LEARNERS vote".to_owned());
     }
     if sets.learners_next.iter().any(|id| !has(&sets.voters_outgoing, id) || has(&sets.voters, id)) {
-        return Some("LEARNERS_NEXT must be in VOTERS_OUTGOING and not in VOTERS".to_owned());
+        return Some("invalid member lists: LEARNERS_NEXT must be in VOTERS_OUTGOING and not in VOTERS".to_owned());
     }
     (sets.auto_leave && sets.voters_outgoing.is_empty()).then(|| "AUTO_LEAVE requires VOTERS_OUTGOING".to_owned())
 }
@@ -270,7 +284,7 @@ pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId
     let mut named = SortedSet::new();
     for id in add_voters.iter().chain(add_learners).chain(remove) {
         if id.0 == 0 || !named.insert(*id) {
-            return invalid(format!("the change names {id} twice, or an id of 0"));
+            return invalid(format!("invalid membership change: the id {id} is 0 or appears twice"));
         }
     }
     if named.is_empty() {
