@@ -44,7 +44,7 @@ impl BrokerLimits {
     pub(super) fn warnings(self, wanted: Duration) -> Vec<String> {
         let mut warnings = Vec::new();
         if !self.retains {
-            warnings.push("retains no messages, so a new subscriber sees a state only when it changes".to_owned());
+            warnings.push("retains no messages, so a new subscriber sees no status until the next change".to_owned());
         }
         if self.qos == 0 {
             warnings.push("has only QoS 0, so jobs and results can be lost".to_owned());

@@ -324,7 +324,9 @@ impl BrokerLink {
         self.connection.subscribe(limits);
         let base = &self.session.base;
         if self.connection.will.is_none() {
-            log::warn!("mqtt: the broker refuses a last will on {base}/status; check its access list");
+            log::warn!(
+                "mqtt: the broker refuses a last will (the offline notice) on {base}/status; check its access list"
+            );
         }
         let version = if limits.is_v5 { "5" } else { "3.1.1" };
         let line = format!("connected to {} with MQTT {version}; the topics begin with {base}/", self.broker.address);
@@ -404,12 +406,13 @@ impl BrokerLink {
             _ if !is_up && self.broker.tls.is_some() => {
                 "cannot connect with MQTT over TLS; check the port, and whether the broker requires or rejects --mqtt-cert".to_owned()
             }
-            _ if !is_up => format!("no answer in MQTT ({error}); if this port needs TLS, use mqtts://"),
+            _ if !is_up => format!("the broker sent no MQTT answer ({error}); if this port needs TLS, use mqtts://"),
             _ if !is_subscribed => format!("the connection is lost during {}", self.describe_subscription()),
             // Reason code 0x8e means that another client has taken over the session.
             (Some(code), _) if code != 0x8e => format!("the connection is lost: {}", reason(code)),
             _ => format!(
-                "the connection is lost: the broker is gone or refuses a message, or another master uses the topic {}",
+                "the connection is lost: either the broker is gone or refuses a message, or another master \
+                 uses the topic {}",
                 self.session.base
             ),
         }

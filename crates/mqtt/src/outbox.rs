@@ -236,7 +236,7 @@ impl MqttOutbox {
             && let Some(SentPublication { item, .. }) = self.unconfirmed.pop_front()
         {
             let why = code.map_or_else(|| "check its access list and its size limit".to_owned(), packet::reason);
-            self.refuse(item, &format!("the broker closes the connection on receiving it ({why})"), now);
+            self.refuse(item, &format!("the broker closes the connection on receiving this message ({why})"), now);
         }
         while let Some(SentPublication { item, .. }) = self.unconfirmed.pop_back() {
             self.urgent.push_front(Publication { is_suspect: is_lost, ..item });

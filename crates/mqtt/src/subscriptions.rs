@@ -25,7 +25,7 @@ impl Subscriptions {
         let [(topic, _)] = &filter;
         if packet::subscribe(&filter, limits.is_v5).len() > limits.max_packet_bytes {
             log::warn!(
-                "mqtt: the broker's packets of {} bytes are too small to subscribe to {topic}",
+                "mqtt: the broker's packet size limit of {} bytes is too small to subscribe to {topic}",
                 limits.max_packet_bytes
             );
         } else if limits.has_wildcards || !topic.contains(['+', '#']) {

@@ -324,7 +324,7 @@ impl RegistryPeer {
                     format!("answered {since} s ago; its answer to LOAD is invalid: {mistake}")
                 }
                 (None, Some(Err(LoadError::Unanswered))) => {
-                    format!("answered {since} s ago; it reports no load when LOAD is sent on a second connection")
+                    format!("answered {since} s ago; its load is unknown: LOAD got no answer on a second connection")
                 }
                 (None, _) => format!("answered {since} s ago"),
             },

@@ -362,8 +362,8 @@ impl Registry {
                 return;
             }
             let text = format!(
-                "peer {address} answers with the id of this node: it is this node itself, or runs on a copy of its state; \
-                 it is ignored"
+                "peer {address} answers with the id of this node: it is this node itself, or uses a copy of \
+                 this node's state directory, so it is ignored"
             );
             return self.out.log(LogLevel::Warn, text);
         }

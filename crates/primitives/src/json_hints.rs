@@ -15,7 +15,7 @@ pub fn json_mistake(line: &[u8]) -> Option<&'static str> {
         return None;
     }
     if line.starts_with(b"\x16\x03") || line.starts_with(b"\x15\x03") {
-        return Some("this is TLS, and lines are plain text; connect without TLS");
+        return Some("this is TLS, but plain text is expected; connect without TLS");
     }
     if line.starts_with(b"\xac\xed\x00\x05") {
         return Some("this is a Java object stream; send text, for example with PrintWriter.println()");

@@ -110,7 +110,7 @@ impl ProxyState {
             let names = table.routes.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
             return Err(match route {
                 Some(name) => ChangeError::Unknown(format!("there is no route {name:?}; expected one of {names}")),
-                None => ChangeError::Invalid(format!("the route is missing; expected one of {names}")),
+                None => ChangeError::Invalid(format!("no route was given; expected one of {names}")),
             });
         }
         self.update_table(|sources| {

@@ -22,7 +22,7 @@ pub fn metrics(lifetimes: &[CredentialLifetime]) -> String {
         }
     };
     add("credential_expiry_timestamp_seconds", "When a token or certificate expires.", &|it| it.expires);
-    add("credential_expires_soon", "1 if it should be renewed now.", &|it| {
+    add("credential_expires_soon", "1 if the token or certificate needs renewal.", &|it| {
         (urgency(it, now) >= ExpiryUrgency::Soon).into()
     });
     page.into_text()

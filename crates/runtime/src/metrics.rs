@@ -171,7 +171,7 @@ impl Metrics {
 
     fn add_traffic(&self, page: &mut MetricsPage) {
         let delay = Durations(self.loop_delay.clone().into());
-        page.scalar("event_loop_delay_seconds", "How late the event loop handled its deadlines.", delay);
+        page.scalar("event_loop_delay_seconds", "How late this node's timers fired.", delay);
         page.scalar("lines_received", "Lines received.", Counter(self.lines_received));
         page.scalar("lines_sent", "Lines sent.", Counter(self.lines_sent));
         let errors = page.metric("errors", "Error answers sent.");
@@ -205,7 +205,7 @@ impl Metrics {
     }
 
     fn add_cache(&self, page: &mut MetricsPage) {
-        page.metric("cache_lookups", "Calls of methods that have a cache time.")
+        page.metric("cache_lookups", "Calls of methods whose results can be cached.")
             .add(&[("result", "memory_hit")], Counter(self.cache.memory_hits))
             .add(&[("result", "redis_hit")], Counter(self.cache.redis_hits))
             .add(&[("result", "miss")], Counter(self.cache.misses));
@@ -230,19 +230,19 @@ impl Metrics {
     fn add_consensus(&self, page: &mut MetricsPage, election: &ElectAnswer, ledger: &LedgerAnswer) {
         for (name, help, value) in [
             ("consensus_term", "The latest known term.", election.term),
-            ("consensus_is_leader", "1 if this node leads.", (election.state == GroupRole::Leader).into()),
+            ("consensus_is_leader", "1 if this node is the leader.", (election.state == GroupRole::Leader).into()),
             ("consensus_has_leader", "1 if this node knows a leader.", election.leader.is_some().into()),
-            ("consensus_has_quorum", "1 if a majority of the voters answers.", election.quorum.into()),
+            ("consensus_has_quorum", "1 if most voting masters are reachable.", election.quorum.into()),
             ("consensus_voters", "Members that vote.", election.voters.len() as u64),
-            ("consensus_spare_voters", "Voters that may fail without a loss of the quorum.", election.spare),
-            ("consensus_commit_index", "Index of the last committed entry.", ledger.committed),
-            ("consensus_applied_index", "Index of the last applied entry.", ledger.applied),
+            ("consensus_spare_voters", "Voting masters that can fail without losing the majority.", election.spare),
+            ("consensus_commit_index", "Index of the last committed cluster state change.", ledger.committed),
+            ("consensus_applied_index", "Index of the last applied cluster state change.", ledger.applied),
         ] {
             page.scalar(name, help, Gauge(value));
         }
         page.scalar(
             "consensus_leader_changes",
-            "Terms in which this node saw a leader.",
+            "Election terms in which this node saw a leader.",
             self.event_count(EventKind::Leader),
         );
     }
@@ -291,7 +291,7 @@ fn add_jobs(page: &mut MetricsPage, node: CoreView<'_>, statistics: &Statistics)
     page.scalar("queue_bytes", "Size of all jobs and results.", Gauge(statistics.job_bytes));
     page.scalar("queue_max_bytes", "The value of --max-bytes.", Gauge(limits.max_bytes));
     page.scalar("queue_max_jobs", "The value of --max-jobs.", Gauge(limits.max_jobs));
-    page.scalar("disk_healthy", "0 while writes fail or are slow.", Gauge(statistics.disk_works.into()));
+    page.scalar("disk_healthy", "0 while disk writes fail or are slow.", Gauge(statistics.disk_works.into()));
 }
 
 #[cfg(test)]

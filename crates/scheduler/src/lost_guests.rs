@@ -69,7 +69,9 @@ impl Scheduler {
         if can_run_locally && (lost_lenders >= MAX_LOST_LENDERS || recalls >= MAX_RECALLS) {
             queue.set_scope(number, PlacementScope::LocalOnly);
         } else if let Some(earlier) = recalls.checked_sub(MAX_RECALLS) {
-            let why = format!("the job was recalled {recalls} times, and has no --checkpoint: {reason}");
+            let why = format!(
+                "the job was recalled {recalls} times by lenders, and has no --checkpoint to resume from: {reason}"
+            );
             queue.back_off(number, now + RECALL_BACKOFF.delay(earlier.into()), why);
         } else if has_died && queue.job(number).is_some_and(Job::has_lost_worker) {
             self.keep_last_attempt_local(queue, number, others);

@@ -61,7 +61,7 @@ impl Matcher<'_> {
             FailingWorkers { is_busy: true } => "the workers on which such jobs do not fail are busy",
             FailingWorkers { is_busy: false } => "no worker of this master can run it for now",
             TooLittleMemory { estimate: 0 } => {
-                "the free slots have too little memory, because the jobs there are expected to use it"
+                "the free slots have too little memory, because running jobs are expected to use the rest"
             }
             TooLittleMemory { estimate } => &format!(
                 "the free slots have too little memory, because earlier runs suggest that it needs {} (--memory overrides that)",
@@ -85,8 +85,10 @@ impl Matcher<'_> {
             NeedsInUse { reserved_on: Some(name) } => {
                 &format!("it needs {needs}, and capacity is kept for it on worker {name}")
             }
-            NeedsInUse { reserved_on: None } => &format!("it needs {needs}, and the workers that have that are busy"),
-            OnlyBorrowedFree { is_busy: true } => "the free workers are borrowed, and this master's own are busy",
+            NeedsInUse { reserved_on: None } => &format!("it needs {needs}, and all matching workers are busy"),
+            OnlyBorrowedFree { is_busy: true } => {
+                "the free workers are borrowed, which the job may not use, and this master's own are busy"
+            }
             OnlyBorrowedFree { is_busy: false } => "the job may not use borrowed workers, and no other is available",
             NotOffered => &format!("{no_worker} offers the service `{service}`"),
             Unavailable(counts) => &unavailable_text(service, counts),

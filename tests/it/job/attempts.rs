@@ -41,7 +41,7 @@ fn only_the_job_whose_worker_goes_down_while_it_runs_alone_is_buried() {
         let master = if is_borrowed { &pair.alpha } else { &pair.beta };
         let buried = master.result(&jobs[guilty]);
         assert_eq!(buried["STATUS"], "BURIED", "{buried}");
-        assert!(buried["REASON"].as_str().unwrap().contains("went down while it ran nothing else"), "{buried}");
+        assert!(buried["REASON"].as_str().unwrap().contains("went down while running only this job"), "{buried}");
         assert_eq!(master.result(&jobs[1 - guilty])["STATUS"], "OK");
     }
 }

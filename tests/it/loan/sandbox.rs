@@ -291,7 +291,7 @@ fn the_state_of_a_worker_cannot_be_shared() {
     let home = tempfile::tempdir().unwrap();
     let line =
         format!("worker --master 127.0.0.1:1 --allow-exec --share {0} --data-dir {0}/state", home.path().display());
-    fails(line.split(' '), 2, "guests could read credentials");
+    fails(line.split(' '), 2, "sandboxed jobs could read credentials");
 }
 
 #[test]

@@ -235,7 +235,8 @@ impl SharedValues {
         // The master that accepted a schedule's record has already checked that its lease exists.
         if is_new && is_full && !self.fits_reserve(&record.key, record.size(), &|_| true) {
             let text = format!(
-                "shared values are at {REPLICA_LIMIT_FACTOR} times their limit; `{}` is not copied; delete some",
+                "shared values are at {REPLICA_LIMIT_FACTOR} times their limit; `{}` is not copied to this \
+                 master; delete some",
                 record.key
             );
             self.out.log_limited(LogLevel::Warn, "shared values", text);
@@ -252,7 +253,12 @@ impl SharedValues {
             Replicate::Compare { ranges } => match self.negentropy().and_then(|mut it| it.reconcile(ranges)) {
                 Ok(ranges) => Replicated::Compare { ranges, ready: self.is_ready() },
                 Err(error) => {
-                    return Err((ErrorCode::BadField, format!("`RANGES` is not a valid Negentropy message: {error}")));
+                    return Err((
+                        ErrorCode::BadField,
+                        format!(
+                            "cannot synchronise shared values: `RANGES` is not a valid Negentropy message: {error}"
+                        ),
+                    ));
                 }
             },
         };

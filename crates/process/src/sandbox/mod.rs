@@ -73,7 +73,7 @@ impl SandboxPolicy {
             if let Some(exposed) = exposed_by(path) {
                 let path = path.display();
                 return Err(format!(
-                    "--share {path}: guests could read credentials or jobs in {exposed}; share a narrower path"
+                    "--share {path}: sandboxed jobs could read credentials or jobs in {exposed}; share a narrower path"
                 )
                 .into());
             }

@@ -68,7 +68,7 @@ impl fmt::Display for SandboxSupport {
             SandboxSupport::WithoutNamespaces(why) => write!(
                 f,
                 "sandboxed commands have no /tmp, loopback or sessions of their own on this machine, because this \
-                 account cannot create namespaces ({why}); a neighbour's jobs that need them run in their own lab"
+                 account cannot create namespaces ({why}); a neighbour's jobs that need these run in that neighbour's own lab"
             ),
             SandboxSupport::Unsupported(why) => write!(
                 f,
@@ -124,7 +124,7 @@ fn run_test_command(has_namespaces: bool) -> io::Result<()> {
     match waiter.join().map_err(|_| io::ErrorKind::Other)?.map(|end| end.status) {
         Ok(Some(status)) if status.success() => Ok(()),
         Ok(Some(status)) => Err(io::Error::other(status.to_string())),
-        Ok(None) => Err(io::Error::other("the command's supervisor process was lost")),
+        Ok(None) => Err(io::Error::other("the command's supervisor process exited unexpectedly")),
         // A minimal container has no shell. This error occurs only after all restrictions are in place, so the sandbox
         // works.
         Err(error) if error.kind() == io::ErrorKind::NotFound && !fs::exists(SHELL)? => Ok(()),

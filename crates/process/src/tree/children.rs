@@ -150,7 +150,7 @@ impl ChildTable {
     fn raise(&mut self, own: Rlimit) {
         self.raised = None;
         if let Err(error) = setrlimit(Resource::Nofile, own) {
-            log::warn!("cannot raise the limit of open files again: {error}");
+            log::warn!("cannot restore this node's limit of open files: {error}");
         }
     }
 }
@@ -187,7 +187,7 @@ pub fn adopt_orphans() {
     let signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCHLD]);
     let started = signals.and_then(|signals| super::spawn_small_thread("orphans", move || reap(signals)));
     if let Err(error) = started {
-        log::warn!("cannot reap processes that jobs leave behind: {error}");
+        log::warn!("cannot clean up processes that jobs leave behind: {error}");
     }
 }
 

@@ -87,8 +87,8 @@ fn add_backends(page: &mut MetricsPage, reports: &SortedMap<&str, BackendReport>
     };
     add("proxy_backend_connections", "Running requests and WebSockets.", |it| Gauge(it.connections));
     add("proxy_backend_requests", "Requests for which the backend was chosen.", |it| Counter(it.requests));
-    add("proxy_backend_errors", "Failed requests, and responses with a status from 500.", |it| Counter(it.errors));
-    add("proxy_backend_retries", "Requests that were tried again after failing here.", |it| Counter(it.retries));
+    add("proxy_backend_errors", "Failed requests, and responses with status 500 or higher.", |it| Counter(it.errors));
+    add("proxy_backend_retries", "Requests that were retried after failing on this backend.", |it| Counter(it.retries));
     add("proxy_backend_ejections", "Ejections after failed requests.", |it| Counter(it.ejections));
     let metric = page.metric("proxy_backend_state", "1 for the current state of the backend.");
     for (url, report) in reports {
@@ -96,7 +96,7 @@ fn add_backends(page: &mut MetricsPage, reports: &SortedMap<&str, BackendReport>
             metric.add(&[("backend", url), ("state", state)], Gauge((report.state == state).into()));
         }
     }
-    let metric = page.metric("proxy_backend_latency_seconds", "Time to the response head, over the latest responses.");
+    let metric = page.metric("proxy_backend_latency_seconds", "Time until the headers arrived, for recent responses.");
     for (url, latency) in reports.iter().filter_map(|(url, report)| Some((url, report.latency_ms?))) {
         for (percentile, millis) in [("50", latency.p50), ("90", latency.p90), ("99", latency.p99)] {
             metric.add(&[("backend", url), ("percentile", percentile)], Seconds(Duration::from_secs_f64(millis / 1e3)));

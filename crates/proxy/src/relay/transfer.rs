@@ -91,7 +91,11 @@ impl ProxiedRequest {
             return Err(ProxyFailure::bad_request(400, "a reverse proxy does not support CONNECT"));
         }
         if head.field("x-proxy-id") == Some(proxy_id) {
-            return Err(ProxyFailure::new(502, "proxy_loop_detected", "a backend leads back to this proxy"));
+            return Err(ProxyFailure::new(
+                502,
+                "proxy_loop_detected",
+                "request loop: a backend leads back to this proxy",
+            ));
         }
         let unrouted = || ProxyFailure::new(404, "destination_not_found", "no route matches this host and path");
         let route = cx.table.route(head.host_name(), head.path).ok_or_else(unrouted)?;

@@ -192,7 +192,7 @@ impl Queue {
 fn check_accepted<'n>(table: &JobTable, mut numbers: impl Iterator<Item = &'n JobNumber>) -> Result<(), ErrorAnswer> {
     match numbers.all(|number| table.is_accepted(*number)) {
         true => Ok(()),
-        false => Err(refusal(ErrorCode::Busy, "a job of the batch is still being accepted")),
+        false => Err(refusal(ErrorCode::Busy, "a job of the batch is still being submitted")),
     }
 }
 

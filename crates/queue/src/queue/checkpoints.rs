@@ -63,13 +63,14 @@ impl Queue {
             return Err(invalid("must be a command of `shell.run`"));
         }
         if submit.params.as_str().len() > MAX_PARAMS_BYTES {
-            return Err(invalid(&format!("has at most {MAX_PARAMS_BYTES} bytes of `PARAMS`")));
+            return Err(invalid(&format!("may have at most {MAX_PARAMS_BYTES} bytes of `PARAMS`")));
         }
         if options.checkpoint.is_some() && CommandSummary::of(&submit.params).specifies_dir {
             let detail = "a job with `CHECKPOINT` runs in a directory of its own; expected no `dir` in `PARAMS`";
             return Err(refusal(JobTask::Submit, ErrorCode::BadField, detail));
         }
-        options.needs = options.needs.with_checkpoints().ok_or_else(|| invalid("has at most 7 names in `NEEDS`"))?;
+        options.needs =
+            options.needs.with_checkpoints().ok_or_else(|| invalid("may have at most 7 names in `NEEDS`"))?;
         options.files = options.files.take().or_else(|| ServiceName::new(format!("_{}", self.id(self.next_number))));
         Ok(())
     }

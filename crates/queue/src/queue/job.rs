@@ -633,7 +633,7 @@ impl Job {
         let now = SignedTime::at(now);
         match &self.state {
             JobState::Running(run) if self.is_unsent() && self.assignment.is_unstored() => {
-                format!("waits until its start is stored, and then goes to worker {}", run.worker)
+                format!("waits until its start is stored on disk, and then goes to worker {}", run.worker)
             }
             JobState::Running(run) if self.is_exclusive() => format!(
                 "will run alone on worker {} once the other jobs there finish, because {}",

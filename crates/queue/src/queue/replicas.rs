@@ -187,7 +187,7 @@ impl Queue {
     pub(crate) fn is_stored(&self, number: JobNumber) -> Result<bool, &str> {
         match self.table.get(number) {
             Some(job) if !job.postponed => Ok(job.writes == 0),
-            _ => Err(self.disk.failure().unwrap_or("the job could not be written")),
+            _ => Err(self.disk.failure().unwrap_or("the job could not be written to disk")),
         }
     }
 
@@ -426,15 +426,14 @@ impl QueueReport<'_> {
     pub(super) fn why_parked(&self, number: JobNumber) -> Option<(Cause, String)> {
         let (_, runner) = self.replicas.parked.get(&number)?;
         let reason = match runner {
-            Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
+            Some(master) => format!("waits: master {master} runs it; this master has a copy, as a backup"),
             None if self.replicas.is_cut_off => {
                 "waits: this master is cut off from the majority of its group, which may be \
-                 running it; it resumes when the majority is back, or after `mutirao member recover`"
+                 running the job; the job resumes when the majority is back, or after `mutirao member recover`"
                     .into()
             }
             None => {
-                "waits: the master with its copy may have run it while this one was restarted or cut off, and has not \
-                 reported yet"
+                "waits: the backup master has not reported yet, and may have run it while this master was restarted or cut off"
                     .into()
             }
         };

@@ -140,7 +140,7 @@ fn check_files(set: &str, submit: &Submit) -> Result<(), ErrorAnswer> {
     let detail = if is_optional(set) {
         "`FILES` begins with _; expected the name of an input file set"
     } else if has_dir && is_shell(&submit.service, &submit.method) {
-        "the command runs in a directory of its worker and reads the files there, so it takes no new inputs"
+        "this job takes no new inputs, because it reads its files directly from a directory of its worker"
     } else {
         return Ok(());
     };

@@ -437,7 +437,7 @@ impl Queue {
             let attempts = if counted == 1 { "1 attempt".to_owned() } else { format!("{counted} attempts") };
             // A single lost worker is not enough to blame the job.
             let blame = if lost && job.worker_losses > 0 {
-                "its worker went down while it ran nothing else, so the job may have killed it: "
+                "its worker went down while running only this job, so the job may have killed it: "
             } else {
                 ""
             };

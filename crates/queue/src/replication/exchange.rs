@@ -261,9 +261,9 @@ impl Replicator {
         let CopyRequest { master, address, to, session, seq, knows_revisions, forget, jobs, .. } = request;
         let known = self.partners.get(&master);
         if to != self.own_id || master == self.own_id {
-            return self.answer(reply, &master, Err("the request is for another master"));
+            return self.answer(reply, &master, Err("the request to copy jobs reached the wrong master"));
         } else if known.is_some_and(|partner| seq < partner.remote_seq) {
-            return self.answer(reply, &master, Err("a later request has arrived already"));
+            return self.answer(reply, &master, Err("the request to copy jobs is outdated: a newer one arrived first"));
         } else if known.is_none() && self.partners.len() >= 2 * MAX_MEMBERS {
             return self.answer(reply, &master, Err("that master already replicates jobs with too many others"));
         }
@@ -315,7 +315,8 @@ impl Replicator {
         self.jobs.entry(number).and_modify(|job| job.backups.push(backup.clone()));
         partner.share(number, SyncStage::Dirty, false);
         partner.jobs.entry(number).and_modify(|job| job.is_running = true);
-        let text = format!("master {backup} returns jobs that are newer than the stored state of this master");
+        let text =
+            format!("restoring jobs from master {backup}: its copies are newer than the stored state of this master");
         self.out.log_limited(LogLevel::Warn, "returned jobs", text);
     }
 

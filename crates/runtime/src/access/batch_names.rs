@@ -177,7 +177,7 @@ fn resolve_write_target(
 
 fn full_name_unavailable(name: &BatchName) -> ErrorAnswer {
     let detail =
-        format!("another user has a batch `{name}`, and the name is too long or taken when prefixed with its owner");
+        format!("another user has a batch `{name}`, and adding your user name gives a name that is too long or taken");
     ErrorAnswer::new("", ErrorCode::BadField, detail + "; choose another name")
 }
 

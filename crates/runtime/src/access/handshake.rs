@@ -134,7 +134,7 @@ impl AccessGate<'_> {
         for (slot, link, secrets) in open {
             match secrets {
                 _ if secrets.iter().flatten().any(is_retired) => {
-                    self.writer().disconnect_later(slot, "its secret was replaced")
+                    self.writer().disconnect_later(slot, "the connection's secret was replaced")
                 }
                 [Some(proved), _] if link.is_outbound() && proved != keys[0].fingerprint => self.challenge(slot, None),
                 _ => _ = self.disconnect_if_invalid(link),

@@ -426,7 +426,7 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
             let has_other_rights = after.is_some_and(|after| after.methods != rights.method_patterns());
             if retry.files.is_some() && has_other_rights && !rights.has_all_methods() {
                 return Err(mutirao_auth::forbidden(
-                    "changing the inputs of a job with dependencies needs the rights of its submitter",
+                    "changing the inputs of a job with --after needs the rights of its submitter",
                 ));
             }
             Ok(())

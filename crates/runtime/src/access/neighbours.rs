@@ -18,7 +18,7 @@ use crate::event_loop::subjects::AccessGate;
 
 /// The disconnect reason when a neighbour's proof is wrong or missing.
 const MISSING_PROOF: &str = "the neighbour did not prove that it issued the token; check the address, and ask that \
-    cluster for a token from its current secret";
+    cluster for a new token";
 
 /// The credentials with which a master connects to one neighbour.
 #[derive(Clone)]

@@ -236,7 +236,7 @@ fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
         return Err(user.outside_prefixes_error(key));
     }
     if lease_name_of(key).is_some() && !is_single_chunk(publish) {
-        return Err(forbidden("with a user token, a schedule's record must be published in a single request"));
+        return Err(forbidden("with a user token, a schedule must be saved in a single request"));
     }
     check_quota(user, publish, node)
 }
@@ -253,7 +253,7 @@ fn check_quota(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
 
 fn quota_error(code: ErrorCode, what: &str) -> ErrorAnswer {
     let detail = format!(
-        "quota reached: this user's {what} take as much space as is left for all other users; nothing was added"
+        "quota reached: this user's {what} already take as much space as is left for all other users; nothing was added"
     );
     ErrorAnswer::new("", code, detail)
 }

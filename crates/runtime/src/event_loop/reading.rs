@@ -102,7 +102,7 @@ impl Reactor {
                         connection.discarded =
                             connection.discarded.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
                         if connection.discarded > LINGER_BYTES {
-                            return self.close(slot, "continued to send after the connection had ended");
+                            return self.close(slot, "kept sending data while the connection was closing");
                         }
                     } else {
                         connection.last_active = self.scheduler.now;

@@ -26,7 +26,7 @@ impl PacketCounts {
     }
 
     pub(super) fn add_to(&self, page: &mut MetricsPage, node: CoreView<'_>) {
-        page.metric("gossip_packets_received", "Datagrams received on the port of gossip.")
+        page.metric("gossip_packets_received", "Datagrams received on the gossip port.")
             .add(&[("result", "accepted")], Counter(node.accepted_packets()))
             .add(&[("result", "rejected")], Counter(node.rejected_packets()))
             .add(&[("result", "unreadable")], Counter(self.unreadable))

@@ -122,7 +122,8 @@ impl Acceptor {
                 Err(error) => {
                     if !self.is_failing {
                         self.is_failing = true;
-                        let why = if os::out_of_descriptors(&error) { "out of descriptors or memory" } else { "error" };
+                        let why =
+                            if os::out_of_descriptors(&error) { "out of file descriptors or memory" } else { "error" };
                         log::warn!(target: crate::LOG, "cannot accept connections for now, {why}: {error}");
                     }
                     return AcceptOutcome::Pause;

@@ -40,7 +40,7 @@ impl HttpServer<'_> {
             return true;
         }
         if self.web.polls.lookups >= MAX_CONCURRENT {
-            self.respond(link, Response::error(ErrorCode::Busy, "too many names are being looked up"));
+            self.respond(link, Response::error(ErrorCode::Busy, "too many host names are being looked up"));
             return false;
         }
         self.web.polls.lookups += 1;

@@ -33,7 +33,11 @@ impl Service for Query {
             Failure::refused(format!("PARAMS `USER` is {users}; expected {expected}"))
         };
         let (result, time) = balances::look_up(&users).ok_or_else(refused)?;
-        if context.wait(time) { Ok(result) } else { Err(Failure::broken("stopped before the balance was found")) }
+        if context.wait(time) {
+            Ok(result)
+        } else {
+            Err(Failure::broken("stopped before the account balance was found"))
+        }
     }
 }
 

@@ -198,7 +198,7 @@ impl RedisSession {
         if self.warned_at.is_none_or(|warned| warned.elapsed() > Duration::from_secs(60)) {
             self.warned_at = Some(Instant::now());
             let cause = if error.is_timeout() { "no answer in time".to_owned() } else { error.to_string() };
-            log::warn!("{:?}: {cause}; results are cached only in memory until it works again", self.redis);
+            log::warn!("{:?}: {cause}; results are cached only in memory until Redis works again", self.redis);
         }
     }
 }

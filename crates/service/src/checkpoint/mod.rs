@@ -317,7 +317,9 @@ impl Checkpoint {
             Some(end) if state.has_recent && end.status.is_some_and(is_terminated) => {
                 snapshot_of(&self.backup_dir, &self.paths)
             }
-            _ => Err(io::Error::other("the command may have been writing the checkpoint when it exited")),
+            _ => {
+                Err(io::Error::other("the checkpoint may be incomplete: the command may have been writing it on exit"))
+            }
         }
     }
 }

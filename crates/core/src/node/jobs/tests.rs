@@ -479,7 +479,7 @@ fn no_answer_shows_a_job_as_running_before_its_assignment_is_sent() {
         ]
     };
     let result = r#"{"TASK":"RESULT","JOB_ID":"master-1-0"}"#;
-    let waits = "waits until its start is stored, and then goes to worker w";
+    let waits = "waits until its start is stored on disk, and then goes to worker w";
     assert_eq!(running(&mut node), [0; 4]);
     assert_eq!(ask(&mut node, result)["STATUS"], "QUEUED");
     assert_eq!(ask(&mut node, result)["REASON"], waits);

@@ -114,7 +114,7 @@ impl SyscallCaller<'_> {
         if process_vm_readv(thread, &mut [IoSliceMut::new(&mut bytes)], &[source]).is_err() {
             let Ok(memory) = self.if_still_valid(File::open(self.proc_path("mem")))? else {
                 self.state.record_violation(SandboxViolation::File(
-                    "unknown files, because it cannot inspect a process".into(),
+                    "unknown files (the sandbox cannot inspect the process)".into(),
                 ));
                 return Err(Errno::PERM);
             };

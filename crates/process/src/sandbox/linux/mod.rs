@@ -60,7 +60,7 @@ pub(super) fn check() -> io::Result<()> {
         return Err(io::Error::other("the sandbox needs /proc, and Linux 5.13 or later with Landlock turned on"));
     }
     let trial = thread::Builder::new().spawn(|| filter::install().map(drop))?;
-    trial.join().unwrap_or_else(|_| Err(io::Error::other("seccomp does not work")))
+    trial.join().unwrap_or_else(|_| Err(io::Error::other("the kernel's system call filter (seccomp) does not work")))
 }
 
 /// The sandbox of a running command. Drop it after the command's last process has exited.
@@ -76,7 +76,9 @@ impl ActiveSandbox {
         spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<(T, ActiveSandbox)> {
         if sandbox.has_namespaces != namespaces::is_inside() {
-            return Err(io::Error::other("the command's supervisor process has the wrong namespace setup"));
+            return Err(io::Error::other(
+                "cannot set up the sandbox: its supervisor process is in the wrong Linux namespaces",
+            ));
         }
         if !IS_PREPARED.load(Ordering::Relaxed) {
             prepare_watchdog(&sandbox)?;
@@ -115,7 +117,7 @@ impl ActiveSandbox {
         self.lower_session_priority();
         let has_own_session = |id: &i32| getsid(Pid::from_raw(*id)).is_ok_and(|session| session != getpid());
         if self.sandbox.is_guest && sessions::lower_priority(members.iter().copied().filter(has_own_session)).is_err() {
-            return Some("the priority of the command's session cannot be lowered".to_owned());
+            return Some("the command's CPU priority cannot be lowered".to_owned());
         }
         if usage::threads(members) > self.sandbox.processes {
             return Some(format!("the command has more than {} processes and threads", self.sandbox.processes));
@@ -165,7 +167,7 @@ fn detach() {
 /// Sets the process-wide state that commands inherit from the watchdog: descriptors, resource limits and the OOM score.
 fn prepare_watchdog(sandbox: &SandboxSpec) -> io::Result<()> {
     if getsid(None)? != getpid() {
-        return Err(io::Error::other("the command's supervisor process has no session of its own"));
+        return Err(io::Error::other("cannot set up the sandbox: its supervisor process has no session of its own"));
     }
     // The worker's parent may have leaked descriptors. This program opens all of its own with O_CLOEXEC.
     for entry in fs::read_dir("/proc/self/fdinfo")? {

@@ -78,7 +78,7 @@ fn bring_up_loopback() -> io::Result<()> {
 /// Prepares the child of a process that has called [`create`].
 pub(crate) fn init_child() -> io::Result<()> {
     if std::process::id() != 1 {
-        return Err(io::Error::other("the sandbox has no namespaces of its own"));
+        return Err(io::Error::other("the sandbox could not get its own Linux namespaces"));
     }
     set_parent_process_death_signal(Some(Signal::KILL))?;
     mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC, NONE)?;

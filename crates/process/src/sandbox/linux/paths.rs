@@ -107,7 +107,9 @@ pub(super) fn rules(sandbox: &SandboxSpec) -> Result<RulesetCreated, RulesetErro
 /// Applies the ruleset to this thread and its future children.
 pub(super) fn enforce(rules: RulesetCreated) -> io::Result<()> {
     match rules.restrict_self().map_err(io::Error::other)?.ruleset {
-        RulesetStatus::NotEnforced => Err(io::Error::other("the kernel does not enforce Landlock")),
+        RulesetStatus::NotEnforced => {
+            Err(io::Error::other("the kernel does not enforce Landlock, which the sandbox needs"))
+        }
         _ => Ok(()),
     }
 }

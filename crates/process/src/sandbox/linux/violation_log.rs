@@ -75,7 +75,7 @@ impl ViolationLog {
 pub(in crate::sandbox) fn violations(sandbox: &SandboxSpec) -> Vec<SandboxViolation> {
     let Ok(bytes) = fs::read(sandbox.scratch.join(FILE)) else { return Vec::new() };
     serde_json::from_slice(&bytes)
-        .unwrap_or_else(|_| vec![SandboxViolation::File("a file that could not be recorded".into())])
+        .unwrap_or_else(|_| vec![SandboxViolation::File("a file whose name could not be recorded".into())])
 }
 
 #[cfg(test)]

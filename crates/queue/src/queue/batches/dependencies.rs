@@ -215,7 +215,10 @@ impl<'q> BatchReader<'q> {
         };
         let row = options.row.as_ref().map_or(0, |row| row.as_str().len());
         if submit.params.as_str().len() + row + after.size() > MAX_JSON_BYTES {
-            return refuse(ErrorCode::BadField, format!("`PARAMS` and `AFTER` have more than {MAX_JSON_BYTES} bytes"));
+            return refuse(
+                ErrorCode::BadField,
+                format!("the job is too large: `PARAMS` and `AFTER` have more than {MAX_JSON_BYTES} bytes"),
+            );
         }
         for name in &after.names {
             let progress = self.dependency_progress(&[(name.clone(), after.any.contains(name))]);
@@ -243,7 +246,7 @@ impl<'q> BatchReader<'q> {
         {
             let batch = display_name(batch, owner);
             let detail = format!("the job would wait for its own batch `{batch}`, directly or through other jobs");
-            return refuse(ErrorCode::BadField, detail + "; give it another batch");
+            return refuse(ErrorCode::BadField, detail + "; submit the job in another batch");
         }
         after.jobs = self.dependency_progress(&gate_key(after)).jobs;
         after.seen = None;
@@ -290,7 +293,7 @@ impl<'q> BatchReader<'q> {
         let key = gate_key(after);
         let mut progresses = key.iter().map(|it| (it, self.dependency_progress(std::slice::from_ref(it))));
         let Some(((name, may_fail), progress)) = progresses.find(|(_, progress)| !progress.is_done()) else {
-            let state = "some dependencies are missing on this master; cancel this job if they are lost";
+            let state = "some --after jobs are missing on this master; cancel this job if they are lost";
             return Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")));
         };
         let text = display_name(name, job.owner());

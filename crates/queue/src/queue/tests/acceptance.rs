@@ -142,7 +142,9 @@ fn a_full_queue_names_the_limit_that_was_reached() {
     let bytes = 2 * (200 + 5 + 3 + 30_002);
     assert_eq!(
         error.detail,
-        format!("the queue is full: jobs and results take {bytes} bytes, this job 30210, and --max-bytes is 65536")
+        format!(
+            "the queue is full: jobs and results take {bytes} bytes, this job needs 30210, and --max-bytes is 65536"
+        )
     );
 }
 

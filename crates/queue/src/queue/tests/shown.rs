@@ -61,7 +61,7 @@ fn a_job_is_shown_as_queued_until_its_start_is_stored() {
         assert_shown(&harness, number, JobStatus::Queued);
         let view = harness.queue.report().shown_view(number, harness.now, false).unwrap();
         assert_eq!((view.attempt, view.worker, spans(&harness, true)), (0, None, 0));
-        assert_eq!(view.reason.unwrap(), "waits until its start is stored, and then goes to worker W1");
+        assert_eq!(view.reason.unwrap(), "waits until its start is stored on disk, and then goes to worker W1");
         harness.written();
         assert_shown(&harness, number, JobStatus::Running);
         assert_eq!(spans(&harness, true), 1);
