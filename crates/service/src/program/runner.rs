@@ -721,8 +721,7 @@ impl ProgramRunner {
 
     /// Processes a line that was too long.
     fn on_truncated_line(&mut self, text: &str) {
-        let too_long =
-            || Err(format!("it is longer than {} bytes, the limit `output` in the manifest", self.manifest.output));
+        let too_long = || Err(format!("it is longer than {} bytes, the limit `output`", self.manifest.output));
         if let Some(requested) = as_call(text, too_long) {
             return self.call(requested);
         }

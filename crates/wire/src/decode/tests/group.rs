@@ -70,7 +70,11 @@ fn errors_name_the_field_of_the_group_and_what_was_expected() {
         (sets(r#""VOTERS":["1"]"#), &bad, "`VOTERS`: expected numbers"),
         (sets(&format!(r#""VOTERS":[{}1]"#, "1,".repeat(MAX_MEMBERS))), &bad, "`VOTERS`: the list has 257 items"),
         (sets(r#""VOTERS":[1],"LEARNERS":[1]"#), &bad, "`LEARNERS`: the list includes a voting master"),
-        (sets(r#""VOTERS":[1],"LEARNERS":[2],"VOTERS_OUTGOING":[2]"#), &bad, "`LEARNERS`: the list includes a voting master"),
+        (
+            sets(r#""VOTERS":[1],"LEARNERS":[2],"VOTERS_OUTGOING":[2]"#),
+            &bad,
+            "`LEARNERS`: the list includes a voting master",
+        ),
         (sets(r#""VOTERS":[1],"LEARNERS_NEXT":[2]"#), &bad, "`LEARNERS_NEXT`"),
         (sets(r#""VOTERS":[1],"AUTO_LEAVE":true"#), &bad, "`AUTO_LEAVE`"),
         (
