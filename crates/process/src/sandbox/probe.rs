@@ -68,7 +68,8 @@ impl fmt::Display for SandboxSupport {
             SandboxSupport::WithoutNamespaces(why) => write!(
                 f,
                 "sandboxed commands have no /tmp, loopback or sessions of their own on this machine, because this \
-                 account cannot create namespaces ({why}); a neighbour's jobs that need these run in that neighbour's own lab"
+                 account cannot create namespaces ({why}); a neighbour's jobs that need these run in that \
+                 neighbour's own lab"
             ),
             SandboxSupport::Unsupported(why) => write!(
                 f,

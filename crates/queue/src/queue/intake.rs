@@ -245,7 +245,8 @@ impl Queue {
         let cost = cost_of(name_bytes, submit.params.as_str().len(), key);
         if bytes + cost > max_bytes {
             return full(format!(
-                "the queue is full: jobs and results take {bytes} bytes, this job needs {cost}, and --max-bytes is {max_bytes}"
+                "the queue is full: jobs and results take {bytes} bytes, this job needs {cost}, and \
+                 --max-bytes is {max_bytes}"
             ));
         }
         if !self.ready_queues.has_capacity(None)

@@ -432,10 +432,9 @@ impl QueueReport<'_> {
                  running the job; the job resumes when the majority is back, or after `mutirao member recover`"
                     .into()
             }
-            None => {
-                "waits: the backup master has not reported yet, and may have run it while this master was restarted or cut off"
-                    .into()
-            }
+            None => "waits: the backup master has not reported yet, and may have run it while this master was \
+                 restarted or cut off"
+                .into(),
         };
         Some((if runner.is_some() { Cause::Standby } else { Cause::Other }, reason))
     }

@@ -120,7 +120,8 @@ impl Queue {
         let known = self.classes.find(&submit.service, &submit.method, Some(&stored.options), &needs, time);
         // Use only half of `MAX_READY_QUEUES`. Beyond that, per-user quotas apply, and only submissions check them.
         if self.ready_queues.remaining_capacity(known).is_some_and(|free| free <= MAX_READY_QUEUES / 2) {
-            let detail = "cannot update more jobs now: the queue holds too many different resource requirements; repeat the update";
+            let detail = "cannot update more jobs now: the queue holds too many different resource \
+                requirements; repeat the update";
             return Err(ErrorAnswer::new("BATCH", ErrorCode::QueueFull, detail));
         }
         let old = job.class;

@@ -465,7 +465,8 @@ impl StateMachine for Replicator {
                     )
                 } else {
                     format!(
-                        "this master continues with {taken} of that master's jobs, and looks for another backup for {own} jobs"
+                        "this master continues with {taken} of that master's jobs, and looks for another \
+                         backup for {own} jobs"
                     )
                 };
                 let text = format!("master {id} has not responded for {silence} s: {consequence}");

@@ -252,7 +252,8 @@ impl NodeStores {
         if let Some(Err(error)) =
             self.dir.as_ref().map(|dir| mutirao_store::guests::save(dir, &node.guests_to_persist()))
         {
-            log::warn!(target: crate::LOG, "cannot save the list of other masters' jobs that run here, so they will start again: {error}");
+            log::warn!(target: crate::LOG, "cannot save the list of other masters' jobs that run here, so \
+                they will start again: {error}");
         }
         if node.has_unsaved_credit() {
             self.store_credit(node.credit());

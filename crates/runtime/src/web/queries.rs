@@ -155,7 +155,8 @@ impl QueryRelay<'_> {
         let link = self.core.view().link_to(master).ok_or_else(unknown)?;
         if let Some(option) = request.newer_option() {
             let detail = format!(
-                "a job with {option} is not forwarded, because an older master would ignore that option; submit it to that master directly"
+                "a job with {option} is not forwarded, because an older master would ignore that option; \
+                 submit it to that master directly"
             );
             return Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
         }

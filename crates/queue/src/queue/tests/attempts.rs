@@ -127,7 +127,8 @@ fn a_lost_attempt_is_requeued_immediately_at_its_old_position() {
     assert_eq!(harness.status(number), JobStatus::Buried);
     assert_eq!(
         harness.reason(number),
-        "3 attempts failed; the last: its worker went down while running only this job, so the job may have killed it: gone too"
+        "3 attempts failed; the last: its worker went down while running only this job, so the job may have \
+         killed it: gone too"
     );
 }
 
