@@ -58,7 +58,8 @@ pub(crate) struct CredentialArgs {
     #[arg(skip)]
     asked: Vec<Address>,
 
-    /// Whether the command is meant for other programs than masters, which must get nothing but its own requests.
+    /// Whether the command may contact a server that is not one of our masters, such as a student's program. Such a
+    /// server must receive only the command's own requests, so it is not probed to see whether it belongs to the lab.
     #[arg(skip)]
     asks_others: bool,
 }

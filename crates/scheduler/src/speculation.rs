@@ -22,7 +22,8 @@ const SPECULATION_DELAY: Duration = Duration::from_secs(1);
 /// The interval between searches for guests to duplicate speculatively.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Whether a job that has just started as an isolated guest may be run a second time.
+/// Whether a job that has just started as an isolated guest may be run a second time. An isolated guest runs on a
+/// borrowed worker, in a sandbox without network access, so running it twice has no side effects.
 pub(crate) fn may_duplicate(job: &Job, order: &JobOrder) -> bool {
     // Output that a client has already shown cannot be replaced.
     is_shell(&order.service, &order.method)
@@ -80,6 +81,10 @@ impl Matcher<'_> {
         (is_spare && has_started && self.is_worth_racing(job, worker, now)).then_some((job.class(), key))
     }
 
+    /// Whether to start a copy of a job on the local `worker` while a borrowed worker is still running it.
+    ///
+    /// After [`SPECULATION_DELAY`] it is, unless the borrowed worker is expected to finish first and the batch can
+    /// afford to wait. Only a *proven* worker, which has succeeded at this workload before, has an expected duration.
     fn is_worth_racing(&self, job: &Job, worker: &ServerId, now: Time) -> bool {
         let Some((guest, age)) = job.assigned(now).filter(|(_, age)| *age >= SPECULATION_DELAY) else { return false };
         let stats = &self.workloads[job.class()];

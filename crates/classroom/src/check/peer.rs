@@ -130,6 +130,7 @@ pub(super) fn offer(request: &Value, worker: Option<(&str, SocketAddr, KeySet)>)
     style.loan("response_accepted", id, payload, older)
 }
 
+/// Expects the load at which the master returns workers to be below the load at which it asks for help.
 pub(super) fn check_hysteresis(limits: &Value) -> CaseOutcome {
     match ["release_task release_threshold", "max_task saturation_threshold"].map(|keys| field(limits, keys).as_f64()) {
         [Some(low), Some(high)] if low >= high => Err(failed("no-hysteresis").with(format!("{low} >= {high}"))),
@@ -137,11 +138,14 @@ pub(super) fn check_hysteresis(limits: &Value) -> CaseOutcome {
     }
 }
 
+/// Expects the master to send a heartbeat to its neighbour.
 pub(super) fn sends_heartbeats(run: &CheckRun) -> CaseOutcome {
     require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
     require(neighbour_ports(run)?.next("heartbeat", "", run.options.wait).is_some(), failed("no-heartbeat"))
 }
 
+/// Leaves a request for help unanswered. Expects the master to time out and ask another neighbour or, if it has only
+/// one, to ask again or disconnect.
 pub(super) fn silent_neighbour(run: &CheckRun) -> CaseOutcome {
     let neighbour = neighbour_ports(run)?;
     let (first, request) = neighbour.request(run, run.options.wait)?;
@@ -172,6 +176,7 @@ pub(super) fn silent_neighbour(run: &CheckRun) -> CaseOutcome {
     if moved_on.is_some() { Ok(()) } else { run.mistake_of_2026("waits-for-ever") }
 }
 
+/// Empties the master's queue, and expects it to stop asking for help.
 pub(super) fn stays_quiet(run: &CheckRun) -> CaseOutcome {
     require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
     let neighbour = neighbour_ports(run)?;
@@ -209,6 +214,7 @@ fn response<'a>(run: &CheckRun, (mut requester, id): (FakeWorker<'a>, String)) -
     Ok((requester, answer))
 }
 
+/// Asks a loaded master for workers, and expects a refusal with the reason `high_load`.
 pub(super) fn refuses(run: &CheckRun) -> CaseOutcome {
     let workers = detect::loans(run)?;
     let ask = |keys| response(run, request(run, workers, 150, keys)?).map(|(_, answer)| answer);
@@ -222,6 +228,7 @@ pub(super) fn refuses(run: &CheckRun) -> CaseOutcome {
     require(run.style.get().is_older() || reason == "high_load", not_reached("other-reason").with(reason))
 }
 
+/// Sends two requests for help at once, and expects each answer to carry the id of its request.
 pub(super) fn two_requests(run: &CheckRun) -> CaseOutcome {
     let workers = detect::loans(run)?;
     [request(run, workers, 150, run.keys())?, request(run, workers, 150, run.keys())?]
@@ -391,6 +398,7 @@ fn loan(run: &CheckRun, count: usize, notifies: bool) -> CaseOutcome<Vec<String>
     Ok(moved)
 }
 
+/// Asks for two workers, and expects the master to grant a loan and redirect the workers that it offers.
 pub(super) fn lends(run: &CheckRun) -> CaseOutcome {
     // Workers can be left over from an earlier loan only if this case is rerun. S3-CT08 checks whether the master takes
     // such workers back, so they do not fail this case.

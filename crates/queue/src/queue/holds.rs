@@ -105,8 +105,9 @@ impl HeldJobs {
         }
     }
 
-    /// Holds back a restored job whose last attempt may have started, for at least `wait`. `worker` is empty if
-    /// unknown.
+    /// Delays a job restored after a restart, so that its worker can reconnect and claim the last attempt before the
+    /// job is run again. The hold expires no sooner than `wait`, unless holds are disabled. `worker` is the id of that
+    /// worker, or empty if unknown.
     pub(super) fn hold(&mut self, number: JobNumber, job: &mut Job, worker: &str, wait: Duration, now: SignedTime) {
         let attempt = job.attempt;
         job.mark_uncounted(attempt);
@@ -164,6 +165,7 @@ impl Queue {
     }
 
     /// Releases the jobs still held for a worker, once it has reconnected and claimed its running attempts.
+    /// The worker did not claim these jobs, so it is not running them. Returns whether there were any.
     pub fn on_worker_returned(&mut self, worker: &ServerId, process: WorkerProcessHistory, now: Time) -> bool {
         let Some(numbers) = self.holds.by_worker.get(worker).cloned() else { return false };
         for number in numbers {
@@ -172,8 +174,8 @@ impl Queue {
         true
     }
 
-    /// Releases a held job, so that any worker can run it. If its worker has returned, `process` says whether that was
-    /// restarted.
+    /// Releases a held job, so that any worker can run it. `process` is `None` if the job's worker has not reconnected.
+    /// Otherwise, it tells whether the worker is still the same process or was restarted.
     pub(super) fn release(&mut self, number: JobNumber, process: Option<WorkerProcessHistory>, now: Time) {
         let Some(HeldJob { worker, since }) = self.holds.jobs.get(&number).cloned() else { return };
         if self.awaited_worker(number).is_some() {

@@ -8,7 +8,8 @@ use memchr::memmem;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_wire::Stream;
 
-/// The maximum number of output bytes held back. This amount always fits into a result.
+/// The maximum number of bytes that [`HeldOutput`] keeps from the client while the job may still be rerun. This much
+/// always fits into the job's result, so the client can get it from there. Anything more is streamed after all.
 const MAX_HELD_BYTES: usize = 4000;
 
 /// The maximum number of violations listed in a message.

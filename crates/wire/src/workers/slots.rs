@@ -396,7 +396,8 @@ declare! {
         pub detail: Option<String> = "DETAIL" as MessageText<REASON_BYTES>,
         /// `RETRY`, with NOK: whether another attempt may succeed.
         pub retry: bool = "RETRY" as Sparse,
-        /// `METHODS`: if not empty, the slot is offered again for these methods.
+        /// `METHODS`: if not empty, the slot is offered again for these methods. The job has just freed the slot, so
+        /// renewing the offer here lets the borrower send its next job without waiting for a separate offer.
         pub methods: Vec<QualifiedMethod> = "METHODS" as Sparse,
         /// `ISOLATED` flag of the renewed offer in `METHODS`.
         pub is_isolated: bool = "ISOLATED" as Sparse,

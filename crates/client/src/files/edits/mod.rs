@@ -266,7 +266,9 @@ impl EditTracker {
 }
 
 impl EditTrackerState {
-    /// Whether the `earlier` job's changes make the `new` job unnecessary. Also collects the files to warn about.
+    /// Whether the `earlier` job's saved changes make the `new` job unnecessary, so that repeating a command does not
+    /// edit a file twice. This is only considered if the earlier run is unfinished, or if both runs update the same
+    /// batch. Also collects the files to warn about.
     fn is_applied(&mut self, earlier: &EditJob, new: &EditJob, has_dependencies: bool) -> bool {
         let SaveStage::Saved(edits, time) = &earlier.stage else { return false };
         let is_unfinished = self.history.unfinished_runs.contains(&earlier.run);

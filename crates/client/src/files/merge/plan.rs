@@ -1,8 +1,8 @@
 //! Plans the merge of one job: what to do with each path, and which conflicts prevent the merge. It modifies nothing.
 //!
 //! This is a three-way comparison between the *base* version that the job started from, the *new* version that it
-//! produced, and the version *found* on disk now. A path is changed only if it still holds the base, or an earlier
-//! output that the job was not meant to see.
+//! produced, and the version *found* on disk now. A path is changed only if it still holds the base, or an earlier,
+//! unedited output of the batch that `each --update` is updating, which the new output is meant to replace.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
