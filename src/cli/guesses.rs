@@ -6,7 +6,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use mutirao_os::PROGRAM;
 
 const ALIASES: &[(&str, &[&str])] = &[
@@ -65,7 +65,9 @@ pub(super) fn tip(arguments: &[OsString]) -> Option<&'static str> {
 
 /// Adds a tip to a usage error, in place of the commands that are merely spelt alike.
 pub(super) fn with_tip(mut error: clap::Error, tip: Option<&'static str>) -> clap::Error {
-    if let Some(tip) = tip {
+    let lacks_job = error.kind() == ErrorKind::MissingRequiredArgument
+        && error.get(ContextKind::InvalidArg).is_some_and(|missing| missing.to_string().contains("JOB_ID"));
+    if let Some(tip) = tip.or(lacks_job.then_some("`mutirao job ls` lists the jobs and their ids")) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![PROGRAM.substitute(tip).into()]));
     }
@@ -95,6 +97,9 @@ mod tests {
             ("squeue", "node job ls"),
             ("job kill a-1-1", "node job cancel"),
             ("batch logs sweep", "node batch results"),
+            ("job cancel", "node job ls"),
+            ("job logs", "node job ls"),
+            ("status --master localhost:9999", "--to HOST:PORT"),
             ("worker add", "node invite"),
         ] {
             let error = parsed(&format!("node {line}")).unwrap_err().to_string();

@@ -249,11 +249,15 @@ pub(super) fn misplaced_address(mut matches: &ArgMatches, is_old: bool) -> Optio
     })
 }
 
-/// Suggests `--to` if the parser rejected an address and the command has that option.
+/// Suggests `--to` if the parser rejected an address or a guess such as `--master`, and the command has that option.
 pub(super) fn with_address_tip(mut error: clap::Error, tree: &Command, typed: &[String]) -> clap::Error {
     let command = typed.iter().skip(1).fold(tree, |command, word| command.find_subcommand(word).unwrap_or(command));
     let refused = [ContextKind::InvalidValue, ContextKind::InvalidArg].into_iter().filter_map(|kind| error.get(kind));
-    if let Some(address) = refused.map(ToString::to_string).find(|word| is_plain_address(word))
+    let address_for = |word: String| match word.as_str() {
+        "--master" | "--host" | "--server" | "--address" => Some("HOST:PORT".to_owned()),
+        _ => is_plain_address(&word).then_some(word),
+    };
+    if let Some(address) = refused.map(ToString::to_string).find_map(address_for)
         && command.get_arguments().any(|arg| arg.get_long() == Some("to"))
     {
         let tip = StyledStr::from(format!("to ask the node at this address, write --to {address}"));

@@ -190,6 +190,9 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
         ErrorCode::Unauthorized if for_display::lacks_secret(answer) => "",
         ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
         ErrorCode::Forbidden => &format!("; `{PROGRAM} admin token` creates tokens with other rights"),
+        ErrorCode::NotFound if matches!(answer.task.as_str(), "RESULT" | "CANCEL") => {
+            &format!("; `{PROGRAM} job ls` lists the jobs and their ids")
+        }
         // Do not suggest a retry: these errors persist until the user corrects a name or starts something, as the
         // detail explains.
         ErrorCode::NotFound | ErrorCode::NoService | ErrorCode::NoQuorum => "",

@@ -107,7 +107,7 @@ impl Matcher<'_> {
         if cause == Cause::Busy && !user.is_empty() && slots < shares.slots_in_use() {
             text = format!("; free slots go to the person who has the fewest, and {user} has {slots}");
         }
-        if shares.uses_named_queues() {
+        if shares.uses_named_queues() && !cause.is_unplaceable() && cause != Cause::NotOffered {
             let weight = shares.share(queue).weight;
             let own = shares.count_in(queue, JobStatus::Running);
             let all = self.queue.running();

@@ -361,7 +361,8 @@ pub(super) fn explain(
     let mut text = describe(&batches.pop()?, OutputStyle::for_stdout(false).terminal);
     for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried, JobStatus::Cancelled] {
         if let Some(job) = jobs::newest(connection, name, status).next() {
-            let reason = printable(job.view.reason.as_deref().unwrap_or_default());
+            let reason = job.sent_codes.reword(job.view.reason.as_deref().unwrap_or_default());
+            let reason = printable(reason.trim_start_matches("waits: "));
             text += &format!("\njob {} {}: {reason}", job.view.job_id, status_words::phrase(status));
             if matches!(status, JobStatus::Nok | JobStatus::Buried) && runs_command(&job.view) {
                 text += &format!("\n  command: {}", quote(&command_text(&job), 200));

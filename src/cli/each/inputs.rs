@@ -52,7 +52,7 @@ impl InputArgs {
             return EachInputs::table(command, path);
         }
         if reads_terminal {
-            eprintln!("type one input on each line, and then Ctrl-D");
+            eprintln!("type one input per line, then Ctrl-D; or press Ctrl-C and list the inputs after `:::`");
         }
         if !lists.is_empty() {
             EachInputs::lists(command, &lists, &layout)

@@ -123,6 +123,9 @@ pub(crate) fn run(args: &JobsArgs) -> u8 {
     if args.summary || (!args.list && args.status.is_none() && args.query() == RecordsQuery::default()) {
         return args.scope.sections(&to, style, |connection| overview(connection, style, args.scope)).print();
     }
+    if style.terminal && !style.json && args.selects(JobStatus::Nok) && !args.selects(JobStatus::Buried) {
+        eprintln!("note: `nok` omits some failures, such as timeouts; `--status failed` lists all failed jobs");
+    }
     match list(args, &to, style, &mut io::stdout().lock()) {
         Ok(()) => exit::OK,
         Err(JobListError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,

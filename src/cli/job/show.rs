@@ -297,7 +297,7 @@ mod tests {
         let unknown = ErrorAnswer::new("RESULT", ErrorCode::NotFound, "no job a-1-1 here");
         let (shown, _) = run(&["a-1-1"], [ScriptStep::Answer(Body::Error(Box::new(unknown)))]);
         assert_eq!(shown.code, exit::FAILURE);
-        assert!(shown.err.contains("no job a-1-1 here (NOT_FOUND)"), "{}", shown.err);
+        assert!(shown.err.contains("no job a-1-1 here (NOT_FOUND); `node job ls`"), "{}", shown.err);
     }
 
     #[test]
