@@ -95,7 +95,7 @@ fn listing(answer: &SettingsAnswer) -> String {
     };
     let mut lines: Vec<String> = answer.settings.iter().map(line).collect();
     if answer.local {
-        lines.push(format!("(this node's local copy, as of cluster state change {})", answer.index));
+        lines.push(format!("(this node's local copy, revision {}; it may be out of date)", answer.index));
     }
     lines.join("\n")
 }
@@ -138,8 +138,8 @@ mod tests {
         };
         let settings = vec![setting("capacity", Some("200")), setting("hold", None)];
         let text = listing(&SettingsAnswer { index: 9, local: true, settings });
-        let expected = "capacity  200 jobs\nhold      each master's own option\n(this node's local copy, as of \
-        cluster state change 9)";
+        let expected = "capacity  200 jobs\nhold      each master's own option\n(this node's local copy, revision 9; \
+        it may be out of date)";
         assert_eq!(text, expected);
     }
 }

@@ -155,10 +155,10 @@ fn members_share_a_key_only_for_the_same_work() {
     let [ana, bob] = ["--client ana", "--client bob"].map(|role| invited(&alpha, role, ""));
     let plain = "node submit --wait --key plain -- date +%N";
     assert_eq!(ana.ok(plain), bob.ok(plain));
-    bob.fails("node submit --wait --key plain -- echo bob", "a job of ana has this key");
+    bob.fails("node submit --wait --key plain -- echo bob", "a job of ana already has this key");
     let with_input = "pwd >own; node submit --wait --key input --input own -- cat own";
     assert_eq!(ana.ok(with_input), ana.ok(with_input));
-    bob.fails(with_input, "a job of ana has this key");
+    bob.fails(with_input, "a job of ana already has this key");
 }
 
 #[test]

@@ -178,7 +178,7 @@ fn outputs_that_cannot_be_delivered_are_named_and_keep_no_others_back() {
     let farm = ExecFarm::start();
     let line = "mkdir build empty; echo a > build/a; echo b > b; ln -s ../b link; ln -s b inside";
     let (_, errors) = exits(1, &mut farm.command("submit shell.run --output-dir out", line));
-    assert!(errors.contains("left behind") && errors.contains(r#": "link""#), "{errors}");
+    assert!(errors.contains(r#"left behind: "link""#), "{errors}");
     assert_eq!(farm.line_of("out/b"), "b");
     assert!(farm.site.path("out/inside").is_symlink());
     assert_eq!(farm.line_of("out/build/a"), "a");

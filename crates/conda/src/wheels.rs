@@ -160,7 +160,7 @@ impl Pip<'_> {
         if self.environment.requests(name) && !self.environment.pip.wanted.iter().any(|line| package_name(line) == name)
         {
             return Err(io::Error::other(format!(
-                "{what}; pin that version in the conda dependencies, or add it to the pip section"
+                "{what}; pin that version in the conda dependencies, or add it to the pip section to allow this"
             )));
         }
         (self.mamba.reporter.line)(&format!("note: {what}"));

@@ -209,7 +209,9 @@ impl DependencyLayout {
             let listed = serde_json::from_str::<Vec<String>>(&format!("[{names}]")).ok();
             if take.is_empty() || listed.is_none_or(|names| names.iter().any(is_taken)) {
                 let advice = "make that job delete those files, or name the needed files with --take";
-                return Err(refused(format!("--after job {job} left {names} on its worker; {advice}")));
+                return Err(refused(format!(
+                    "--after needs all outputs of job {job}, which left {names} on its worker; {advice}"
+                )));
             }
         }
         Ok(())

@@ -411,7 +411,7 @@ impl BrokerLink {
             // Reason code 0x8e means that another client has taken over the session.
             (Some(code), _) if code != 0x8e => format!("the connection is lost: {}", reason(code)),
             _ => format!(
-                "the connection is lost: either the broker is gone or refuses a message, or another master \
+                "the connection is lost; perhaps the broker is down, it rejected a message, or another master \
                  uses the topic {}",
                 self.session.base
             ),

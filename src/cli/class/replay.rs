@@ -56,7 +56,7 @@ pub(crate) struct ReplayArgs {
 /// Runs the replay. On failure, prints the error and returns the exit code.
 pub(crate) fn run(args: ReplayArgs) -> Result<(), u8> {
     let names = [args.client.as_deref(), args.server.as_deref()];
-    let chosen = read(&args.file).and_then(|records| Ok(script(&records, names, &args.conn)?));
+    let chosen = read(&args.file).and_then(|records| script(&records, names, &args.conn));
     let (pair, steps) = chosen.map_err(|error| exit::error(exit::USAGE, error))?;
     let side = match args.to {
         Some(to) => ReplaySide::Client(to),

@@ -377,7 +377,9 @@ impl MachineChange {
         if let Some(dir) = local_disk::state_dir(home, machine) {
             text += &format!("caches     {} (the home directory is on the network; see --data-dir)\n", dir.display());
         } else if local_disk::is_needed(home, machine) {
-            eprintln!("warning: no local disk was found, so caches and jobs are on the network; --data-dir moves them");
+            eprintln!(
+                "warning: no local disk was found, so caches and job files are on a network file system; --data-dir moves them"
+            );
         }
         match super::health::sandbox() {
             _ if in_allocations.is_some() => {

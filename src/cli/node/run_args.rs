@@ -305,7 +305,7 @@ pub(crate) struct RunArgs {
     #[serde(skip)]
     pub(crate) shared: SharedArgs,
 
-    /// Class collector to report to every 10 s, or none [default: that of the manifests]
+    /// Class collector to report to every 10 s, or `none` [default: the one named in the manifests]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Class of 2026/2")]
     pub(crate) collector: Option<option_types::CollectorArg>,
 

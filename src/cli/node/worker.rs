@@ -137,7 +137,7 @@ pub(crate) struct WorkerArgs {
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     trust_circle: Option<Vec<String>>,
 
-    /// Human-readable name; the worker also finds its state by this name [default: the first eight characters of the
+    /// Name of the worker; a restart with the same name reuses its state [default: the first eight characters of the
     /// id]
     #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
     name: Option<NameArg>,
@@ -261,7 +261,7 @@ impl WorkerArgs {
         for master in &masters {
             check(master.workers.is_none(), || {
                 format!(
-                    "--master {}: workers=PORT is only for --peer; expected the master's worker port in HOST:PORT",
+                    "--master {}: workers=PORT is only for --peer; use --master HOST:PORT with the master's worker port",
                     master.address
                 )
             })?;

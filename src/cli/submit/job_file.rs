@@ -328,7 +328,7 @@ impl FileJobSource<'_> {
         outcome.map_err(|error| watch.failure(error))?;
         if let (missing @ 1.., Some(error)) = (self.stats.total - submitter.added, self.rejected) {
             return Err(watch.failure(format!(
-                "{missing} jobs were not submitted, because they are too long with --input: {error}"
+                "{missing} jobs were not submitted, because their definitions are too large with --input: {error}"
             )));
         }
         let (code, have_ended) = results.map_or((exit::OK, true), report_results);

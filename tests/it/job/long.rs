@@ -32,7 +32,11 @@ fn the_masters_time_limit_is_mentioned_once_for_commands_without_their_own() {
     fs::write(site.path("jobs"), "{\"SERVICE\":\"shell\",\"PARAMS\":{\"line\":\"true\"}}\n".repeat(2)).unwrap();
     let output_of = |line: &str| exits(0, client(&master, line).current_dir(site.path(""))).1;
     for line in ["submit shell -- true", "submit --wait shell -- true", "submit --file jobs", "each true ::: 1 2"] {
-        assert_eq!(output_of(line).matches("time limit of a command is 2 h; --job-timeout").count(), 1, "{line}");
+        assert_eq!(
+            output_of(line).matches("time limit of a command is 2 h; change it with --job-timeout").count(),
+            1,
+            "{line}"
+        );
         assert!(!output_of(&line.replacen(' ', " --job-timeout none ", 1)).contains("limit"), "{line}");
     }
     assert_eq!(output_of("submit sleep"), "");

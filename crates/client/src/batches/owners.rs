@@ -109,7 +109,7 @@ impl BatchSummary {
         }
         let names = Vec::from_iter(all.into_iter().map(BatchName::as_str)).join(" or ");
         Some(format!(
-            "warning: somebody else has a separate batch `{name}`; to read or update that one, call it {names}"
+            "warning: somebody else has a separate batch `{name}`; to read or update that one, use the name {names}"
         ))
     }
 }

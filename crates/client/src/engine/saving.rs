@@ -186,8 +186,8 @@ pub fn left_behind_message(outputs: &JobOutputs) -> Option<String> {
     }
     let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
     Some(format!(
-        "these outputs were left behind, because they point outside the job's directory, are special files, are too \
-         large, or exceed the limit of {MAX_ENTRIES} files: {names}"
+        "these outputs were left behind: {names}. They point outside the job's directory, are special files, are too \
+         large, or exceed the limit of {MAX_ENTRIES} files"
     ))
 }
 

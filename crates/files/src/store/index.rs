@@ -269,7 +269,7 @@ impl StoreIndex {
         let Some(record) = self.records.get_mut(&(set.clone(), folder.clone())) else { return Ok(false) };
         if record.roots != *roots {
             return Err(crate::refused(format!(
-                "the file set `{set}` already has different files, and cannot be changed"
+                "the upload `{set}` already has different files, and cannot be changed; use a new name"
             )));
         }
         record.written = Instant::now();

@@ -218,7 +218,7 @@ impl ConsensusGroup {
         }
         if !named().any(|it| review.may_be_member(active, it)) {
             let makes_way = has_partner || self.is_local() && named().any(|it| review.cannot_answer(it));
-            return makes_way.then(|| "--peer names none of the group's members".to_owned());
+            return makes_way.then(|| "no --peer address belongs to the previous group".to_owned());
         }
         let new =
             contacts.iter().find(|it| active.has_member_at(&it.address) && review.is_outsider(active, &it.address))?;

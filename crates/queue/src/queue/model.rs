@@ -214,7 +214,7 @@ impl QueueModel {
                 }
                 Effect::Event { kind: EventKind::StoreWell, detail, .. } => {
                     let was_slow = std::mem::take(&mut self.slow);
-                    if detail == "the disk writes again" {
+                    if detail == "the disk is writable again" {
                         assert!(std::mem::replace(&mut self.failing, false), "it was failing");
                     } else {
                         assert!(!self.failing && was_slow, "it was slow");

@@ -308,9 +308,12 @@ fn writes_that_contradict_are_refused_and_change_nothing() {
     let (mut log, found) = open(&disk).unwrap();
     let mut outcome = AllowedStates::new(found);
     run(&mut log, &[vec![belong(1), append(1, 2, 1), vote(1, 1, 1)]], &mut outcome);
-    for (write, message) in
-        [(append(4, 4, 1), "gap"), (vote(1, 2, 1), "vote"), (vote(0, 0, 1), "term"), (snapshot(0, 0), "older")]
-    {
+    for (write, message) in [
+        (append(4, 4, 1), "gap"),
+        (vote(1, 2, 1), "vote"),
+        (vote(0, 0, 1), "earlier leader election"),
+        (snapshot(0, 0), "older"),
+    ] {
         let error = log.enqueue(write).unwrap_err();
         assert!(error.contains(message), "{error}");
     }

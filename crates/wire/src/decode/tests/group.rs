@@ -65,9 +65,9 @@ fn errors_name_the_field_of_the_group_and_what_was_expected() {
         ),
         (sets(r#""X":1"#), &bad, "`VOTERS`: the list is empty"),
         (sets(r#""VOTERS":[2,1]"#), &bad, "`VOTERS`: expected member ids of 1 or more, ascending"),
-        (sets(r#""VOTERS":[1,1]"#), &bad, "`VOTERS`: expected numbers"),
-        (sets(r#""VOTERS":[0]"#), &bad, "`VOTERS`: expected numbers"),
-        (sets(r#""VOTERS":["1"]"#), &bad, "`VOTERS`: expected numbers"),
+        (sets(r#""VOTERS":[1,1]"#), &bad, "`VOTERS`: expected member ids"),
+        (sets(r#""VOTERS":[0]"#), &bad, "`VOTERS`: expected member ids"),
+        (sets(r#""VOTERS":["1"]"#), &bad, "`VOTERS`: expected member ids"),
         (sets(&format!(r#""VOTERS":[{}1]"#, "1,".repeat(MAX_MEMBERS))), &bad, "`VOTERS`: the list has 257 items"),
         (sets(r#""VOTERS":[1],"LEARNERS":[1]"#), &bad, "`LEARNERS`: the list includes a voting master"),
         (
