@@ -72,7 +72,8 @@ impl Farm {
     }
 
     /// Sends an attempt's raised limits to its worker, and allocates the extra memory if it is free. Returns whether
-    /// the limits were applied in full. Idempotent. A guest gets only what is `lendable`.
+    /// the limits were applied in full. Calling it again is harmless. A guest gets extra memory only from the resources
+    /// that `lendable` returns, so that it cannot take what is reserved for a local job.
     pub fn raise_limits(
         &mut self,
         id: &ServerId,
