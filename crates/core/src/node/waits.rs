@@ -88,7 +88,10 @@ impl<'a> WaitExplainer<'a> {
         let by_slots = self.slots.as_deref().filter(|slots| slots.policy().rule == LendingRule::Slots);
         others.retain(|(id, _)| !by_slots.is_some_and(|slots| slots.may_borrow_from(id)));
         let is_stranded = self.farm.worker_counts(service, &ready_queue.method.method).offering == 0;
-        if let Some((_, name)) = others.first().filter(|_| is_stranded && !self.load.report().saturated) {
+        if is_stranded
+            && !self.load.report().saturated
+            && let Some((_, name)) = others.first()
+        {
             let capacity = self.load.config().capacity;
             let rule = format!("its workers are borrowed only when more than {capacity} jobs wait (threshold rule)");
             clauses.push((Cause::StaysHere, format!("{name} offers it, but {rule}")));

@@ -277,7 +277,10 @@ impl<'q> BatchReader<'q> {
 
     /// Explains why a job is blocked on its dependencies. `None` if it is not.
     pub(crate) fn why_blocked(&self, number: JobNumber) -> Option<(Cause, String)> {
-        let job = self.table.get(number).filter(|_| self.is_blocked_at_gate(number))?;
+        if !self.is_blocked_at_gate(number) {
+            return None;
+        }
+        let job = self.table.get(number)?;
         let after = job.after()?;
         // The root cause may be several steps upstream in the pipeline.
         for name in self.upstream(&after.names, MAX_EXPLAINED) {
@@ -285,7 +288,7 @@ impl<'q> BatchReader<'q> {
             let is_stuck = !gaps.is_growing() && (gaps.needs_update() || !gaps.open.is_empty());
             let missing = is_stuck.then(|| gaps.describe(display_name(name, job.owner())).swap_remove(0));
             if let Some(cause) =
-                missing.or_else(|| self.describe_failed_dependency(name).filter(|_| !after.any.contains(name)))
+                missing.or_else(|| if after.any.contains(name) { None } else { self.describe_failed_dependency(name) })
             {
                 return Some((Cause::AwaitsRetry, format!("{WAITS_FOR_RETRY}{cause}")));
             }

@@ -113,7 +113,7 @@ impl BatchEditor<'_> {
             job_id: self.ids.id(number),
             // Report a failure even before it is durable, so that an update does not keep the job expecting it to
             // succeed.
-            status: job.status().filter(|_| job.has_failed()).or(job.shown_status()).unwrap_or(JobStatus::Queued),
+            status: if job.has_failed() { job.status() } else { job.shown_status() }.unwrap_or(JobStatus::Queued),
             identity: options.identity.clone(),
             position: options.position(),
             is_outdated: is_current != Some(true) || self.reader().has_shadowed_dependency(job),
