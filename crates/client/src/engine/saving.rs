@@ -170,25 +170,40 @@ fn save_job_files(outputs: &JobOutputs, dir: &Path, within: &TreePath, saved: &S
 /// Saves one of a job's output directories. Fails afterwards if part of it may have been left on the worker.
 pub fn save_directory(outputs: &JobOutputs, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
     outputs.save_below(name, path, saved)?;
-    // The message quotes only the first few names and counts the rest.
-    let mut start = format!("{:?}", format!("{name}/"));
+    match left_behind_names(outputs) {
+        Some(names) if may_list_below(&names, name) => Err(io::Error::other(describe_left_behind(&names))),
+        _ => Ok(()),
+    }
+}
+
+/// Whether a worker's list of undelivered files may include one below `dir`. A long list quotes only the first few
+/// names, and ends with a count of the rest.
+fn may_list_below(names: &str, dir: &TreePath) -> bool {
+    let mut start = format!("{:?}", format!("{dir}/"));
     start.pop();
-    let lost = left_behind_message(outputs).filter(|text| text.contains(&start) || !text.ends_with('"'));
-    lost.map_or(Ok(()), |text| Err(io::Error::other(text)))
+    names.contains(&start) || !names.ends_with('"')
 }
 
 /// A message listing the files that a job created but its worker could not deliver, if any.
 pub fn left_behind_message(outputs: &JobOutputs) -> Option<String> {
+    left_behind_names(outputs).map(|names| describe_left_behind(&names))
+}
+
+/// The worker's list of the files that it could not deliver: quoted names, separated by commas.
+fn left_behind_names(outputs: &JobOutputs) -> Option<String> {
     let mut names = Vec::new();
     match outputs.result.member(LEFT_BEHIND_FIELD).map(|names| names.value()) {
         Some(serde_json::Value::String(text)) => names.extend(text.bytes()),
         _ => outputs.copy(&outputs.internal_output(LEFT_BEHIND_FILE).ok()??, &mut names).ok()?,
     }
-    let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
-    Some(format!(
+    Some(mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end()))
+}
+
+fn describe_left_behind(names: &str) -> String {
+    format!(
         "these outputs were left behind: {names}. They point outside the job's directory, are special files, are too \
          large, or exceed the limit of {MAX_ENTRIES} files"
-    ))
+    )
 }
 
 /// A warning that says how to get the files that a job wrote to `..`, if there are any.
