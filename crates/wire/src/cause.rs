@@ -3,8 +3,9 @@
 //! The code that writes a message text also sets its cause. If a received line has no cause, [`crate::message_text`]
 //! derives it from the text.
 //!
-//! Most published message structs cannot gain fields. A node therefore wraps them in [`Body::Explained`], and a client
-//! reads the extra keys with [`CauseCodes::from_answer`]. Users of the library never see that variant.
+//! Most message structs are part of the library's public API, so they cannot gain fields. A node therefore wraps them
+//! in [`Body::Explained`], and a client reads the extra keys with [`CauseCodes::from_answer`]. Users of the library
+//! never see that variant.
 
 use crate::declaration::declare::{FieldValue, MessageText, Sparse, declare, words};
 use crate::needs::WorkerResources;
@@ -24,10 +25,10 @@ words! {
         NoGuests = "NO_GUESTS",
         /// The worker handed the job back because the worker reached its time limit.
         TimeUp = "TIME_UP",
-        /// The worker reached its time limit, and the job had run for at least half of that time. On a job: this has
-        /// happened too often.
+        /// On an attempt: the worker reached its time limit, and the job had run for at least half of that time. On a
+        /// job: too many of its attempts have ended that way.
         Outlasted = "OUTLASTED",
-        /// The worker's disk has no space for the inputs. On a job: the master's disk is full.
+        /// On an attempt: the worker's disk has no space for the inputs. On a job: the master's disk is full.
         DiskFull = "DISK_FULL",
         /// The worker cannot exchange files with the master of a guest job.
         FilesOutOfReach = "FILES_OUT_OF_REACH",
@@ -79,7 +80,8 @@ words! {
 
         /// Other masters may have a worker for the job.
         MayBorrow = "MAY_BORROW",
-        /// No slot will be borrowed for the job, because it is local-only or the threshold rule applies.
+        /// No slot will be borrowed for the job, because it is local-only, or because its master borrows only whole
+        /// workers when saturated (the threshold rule).
         StaysHere = "STAYS_HERE",
         /// A lender has paused lending, or is not connected.
         LenderAway = "LENDER_AWAY",
@@ -90,7 +92,7 @@ words! {
         BeingCopied = "BEING_COPIED",
         /// The job was accepted and continues, but may have no replica.
         NeverCopied = "NEVER_COPIED",
-        /// The file set already has plain files, and keeps them in that form.
+        /// The file set already has plain files (transferred by name, not by hash), and keeps them in that form.
         HasPlainInputs = "HAS_PLAIN_INPUTS",
         /// The lab has revoked the membership.
         Revoked = "REVOKED",
@@ -121,14 +123,14 @@ impl Cause {
 }
 
 declare! {
-    /// The machine-readable codes for a message text.
+    /// The machine-readable codes that accompany a message text.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct CauseCodes {
         /// `CAUSE`: the code for the message text. Earlier releases omit it.
         pub stated: Option<Cause> = "CAUSE",
         /// `HELP`: for a job that is waiting for a worker, codes for whether other masters can provide one.
         pub help: Vec<Cause> = "HELP" as Sparse,
-        /// `EXACT_CAUSE`: the real code, where `CAUSE` must be one that earlier releases know.
+        /// `EXACT_CAUSE`: the precise code, if `CAUSE` has to hold a more general one that earlier releases know.
         pub exact: Option<Cause> = "EXACT_CAUSE",
         /// `UNMET`: the needs of a job that no worker can satisfy.
         pub unmet: Option<String> = "UNMET" as MessageText<256>,
@@ -148,7 +150,7 @@ impl CauseCodes {
     }
 
     /// The cause codes of a job that was extracted from its answer `line`. The line is parsed only if the job has a
-    /// reason.
+    /// `REASON`.
     pub fn from_job(line: &str, job: &crate::JobView) -> CauseCodes {
         if job.reason.is_none() {
             return CauseCodes::default();
@@ -250,10 +252,10 @@ impl BatchView {
     }
 }
 
-/// Adds the missing keys to an answer from an earlier release, for clients in other languages. The result ends with a
-/// newline. `None` if no key is missing.
+/// Adds the missing cause codes to an answer from an earlier release, for clients in other languages. The result ends
+/// with a newline. `None` if no key is missing.
 pub fn upgrade_legacy_answer(line: &str) -> Option<Vec<u8>> {
-    // A substring search is safe, because these quotes would be escaped inside a JSON string.
+    // A substring search is safe, because inside a JSON string the quotes around `REASON` would be escaped.
     if !line.contains("\"REASON\":") || CauseCodes::from_line(line).is_some() {
         return None;
     }

@@ -1,8 +1,8 @@
 //! *Facts* are the values that the text of an event or list entry mentions, such as a lender's name. They are sent as
 //! data, so that displays need not parse the sentence.
 //!
-//! Published structs cannot gain fields, so a message has one list, `FACTS`, whose items name the entry that they
-//! describe. The sentence is parsed, by [`for_display`], only for an entry without an item.
+//! Structs in the library's public API cannot gain fields, so a message has one list, `FACTS`, whose items each name
+//! the entry that they describe. Only if an entry has no such item does [`for_display`] parse its sentence.
 
 use crate::cause::ExtraKeys;
 use crate::declaration::declare::{FieldValue, MAX_TEXT_BYTES, MessageText, Sparse, declare, maybe};
@@ -42,7 +42,7 @@ declare! {
         pub not_lent: Option<String> = "NOT_LENT" as MessageText<MAX_TEXT_BYTES>,
         /// A worker's resources, as tables show them.
         pub resources: Option<String> = "RESOURCES",
-        /// The explanation alone, for people.
+        /// The human-readable explanation, without the rest of the sentence.
         pub why: Option<String> = "WHY" as MessageText<MAX_TEXT_BYTES>,
     }
 }

@@ -49,8 +49,8 @@ impl Message {
 cloned_once! {
     /// The content of a [`Message`].
     #[derive(Debug, PartialEq, Eq, Hash)]
-    // The tag is eight bytes wide. With a one-byte tag, messages would be copied in unaligned pieces, and each copy
-    // would stall on the previous one.
+    // The enum's tag is eight bytes wide. With a one-byte tag, messages would be copied in unaligned pieces, and each
+    // copy would stall on the previous one.
     #[repr(u64)]
     pub enum Body {
         /// `HEARTBEAT`: a liveness check. The receiver answers [`Body::HeartbeatAnswer`].
@@ -246,7 +246,7 @@ cloned_once! {
         /// `{"TASK":"NO_TASK"}`: there is nothing to do now. The worker asks again later.
         NoTask,
         /// `{"TASK":"JOB",...}`: a job or a call for a native worker. The worker answers [`Body::WorkerStatus`].
-        // An `Arc`, because the farm also keeps the assignment until the worker has finished.
+        // It is in an `Arc`, because the farm also keeps the assignment until the worker has finished.
         Job(Arc<JobOrder>),
         /// `{"TASK":"STOP",...}`: a master no longer wants this attempt. It gets no reply.
         JobStop(Box<JobStop>),

@@ -1,4 +1,5 @@
-//! Patterns that divide the variants of [`Body`](crate::Body) into five disjoint groups.
+//! Patterns that divide the variants of [`Body`](crate::Body) into five disjoint groups, so that the compiler points
+//! out every place that must handle a new message.
 //!
 //! A `match` that decides access, translation, routing or repetition uses them instead of a wildcard. A new variant
 //! therefore causes a compile error until it is added to a group, and also in each `match` that lists that group's
@@ -16,8 +17,9 @@ macro_rules! groups {
 
 groups! {
     /// Matches the requests about jobs, batches, calls and apps' commands, and the wrappers that may contain one.
-    /// Access control and routing list these one by one, so the compiler asks for each decision about a new member.
-    /// `Publish` and `Read` are here because the key of an open-batch mark contains a batch name.
+    /// Access control and routing list these one by one, so adding a variant to this group causes a compile error
+    /// wherever a decision about it is needed. `Publish` and `Read` are here because the key of an open-batch mark
+    /// contains a batch name.
     work_request:
         Submit, SubmitWith, Query, Result, Cancel, Bury, Kick, Retry, Jobs, Records, Batches, Batch, BatchChange,
         Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course, Explained;
@@ -28,7 +30,8 @@ groups! {
         WhereTo, Workers, Control, ElectQuestion, LedgerQuestion, MembersQuestion, Exercise, Members, Settings,
         LeaseQuestion, Lease, Loans, LoanAction, Totals, Guests, Doctor, Disk, Expiry, Keys, Watch, Fleet;
 
-    /// Matches the requests and notices that masters and workers send on their own behalf. They use stored names.
+    /// Matches the requests and notices that masters and workers send on their own behalf. These use the names under
+    /// which batches are stored, not a user's names for them.
     node_message:
         Heartbeat, Gossip, Leave, JobOutput, OutputTaken, Progress, Withdrawal, WorkerAlive, TaskRequest, QueryWith,
         Job, JobStop, JobNeeds, WorkerStatus, KeepAlive, Pong, ElectionAck, Elect, Agree, Proof, LoanRequest, Move,

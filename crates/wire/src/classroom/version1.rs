@@ -1,5 +1,6 @@
-//! Two minimal classroom dialects of generation 2026/2: the one with `version` "1.0", and that of the first exercise,
-//! which has a different envelope. Both support only registration and heartbeats. See docs/protocol/variants.md.
+//! Reads and writes two minimal classroom dialects of generation 2026/2: the one with `version` "1.0", and that of the
+//! first exercise, which has a different envelope. Both support only registration and heartbeats. See
+//! docs/protocol/variants.md.
 //!
 //! The connection's codec passes each [`Line`] on unparsed, because even the answer to a malformed line needs the
 //! node's name and the time.

@@ -43,7 +43,7 @@ impl Body {
             Body::Auth(auth) if matches!(**auth, Auth::Revoke { .. }) => Permission::Admin,
             Body::Auth(auth) if matches!(**auth, Auth::Revoked { .. }) => Permission::Node,
 
-            // The core checks that the originating work is really assigned to this worker.
+            // The core checks that the attempt in `origin` is really assigned to the worker that sent the call.
             Body::InnerCall(call) if call.origin.is_some() => Permission::Work,
 
             // These messages exist in several dialects, so they have no declaration.
@@ -116,7 +116,7 @@ declare! {
             /// `CLAIMS`: the token of the sender without its signature, if it has a token instead of the secret.
             claims: Option<String> = "CLAIMS",
             /// `TO`: the address that the sender connected to, and its resolved form. A node that has neither address
-            /// refuses, so that the challenge cannot be relayed. Omitted if any node may answer.
+            /// refuses, so that an attacker cannot relay the challenge to another node. Omitted if any node may answer.
             to: Vec<Address> = "TO" as Sparse,
         } = "CHALLENGE",
         /// `PROVE`: the connecting node sends its own proof.

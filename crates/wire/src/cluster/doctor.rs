@@ -9,10 +9,12 @@ use crate::{Address, ServerId};
 /// The maximum size of a datagram on the gossip port.
 pub const MAX_DATAGRAM_BYTES: usize = 1399;
 
-/// A disk with less free space than this counts as full. The logs may still have space that they preallocated.
+/// A disk with less free space than this counts as full. The node's logs may still be writable, because they
+/// preallocate space.
 pub const DISK_FULL_BYTES: u64 = 1 << 20;
 
-/// A disk with less free space than this triggers a warning. Job files leave this much free for the node's logs.
+/// A disk with less free space than this triggers a warning. Job files may not use this last part of the disk, which is
+/// kept for the node's logs.
 pub const DISK_LOW_BYTES: u64 = 128 << 20;
 
 words! {
@@ -106,7 +108,7 @@ declare! {
 impl Echo {
     /// Parses a datagram. `None` if it is too long or not an echo.
     pub fn decode(bytes: &[u8]) -> Option<Echo> {
-        // Avoids parsing every malformed packet a second time.
+        // Search for the key first, so that other malformed packets are not parsed a second time.
         memchr::memmem::find(bytes, b"ECHO")?;
         Echo::read_json(str::from_utf8(bytes).ok().filter(|text| text.len() <= MAX_DATAGRAM_BYTES)?.trim_ascii_end())
     }

@@ -25,7 +25,7 @@ declare! {
 enum EventTag {
     /// The event is about loans, workers or saturation, so `node loan ls --follow` shows it.
     Farm,
-    /// The event may recur while a state lasts. Events without this tag report a change of state.
+    /// The event may recur while the same condition lasts. Events without this tag report a change of state.
     Repeats,
 }
 

@@ -14,7 +14,7 @@ const DAY: u64 = 24 * 3600;
 /// The end of the year 9999. Later times are clamped to it.
 const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
-/// The maximum number of credentials in one answer. This many fit into a line with any names.
+/// The maximum number of credentials in one answer. This many fit into one line, even with the longest names.
 pub const MAX_LISTED: usize = 100;
 
 words! {

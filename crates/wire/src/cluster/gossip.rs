@@ -163,7 +163,7 @@ declare! {
         pub values: Vec<ValueNote> = "VALUES" as Sparse,
     }
 
-    /// Requests the members for which the requester's view may differ from the receiver's.
+    /// Requests the member entries that may differ between the requester's list and the receiver's.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Pull {
         /// `SERVER_ID` of the requester.
@@ -171,7 +171,8 @@ declare! {
         /// `ADDRESS` of the requester. A receiver that does not know the requester pulls from it in turn, at the host
         /// from which it connected.
         pub address: Address = "ADDRESS",
-        /// `BUCKETS`: the digests of the requester's live members, split by id. Without them all members are listed.
+        /// `BUCKETS`: one digest for each bucket of the requester's live members, which are divided into buckets by id.
+        /// Without digests, the answer lists all members.
         pub buckets: Vec<Bits> = "BUCKETS" as Sparse,
         /// `AFTER`: the last id of the previous page.
         pub after: Option<ServerId> = "AFTER",

@@ -1,5 +1,5 @@
-//! Events about apps. On the wire they look like other events, but they need their own type because the published
-//! [`crate::EventKind`] cannot gain variants.
+//! Events about apps. On the wire they look like other events, but they need their own type because
+//! [`crate::EventKind`] is part of the public API and cannot gain variants.
 
 use crate::declaration::declare::{declare, words};
 use crate::{HistoryKind, ServerId, ServiceName};

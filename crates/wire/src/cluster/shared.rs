@@ -1,5 +1,5 @@
-//! Messages about shared values: `PUBLISH`, `READ`, `KEYS` and `WATCH` for clients, and `REPLICATE` between masters.
-//! `docs/protocol/values.md` describes how they are used.
+//! Messages about shared values, the key-value pairs that masters replicate to each other: `PUBLISH`, `READ`, `KEYS`
+//! and `WATCH` for clients, and `REPLICATE` between masters. `docs/protocol/values.md` describes how they are used.
 //!
 //! A value that does not fit in one line is sent in pieces. Messages that are never encoded as a line, such as those
 //! from HTTP, may carry a whole value.

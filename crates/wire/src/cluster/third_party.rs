@@ -1,4 +1,5 @@
-//! Data in third-party programs' answers that the published types cannot hold. Such answers may omit most fields.
+//! Types for third-party programs' answers to `HEARTBEAT` and `LOAD`. Such answers may omit most fields, so the
+//! library's public answer types cannot hold them.
 
 use crate::declaration::declare::{Declared, OrDefault, declare};
 use crate::declaration::parts::ParseMode;

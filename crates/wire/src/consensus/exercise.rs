@@ -1,4 +1,5 @@
-//! `MEMBERS` with `EXERCISE`: asks a master whether it has only ever been used for classroom exercises.
+//! `MEMBERS` with `EXERCISE`: asks a master whether it has only ever been used for classroom exercises, that is, has
+//! never had a secret or user data.
 
 use crate::declaration::declare::declare;
 use crate::{GroupId, ServerId};

@@ -127,8 +127,8 @@ declare! {
             last_log_index: u64 = "LAST_LOG_INDEX" as RaftNumber,
             /// `LAST_LOG_TERM`: the term of the candidate's last log entry.
             last_log_term: u64 = "LAST_LOG_TERM" as RaftNumber,
-            /// `COMMIT_INDEX`: index of the last entry that the candidate knows to be committed. A member that is
-            /// behind can commit up to it.
+            /// `COMMIT_INDEX`: index of the last entry that the candidate knows to be committed. A receiver that is
+            /// behind can commit its own log up to this index.
             commit_index: u64 = "COMMIT_INDEX" as RaftNumber,
             /// `COMMIT_TERM`: the term of the entry at `COMMIT_INDEX`.
             commit_term: u64 = "COMMIT_TERM" as RaftNumber,
@@ -273,7 +273,7 @@ declare! {
 
 /// `LEDGER`: the ledger format version that a master can read. Version 1 (release 0.1) is omitted on the wire. It
 /// ignores `AHEAD` in ACQUIRE and `BACK` in TICK, so those fields are written only once all members support version 2.
-/// Version 3 adds apps, and version 4 all their settings.
+/// Version 3 adds apps, and version 4 the rest of their settings.
 pub const LEDGER_VERSION: u64 = 4;
 
 declare! {
@@ -344,7 +344,7 @@ impl Proof {
     /// Reads a `HELLO` with `CHALLENGE` or `PROOF`. `None` if it has neither.
     pub(crate) fn read_request(parts: &JsonParts<'_>) -> Result<Option<Proof>, FieldError> {
         if parts.has_any(&["CHALLENGE"]) {
-            // Read the group id first, so that the error names it if all other fields are missing too.
+            // Read the group id first, so that the error names `GROUP_ID` if several fields are missing.
             <PlainCodec as Codec<GroupId>>::read(parts, "GROUP_ID")?;
         }
         let steps = [("CHALLENGE", "CHALLENGE"), ("PROOF", "RESPONSE")];
@@ -362,10 +362,12 @@ words! {
     /// Why a member does not trust another one that has the group key.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub enum Refuses of "GONE or TWINS" {
-        /// `GONE`: the other member was removed from the group, and most voters know it. It gives up its membership.
+        /// `GONE`: the other member was removed from the group, and most voters know that. On this answer, the removed
+        /// member gives up its membership.
         Gone = "GONE",
         /// `TWINS`: the id of the other member is in use at two addresses at once. The other member still sends
-        /// `Response`, to show that it is alive. It neither votes nor asks for votes until it is trusted again.
+        /// `Response`, to show that it is alive. That member neither votes nor asks for votes until it is trusted
+        /// again.
         Twins = "TWINS",
     }
 }
@@ -539,7 +541,7 @@ declare! {
         } = "JOIN",
         /// `RECOVER` with `CONFIRM`: the receiver founds a new group with itself as the only member and its own copy of
         /// the ledger. This is the last resort. Entries that the receiver does not have are lost, even if the others
-        /// had agreed on them. Two members that do this end up in two different groups.
+        /// had agreed on them. Two members that both recover end up in two different groups.
         Recover {
             /// `CONFIRM`: `GROUP_ID` of the group to give up. It prevents a recovery by mistake.
             confirm: GroupId = "CONFIRM",

@@ -77,8 +77,8 @@ declare! {
             reason: String = "REASON",
         } = "REMOVE",
         /// `SETTLE`: these removed members may now shut down, because a majority of voters knows of their removal. The
-        /// leader writes this entry after applying the voter change. Any member that has stored it has also stored that
-        /// change, so the removed members will not be asked for votes again.
+        /// leader writes this entry after applying the voter change. Any member that has stored this entry has also
+        /// stored that change, so the removed members will not be asked for votes again.
         Settle {
             /// `RAFT_IDS`.
             raft_ids: Vec<RaftId> = "RAFT_IDS" as RaftIdList,
@@ -188,7 +188,7 @@ declare! {
     }
 }
 
-/// The metadata of a snapshot, which contains the whole ledger up to an index and is stored alongside the log.
+/// The metadata of a snapshot. A snapshot contains the whole ledger up to an index, and is stored alongside the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SnapshotHead {
     /// `INDEX` of the last entry that the snapshot contains.

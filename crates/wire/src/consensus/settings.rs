@@ -188,8 +188,8 @@ impl SettingName {
     }
 }
 
-/// Converts a percentage such as `62.5` to thousandths. Uses no floating-point numbers, because every member must get
-/// the same result.
+/// Converts a percentage such as `62.5` to thousandths. Avoids floating point, because every member must get the same
+/// result.
 fn permille(text: &str) -> Option<u64> {
     let (whole, tenth) = text.split_once('.').unwrap_or((text, "0"));
     let digits = |text: &str| !text.is_empty() && text.len() <= 3 && text.bytes().all(|byte| byte.is_ascii_digit());

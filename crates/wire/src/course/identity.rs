@@ -1,5 +1,6 @@
-//! Node identities in the course protocol. A node whose name is a valid label, such as `grupo_07_master_01`, uses it;
-//! other nodes derive a label from their id.
+//! Node identities in generation 2026/2 of the course protocol, in which each node has a *label* such as
+//! `grupo_07_master_01`. A node whose name has that form uses it as its label; other nodes derive a label from their
+//! id.
 
 use std::fmt;
 
@@ -93,7 +94,7 @@ impl Party {
     }
 
     /// The identity of a native worker of this master. A name ending in `worker_NN` sets its number. Otherwise the
-    /// number is derived from the id, and each `choice` gives a different one.
+    /// number is derived from the id, and each value of `choice` gives a different number.
     pub fn worker(&self, id: &ServerId, name: &str, choice: u8) -> Party {
         let id = node_id_of(id);
         let named = name.rsplit_once("worker_").filter(|(_, number)| is_number(number));

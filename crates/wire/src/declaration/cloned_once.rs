@@ -1,7 +1,7 @@
 //! A `Clone` implementation for large enums that is cheaper to compile than the derived one.
 
 /// Declares an enum and implements `Clone` for it. A derived `Clone` is compiled again in every crate that uses it,
-/// together with those of all its contents. This one is compiled once.
+/// together with the `Clone` of every type that it contains. This implementation is compiled only once.
 macro_rules! cloned_once {
     (
         $(#[$about:meta])*

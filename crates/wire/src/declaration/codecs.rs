@@ -441,8 +441,8 @@ codec! {
         write(wait, key, object) { object.maybe_millis(key, *wait) }
     }
 
-    /// `DIALECTS` plus some capability flags. The published answer has no fields for the flags, so they are stored as
-    /// entries of the dialect list.
+    /// `DIALECTS` plus some capability flags. `HelloAnswer` is part of the public API and has no fields for the flags,
+    /// so they are stored as entries of the dialect list.
     DialectList for Vec<String> {
         schema(Schema::Flat(&[
             field("DIALECTS", <Vec<String>>::SCHEMA, "The dialects that the node understands."),

@@ -1,5 +1,5 @@
-//! The macro [`declare`]: declares a message as a struct and names the JSON key of each field. It generates the code
-//! that reads and writes the message.
+//! The macro [`declare`] generates the code that reads and writes a message, from a struct that names the JSON key of
+//! each field.
 //!
 //! ```text
 //! declare! {

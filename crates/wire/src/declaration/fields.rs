@@ -1,5 +1,5 @@
-//! Access to a line's fields by exact key. Used to classify a line, and for messages without a declaration: heartbeats,
-//! the worker cycle and the classroom dialects.
+//! Looks up a received line's fields by exact key, in order to classify the line and to read the messages that
+//! `declare!` does not cover: heartbeats, the worker cycle and the classroom dialects.
 //!
 //! A field of the wrong type does not make the whole line invalid. Unknown fields are ignored.
 

@@ -1,4 +1,4 @@
-//! Struct expressions and patterns for `#[non_exhaustive]` structs of other crates.
+//! Lets our other crates build and destructure `#[non_exhaustive]` structs, with a compile error for a missing field.
 //!
 //! Messages that will get more fields are `#[non_exhaustive]`, so that programs which use the library keep compiling.
 //! Our own crates must still build and read them, and should fail to compile when they forget a new field.
@@ -36,7 +36,8 @@ macro_rules! literal {
 #[macro_export]
 macro_rules! destructure {
     (let $type:ident { $($field:ident),+ $(,)? } = $value:expr; $(ignore $($ignored:ident),+)?) => {
-        // This closure is never called. For an expression, unlike a pattern, the error names the missing field.
+        // This closure is never called. It uses a struct expression instead of a pattern, because only then does the
+        // compiler's error name the missing field.
         let _ = |all: $crate::Twin<$type>| $crate::Twin::<$type> {
             $( $field: all.$field, )+
             $($( $ignored: all.$ignored, )+)?

@@ -1,5 +1,5 @@
-//! A JSON object split into its fields, with the values left as raw text. All declared messages and ledger entries are
-//! read from this form.
+//! Splits a JSON object into its fields, and leaves the values as raw text. Ledger entries and all messages defined
+//! with `declare!` are read from this form.
 //!
 //! Unknown fields are ignored, and `null` counts as absent. Errors name the field and what was expected. A
 //! [`ParseMode`] says which letter case keys may have, and how errors describe a wrong value.
@@ -84,7 +84,8 @@ pub(crate) struct JsonParts<'a> {
 /// would take too long.
 const MAX_EAGER_CHECK_KEYS: usize = 64;
 
-/// Hashes a key to one of 64 bits, ignoring case. Lookups are inlined, so the result is a compile-time constant.
+/// Hashes a key to one of 64 bits, ignoring case. Lookups are inlined, so for a literal key the result is a
+/// compile-time constant.
 #[inline(always)]
 fn key_bit(key: &str) -> u64 {
     let first = key.as_bytes().first();

@@ -79,7 +79,7 @@ fn first_special(bytes: &[u8; 16]) -> Option<usize> {
     for (nth, half) in bytes.as_chunks().0.iter().enumerate() {
         let half = u64::from_le_bytes(*half);
         // Sets the high bit of each byte below `limit`. The subtraction borrows from the following bytes, so only the
-        // first mark is certain.
+        // first marked byte is certain to be a real match.
         let below = |flip: u8, limit: u64| (half ^ (ONES * u64::from(flip))).wrapping_sub(ONES * limit);
         let marks = (below(2, 0x21) | below(b'\\', 1)) & !half & (ONES << 7);
         if marks != 0 {
@@ -93,8 +93,8 @@ fn first_special(bytes: &[u8; 16]) -> Option<usize> {
 // Uses `|` without short-circuiting, so that the compiler can check many bytes at once.
 #[inline(always)]
 pub(crate) fn is_special(byte: u8) -> bool {
-    // Flipping this bit swaps the quote with the space, which directly follows the control characters, and so saves a
-    // comparison.
+    // XOR with 2 swaps the quote with the space, which directly follows the control characters. One comparison then
+    // finds both quotes and control characters.
     (byte ^ 2 <= b' ') | (byte == b'\\')
 }
 

@@ -1,4 +1,4 @@
-//! Constant descriptions of the declared fields, and the JSON schemas generated from them.
+//! Generates the JSON schemas for `/openapi.json` from constant descriptions of each message's fields.
 //!
 //! Each [`FieldValue`](super::declare::FieldValue) and each [`Codec`](super::declare::Codec) has a [`Schema`], and each
 //! declared message a list of [`FieldSchema`]s. Schemas only describe what the codecs do; they are not used for
@@ -178,7 +178,7 @@ impl ObjectForm {
             Schema::Flat(fields) | Schema::Optional(&Schema::Flat(fields)) => self.with_all(fields, field.required),
             Schema::Variants(variants) => {
                 let chosen = |variant: &FieldSchema| {
-                    // The comment of a variant that is a single field describes that field.
+                    // If a variant consists of a single field, the variant's doc comment describes that field.
                     let doc = if matches!(variant.schema, Schema::Flat(_)) { variant.doc } else { "" };
                     ObjectForm { title: variant.key, doc, ..self.clone() }.with(*variant)
                 };

@@ -109,7 +109,7 @@ macro_rules! tasks {
         }
 
         /// Reads an answer with `RESPONSE` `OK`. Returns `None` if the task has no matching declared answer.
-        // A task may have several answers, so the conditions cannot be written as a match guard.
+        // A task may have several answers, so the conditions that select one cannot be written as a match guard.
         #[allow(clippy::collapsible_match)]
         pub(crate) fn read_answer(
             task: &str,

@@ -1,7 +1,7 @@
 //! Decodes the worker cycle: the messages with which workers report to a master and receive work.
 //!
-//! Official keys are in upper case. One family of programs writes the same keys in lower case. Values may have either
-//! letter case.
+//! The course's specification has upper-case (*official*) keys. One family of classroom programs writes the same keys
+//! in lower case. Values may have either letter case.
 
 use std::borrow::Cow;
 
@@ -201,7 +201,7 @@ fn is_native(fields: &LineFields) -> bool {
 /// Reads a result. `None` if the ID or the attempt of a native worker is invalid, or if the result is longer than
 /// [`MAX_JSON_BYTES`].
 ///
-/// `last_worker` is the worker that last reported on this link. Its ID is reused instead of copied.
+/// `last_worker` is the worker that last reported on this link. If the line has the same ID, that allocation is reused.
 pub(super) fn worker_status(fields: &LineFields, last_worker: Option<&ServerId>) -> Option<(Body, LineShape)> {
     let (word, shape) = status(fields)?;
     let worker = match last_worker {
@@ -259,8 +259,8 @@ pub(super) fn native_error(fields: &LineFields) -> Option<FieldError> {
     if native { check(fields.parts.with_mode(ParseMode::Quoted)).err() } else { None }
 }
 
-/// The members that a third-party worker adds to the known fields of a STATUS, as an object. `None` if there are none,
-/// or if they are too long.
+/// The JSON members that a third-party worker adds to the known fields of a STATUS, as an object. `None` if there are
+/// none, or if they are too long.
 fn extra_fields(fields: &LineFields) -> Option<Json> {
     let others = fields.parts.all().iter().filter(|(key, _)| !is_status_key(key));
     let members: Vec<String> = others.map(|(key, json)| format!("{}:{json}", Json::string(key))).collect();

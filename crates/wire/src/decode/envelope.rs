@@ -1,4 +1,5 @@
-//! Reads the envelopes of 2026/1, `{"type","request_id","payload"}`, in all their variants.
+//! Reads the loan messages of generation 2026/1, in all their variants. Each is an *envelope*:
+//! `{"type","request_id","payload"}`.
 //!
 //! A line's *shape* (`LineShape`) records which variant it uses, so that the answer can use the same one.
 //!

@@ -3,8 +3,8 @@
 //! The *drafts* are earlier versions of that generation's specification. A line's *shape* (`LineShape`) records its
 //! version and letter case, so that the answer can match them.
 //!
-//! These lines are not tasks of this node, and no error is sent in reply. An incomplete line is ignored, and the reason
-//! is logged.
+//! These messages are not among this node's own tasks, so an invalid one gets no error answer. An incomplete line is
+//! ignored, and the reason is logged.
 
 use super::LineShape;
 use super::lenient::{self, IgnoreReason, LenientReader};
@@ -186,7 +186,7 @@ fn worker_move(kind: MoveKind, target: Option<crate::Address>) -> WorkerMove {
 }
 
 fn workers(line: &LenientReader) -> Result<Vec<ServerId>, IgnoreReason> {
-    // Accept as many ids as fit in a line. A master that has lent more workers sends several lines.
+    // Accept as many worker ids as fit in a line. A master with more workers to release sends several lines.
     let max = MAX_LINE_BYTES;
     let why = "a release of workers without `WORKERS_UUID`; expected a list of their ids";
     line.require(WORKER_LIST_KEYS, |raw| lenient::ids(raw, max), why)

@@ -1,5 +1,5 @@
 //! Infers what the sender of an invalid line meant, and whether to answer with an error. Invalid lines are rare, so
-//! they are simply parsed again.
+//! this module simply parses them a second time.
 
 use super::ignored::{fields_of, why_ignored};
 use super::{envelope, is_answer};

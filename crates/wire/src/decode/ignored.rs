@@ -1,4 +1,5 @@
-//! Explains for the log why a line was ignored. This is rare, so the line is simply parsed a second time.
+//! Explains for the log why a received line was ignored. Few lines are, so this module simply parses them a second
+//! time.
 
 use super::{LineShape, cycle, envelope, gen2025, is_answer};
 use crate::declaration::fields::LineFields;

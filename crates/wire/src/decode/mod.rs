@@ -218,7 +218,7 @@ fn read_answer_body(text: &str, fields: &LineFields) -> Option<(Body, LineShape)
     let body = match (task, response) {
         (_, "ERROR") => Body::Error(Box::new(error_answer(fields))),
         (Some("HEARTBEAT"), "ALIVE") => return heartbeat_answer(fields),
-        // Only a native master sends a welcome.
+        // Only a native master answers a worker's ALIVE with `WORKER` / `OK`.
         (Some("WORKER"), "OK") => return Some((Body::WorkerWelcome(Declared::read(parts).ok()?), LineShape::Native)),
         (Some(task), "OK") => task_answer(task, parts).ok()?,
         (Some(_), "REDIRECT") => Body::Redirect(Declared::read(parts).ok()?),

@@ -58,7 +58,7 @@ fn task_in_other_case<'f>(fields: &'f LineFields) -> Option<(Cow<'f, str>, &'sta
 /// Reads a task whose messages are declared. `None` if the task has none.
 fn read_declared(fields: &LineFields, task: &TaskDeclaration, mode: ParseMode) -> Result<Option<Body>, FieldError> {
     let parts = fields.parts.with_mode(mode);
-    // Users type a bare task to find out how it is used.
+    // Users send a task without other fields to get its usage text.
     if fields.has_only(&["TASK", "task", "ID"]) {
         match JobTask::parse(task.name) {
             Some(task) => return Ok(Some(Body::Usage(task))),
@@ -243,7 +243,7 @@ impl ExactKeyReader<'_, '_> {
             (Some(_), _, _) => LineShape::Native,
             (None, Some(_), _) => LineShape::Uuid,
             (None, None, Some(_)) => LineShape::Id,
-            // A sender without a usable id yet still expects the answer to use its generation's key.
+            // A sender that has no usable id yet still expects the answer to use its generation's key for the id.
             (None, None, None) if self.fields.has_key("SERVER_UUID") || self.fields.has_key("WORKER_UUID") => {
                 LineShape::Uuid
             }

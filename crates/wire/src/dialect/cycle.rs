@@ -75,7 +75,8 @@ pub(super) fn disposition(body: &Body, outbound: bool, is_worker: bool) -> Dispo
         // arrive on outbound links.
         (Body::Register(_), true, _) | (Body::LoanRequest(_) | Body::Returned(_), true, true) => Disposition::Stray,
         (Body::LoanAnswer(_), false, _) => Disposition::Stray,
-        // This is a third-party master's command to its worker. That master would not understand an answer.
+        // On a worker's link to its master, REDIRECT is a third-party master's command, not a query. That master would
+        // not understand an answer.
         (Body::WhereTo { .. }, true, true) => Disposition::Stray,
         _ => Disposition::Deliver,
     }
@@ -136,8 +137,8 @@ pub(super) fn render(message: &Message, form: Option<CycleForm>, out: &mut Vec<u
             let line = ObjectWriter::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(&alive.worker));
             line.maybe("SERVER_UUID", alive.owner.as_deref()).listens(alive, "WORKER_HOST", "WORKER_PORT").end();
         }
-        // Write a STATUS that every program can parse. Some masters answer only one message per connection, and on each
-        // new connection the form is unknown.
+        // Write a STATUS that every program can parse. This is needed because some masters answer only one message per
+        // connection, and on each new connection the form is unknown.
         (Body::WorkerStatus(status), None) if status.attempt.is_none() => {
             lower_status(official_status(status, out), status).end()
         }

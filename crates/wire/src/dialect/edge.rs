@@ -24,8 +24,8 @@ use crate::{
     MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote,
 };
 
-/// The maximum number of consecutive unusable lines that get an answer. The peer may be a program that replies to every
-/// error with another.
+/// The maximum number of consecutive unusable lines that get an answer. The limit ends an endless exchange with a
+/// program that replies to every error with another.
 const MAX_UNUSABLE: u8 = 20;
 
 /// The codec of one link: converts received bytes to messages, and messages to bytes in the peer's dialect.
@@ -38,8 +38,8 @@ const MAX_UNUSABLE: u8 = 20;
 ///   }
 /// ```
 ///
-/// Before the next call, act on the message and render its answer into the same `out`. The codec writes some answers
-/// itself, so only this keeps answers in the order of their requests.
+/// Before the next call, act on the message and render its answer into the same `out`. The codec writes some answers to
+/// `out` itself, so answering any later would put the answers out of request order.
 pub struct Edge {
     lines: LineFramer,
     /// Bare heartbeats answered since the last [`Edge::take_heartbeats`].
@@ -566,7 +566,7 @@ impl Edge {
             Ok((message, _)) => match &message.body {
                 Body::Course(envelope) => matches!(envelope.payload, Payload::Unreadable { .. }),
                 Body::Version1(line) => line.read().1.is_err(),
-                // Some programs repeat the task in their errors.
+                // Some programs repeat the task in their error messages, which then look like valid requests.
                 Body::Heartbeat(_) | Body::Load | Body::WhereTo { .. } | Body::ElectQuestion | Body::KeepAlive => {
                     guess::is_error(line)
                 }
@@ -624,7 +624,8 @@ impl Edge {
     fn learn_dialect(&mut self, message: &Message, shape: LineShape) {
         match &message.body {
             Body::Heartbeat(_) => self.heartbeat_shape = shape,
-            // A slow native peer also answers the plain fallback heartbeat, which must not downgrade its dialect.
+            // A slow native peer also answers the plain fallback heartbeat. That answer must not make it count as
+            // third-party.
             Body::HeartbeatAnswer(_) if self.probe.is_some() && self.peer_dialect == Some(Dialect::Native) => return,
             Body::HeartbeatAnswer(_) => {}
             // This ACK does not reveal the form: native masters acknowledge a registration identically, and still need

@@ -1,5 +1,5 @@
-//! Generation 2026/1 of the classroom protocol. It keeps the heartbeats of 2025/2, and adds envelopes with a lower-case
-//! `type` key.
+//! Heartbeats and answer types of generation 2026/1 of the classroom protocol. That generation keeps the heartbeats of
+//! 2025/2, and adds envelopes with a lower-case `type` key.
 
 /// Heartbeats are the same in both generations.
 pub(super) use super::gen2025_2::heartbeat;

@@ -1,5 +1,5 @@
-//! Adapts the letter case of the keys in an envelope's `payload`: writes the official keys, plus duplicates in the
-//! peer's case.
+//! Makes 2026/1 loan messages (*envelopes*) readable by programs that expect another letter case. It writes the
+//! `payload` keys as the course specifies them (the *official* keys), plus duplicates in the peer's case.
 //!
 //! A program may write one case but read the other. Until the peer has sent an envelope, the official keys are sent in
 //! both cases.

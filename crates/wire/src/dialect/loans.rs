@@ -1,4 +1,5 @@
-//! Per-link handling of loan messages: chooses their form, and merges a registration with the ALIVE that follows it.
+//! Chooses the form (the generation and letter case) in which each link's loan messages are written. Also merges a
+//! borrowed worker's `register_temporary_worker`, its *registration*, with the ALIVE that follows it.
 //!
 //! ```text
 //!   a request or move command that specifies a form           that form
@@ -681,7 +682,7 @@ mod tests {
         assert!(upper.send(Some("r"), move_command(MoveKind::Return, None)).starts_with(
             r#"{"TYPE":"COMMAND_RELEASE","REQUEST_ID":"r","PAYLOAD":{"ORIGINAL_MASTER_ADDRESS":"10.0.0.1:8000""#
         ));
-        // Native fields are never lost.
+        // A command with native fields keeps them, whichever form the link uses.
         let native = NativeMove {
             owner: id("B"),
             epoch: Epoch { generation: 0, counter: 7 },

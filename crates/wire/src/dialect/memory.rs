@@ -83,7 +83,8 @@ impl DialectMemory {
 
     /// The dialect with which to open the next connection to this address. `None` means the universal heartbeat.
     ///
-    /// A third-party peer gets `None` even if its dialect was found out, as long as it answers the universal heartbeat.
+    /// For a third-party peer this is `None` even if its dialect has been detected, as long as it answers the universal
+    /// heartbeat.
     pub fn get(&self, address: &Address) -> Option<Dialect> {
         let entry = self.entries.get(address)?;
         let detected = match entry.stage {
@@ -98,8 +99,9 @@ impl DialectMemory {
     /// Like [`DialectMemory::get`], but never returns a dialect that is only being probed. Use this for connections
     /// that carry more than heartbeats.
     ///
-    /// While a node is down, a port forwarder in front of it accepts and closes connections just like a strict program.
-    /// A worker that used the probed dialect would be mistaken for a classroom program once its master came back.
+    /// While a node is down, a port forwarder in front of it accepts and closes connections just like a program that
+    /// rejects the universal heartbeat. A worker that used the probed dialect would be mistaken for a classroom program
+    /// once its master came back.
     #[doc(hidden)]
     pub fn confirmed(&self, address: &Address) -> Option<Dialect> {
         let entry = self.entries.get(address)?;

@@ -1,5 +1,5 @@
-//! The *edge* is the codec of one link: a state machine that converts between bytes and messages. It does no I/O
-//! itself.
+//! Lets a node talk to each peer in that peer's dialect. Each link has a codec, its *edge*: a state machine that
+//! converts between bytes and messages, and does no I/O itself.
 //!
 //! Other programs in the classroom speak older generations of the protocol, such as 2025/2 and 2026/1. The codec finds
 //! out which form the other side understands, and answers in that form.

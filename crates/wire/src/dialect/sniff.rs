@@ -36,8 +36,8 @@ pub fn detect_protocol(first: &[u8]) -> SniffedProtocol {
     }
 }
 
-/// Whether a line contains the version that ends an HTTP request line. It need not be at the end, because a bracket in
-/// the URL can make the framer join several lines.
+/// Whether a line contains the version that ends an HTTP request line. The version need not be at the end, because a
+/// bracket in the URL can make the framer join several lines.
 pub(super) fn has_http_version(line: &[u8]) -> bool {
     memchr::memmem::find(line, b" HTTP/1.").is_some()
 }

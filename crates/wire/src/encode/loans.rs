@@ -20,7 +20,7 @@ const END_RESERVE: usize = 64;
 /// Maximum number of bytes for the terms of the offers on one line. The terms of 64 native workers take about ten
 /// thousand.
 ///
-/// The list of the workers comes after the terms, and needs the rest of the line.
+/// The list of workers comes after the terms, and needs the rest of the line.
 const MAX_TERMS_BYTES: usize = 24 * 1024;
 
 /// Appends a loan message. Does nothing for any other message.
@@ -55,7 +55,7 @@ pub(crate) fn loan_request(loan: &LoanRequest, id: Option<&RequestId>, out: &mut
         line = line.texts("SERVICES", native.services.iter().map(ServiceName::as_str));
     }
     let payload = |payload: ObjectWriter<'_>| {
-        // Third-party masters know each other by name, so they get the name as the ID.
+        // Third-party masters know each other by name, so send them this master's name as its ID.
         let name = loan.name.as_deref().filter(|_| loan.native.is_none() && loan.master.is_some());
         let payload = payload
             .maybe("master_id", name.or(loan.master.as_ref().map(ServerId::as_str)))

@@ -132,10 +132,10 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
     }
     let start = out.len();
     encode_body(body, id, out);
-    // Truncated message texts leave enough space for a cause code.
+    // Reopen the object to append the extra keys. Texts are truncated so that a cause code still fits.
     out.truncate(out.len() - "}\n".len());
-    // A list always includes its first entry, which may not fit if the members of a very large group have filled the
-    // line.
+    // The members of a very large group may already have filled the line. `NON_VOTERS` must then be left out, because a
+    // list always includes its first entry, which might not fit.
     let is_full =
         matches!(extra, ExtraKeys::NonVoters(_)) && out.len() - start > crate::MAX_LINE_BYTES - NON_VOTER_RESERVE;
     let line = ObjectWriter { out, start, page: None };

@@ -1,4 +1,5 @@
-//! Writes a QUERY whose job parameters have keys other than `USER`.
+//! Writes a QUERY, the message that gives a job to a classroom worker, if the job's parameters have keys other than
+//! `USER`.
 
 use crate::declaration::parts::JsonParts;
 use crate::{Body, Json, MAX_LINE_BYTES};

@@ -1,4 +1,5 @@
-//! Writes the report to a supervisor. `docs/protocol/supervisor.md` explains its fields.
+//! Writes a master's periodic report to the course's supervisor, the server that watches a classroom's masters.
+//! `docs/protocol/supervisor.md` explains its fields.
 
 use super::object::ObjectWriter;
 use crate::classroom::report::Iso8601;

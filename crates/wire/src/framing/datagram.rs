@@ -1,4 +1,5 @@
-//! UDP discovery of masters: one JSON object in each datagram. Keys may be in upper or lower case.
+//! Reads and writes the UDP datagrams with which workers discover masters. Each holds one JSON object. Keys may be in
+//! upper or lower case.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -95,7 +96,7 @@ pub fn decode_datagram(bytes: &[u8], from: SocketAddr) -> Result<Datagram, Undec
 
 /// The error for a datagram that is not JSON. It is a warning if the datagram seems to be meant for discovery.
 fn invalid_json_error(line: &[u8], from: SocketAddr) -> Undecodable {
-    // Without the NULs, this also recognises UTF-16.
+    // Remove the NUL bytes, so that the search also works on UTF-16 text.
     let text: Vec<u8> = line.iter().filter(|byte| **byte != 0).map(u8::to_ascii_uppercase).collect();
     let word = ["DISCOVERY_REPLY", "DISCOVERY", "FIND_MASTER", "MASTER_FOUND"]
         .into_iter()

@@ -18,8 +18,8 @@ use std::num::NonZeroU64;
 use crate::time::Time;
 use crate::{Decoded, Dialect, Edge, ErrorCounts, Message, Prepared, SniffedProtocol};
 
-/// A connection with more unanswered requests than this is full until half of them are answered. The limit is high
-/// enough for a pipeline that keeps a disk busy.
+/// A connection with more unanswered requests than this is full, and is not read until half of them are answered. The
+/// limit is high enough for a client that pipelines its requests to keep the disk busy.
 pub const MAX_WAITING: u32 = 1024;
 
 /// A connection is also full if its buffered out-of-order answers exceed this many bytes.
@@ -81,8 +81,8 @@ impl Session {
         Session::new(Edge::outbound(dialect))
     }
 
-    /// Enables decoding of the cause codes that workers send, and of the facts in pages. It is off by default, because
-    /// library users would not recognise the resulting messages.
+    /// Enables decoding of the cause codes that workers send, and of the `FACTS` in paged answers. It is off by
+    /// default, because library users would not recognise the resulting messages.
     #[doc(hidden)]
     pub fn with_causes(mut self) -> Session {
         self.edge.reads_causes = true;

@@ -1,4 +1,5 @@
-//! Batch-level messages: the record of a batch's missing jobs, and the BATCH task, which lists and edits its jobs.
+//! Messages about a batch as a whole: the BATCH task, which lists and edits its jobs, and the record of which jobs are
+//! missing from it.
 //!
 //! Two kinds of shared values show that jobs may be missing. An *open mark* says that a client has not finished
 //! submitting the batch. A *part* records that a master has jobs of the batch.

@@ -1,4 +1,5 @@
-//! The fields that tell the users of a lab apart. `conventions` decides which batch a user's name refers to.
+//! Message fields for labs with several users, whose batches may have the same name. The `conventions` crate decides
+//! which stored batch a user means by a name.
 
 use crate::declaration::declare::{FieldValue, declare};
 use crate::{BatchName, JobOptions};

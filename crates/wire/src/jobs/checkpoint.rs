@@ -1,8 +1,9 @@
 //! The job options `CHECKPOINT` (the state that a command saves for its next attempt) and `STOP_WITHIN_MS` (its grace
 //! period after SIGTERM).
 //!
-//! A master adds [`NEED`] to the needs of a job with either option. Workers announce support in a separate field, which
-//! earlier releases ignore. So a master, lender or backup running an earlier release finds no worker for the job.
+//! A master adds [`NEED`] to the needs of a job with either option. Workers do not list that need among their
+//! resources, but announce support in a separate field, which earlier releases ignore. So a master, lender or backup
+//! running an earlier release finds no worker for the job, and cannot run it without these options.
 
 use std::time::Duration;
 

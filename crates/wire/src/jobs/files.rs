@@ -26,8 +26,8 @@ pub const SINGLE_USE_SUFFIX: &str = "-once";
 pub const APP_SET_PREFIX: &str = "mutirao-service-";
 /// The file name in an attempt's folder under which a worker reads the outputs of the job's dependencies.
 pub const AFTER_FILE: &str = ".mutirao-after";
-/// The file name under which a worker reads a version of the dependencies' outputs. It is equal for two jobs only if
-/// they get the same outputs.
+/// The file name under which a worker reads an identifier of the dependencies' outputs. Two jobs have the same
+/// identifier only if they get the same outputs.
 pub const AFTER_VERSION_FILE: &str = ".mutirao-after-version";
 /// The input that a command reads as its standard input.
 pub const STDIN_FILE: &str = "stdin";
@@ -52,7 +52,8 @@ pub const FETCHING: &str = r#"{"mutirao.fetching":true}"#;
 pub const PREPARING: &str = r#"{"mutirao.fetching":"setup"}"#;
 /// The `RESULT` of a `PROGRESS` with which a worker reports that it is no longer waiting for inputs.
 pub const FETCHED: &str = r#"{"mutirao.fetching":false}"#;
-/// Maximum number of plain files in one folder. Each takes a request and a sync; an archive is better for more.
+/// Maximum number of plain files in one folder. Each costs a request and a disk sync, so more files should be sent as
+/// an archive.
 pub const MAX_FILES: usize = 1000;
 /// Maximum number of files and directories in the archives of one folder.
 pub const MAX_TREE_ENTRIES: usize = 100_000;
@@ -134,7 +135,8 @@ pub struct FolderListing {
     pub files: BTreeMap<String, u64>,
     /// Unfinished uploads.
     pub partial: BTreeMap<String, u64>,
-    /// A version that changes whenever a complete file does. Absent for an empty folder, and from version 0.1.
+    /// A version that changes whenever a complete file does. Absent for an empty folder, and in answers from release
+    /// 0.1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// The maximum file size that the master accepts. Version 0.1 does not report it, and is sent no archives.
@@ -247,13 +249,13 @@ impl FileInstructions {
     }
 
     /// Parses the instructions in the first member of the parameters, and also returns the text after it. A later
-    /// member with the same name comes from the client.
+    /// member with the same name was written by the client, so it is not read as instructions.
     fn split<'p>(service: &ServiceName, params: &'p Json) -> Option<(FileInstructions, &'p str)> {
         let text =
             params.as_str().strip_prefix(WRAPPED_PREFIX).filter(|_| FileInstructions::may_be_in(service, params))?;
         let mut values = serde_json::Deserializer::from_str(text).into_iter::<FileInstructions>();
         let order = values.next()?.ok()?;
-        // These values go into the head of an HTTP request, and may come from another cluster.
+        // Validate these values, because they go into the head of an HTTP request and may come from another cluster.
         let is_word = |text: &String| text.bytes().all(|byte| byte.is_ascii_graphic());
         let are_words = [&order.folder].into_iter().chain(&order.ticket).chain(&order.pass).all(is_word);
         (ServiceName::new(&order.set).is_some() && are_words).then(|| (order, &text[values.byte_offset()..]))

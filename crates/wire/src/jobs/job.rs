@@ -54,7 +54,8 @@ declare! {
         pub method: ServiceName = "METHOD" as MethodField,
         /// `PARAMS`: any JSON value. Default `null`.
         pub params: Json = "PARAMS" as OpaqueJson,
-        /// `PRIORITY`: 0 to 9, higher first. Default 4. Each level is worth ten seconds of waiting, so no job starves.
+        /// `PRIORITY`: 0 to 9, higher first. Default 4. Each level counts as much as ten seconds of waiting, so
+        /// low-priority jobs do not starve.
         pub priority: u8 = "PRIORITY" as InRangeOr<0, { MAX_PRIORITY as u64 }, { DEFAULT_PRIORITY as u64 }>,
         /// `DELAY_MS`: the job waits at least this long before it starts. Default 0, at most 30 days.
         pub delay: Duration = "DELAY_MS" as UpTo<{ ms(MAX_DELAY) }>,
@@ -329,8 +330,8 @@ impl JobOutput {
 
 declare! {
     /// `{"TASK":"RESULT","EVENT":"TAKEN",...}`: a master tells its worker how much output the clients that watch the
-    /// job have received. The worker lets the job print that much more. It keeps output that is not confirmed, and
-    /// sends it again after a lost connection. It gets no reply.
+    /// job have received. The worker then lets the job print that much more. The worker keeps unacknowledged output,
+    /// and sends it again after a lost connection. This message gets no reply.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct OutputTaken {
         /// The attempt whose output is acknowledged.
@@ -342,7 +343,8 @@ declare! {
 
 declare! {
     /// `{"TASK":"RESULT","EVENT":"PROGRESS",...}`: a worker tells its master what the command of a job has printed so
-    /// far. This becomes the result if the job is cancelled or buried. It gets no reply, and older masters ignore it.
+    /// far. That output becomes the result if the job is cancelled or buried. The message gets no reply, and older
+    /// masters ignore it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct AttemptProgress {
         /// The attempt that the progress is about.
@@ -430,8 +432,8 @@ words! {
 }
 
 declare! {
-    /// `RESPONSE` `REDIRECT`: tells the requester to ask another node instead. The requester follows and increases
-    /// `HOPS`. It gets no reply.
+    /// `RESPONSE` `REDIRECT`: tells the requester to ask another node instead. The requester repeats its request there
+    /// with a higher `HOPS`, and does not reply.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Redirect {
         /// `TASK` of the request: `CALL`, `SUBMIT` or `REDIRECT`.

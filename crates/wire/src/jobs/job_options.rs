@@ -76,7 +76,7 @@ declare! {
     pub struct StoredOptions {
         /// The options with which the job was submitted.
         pub options: JobOptions = "" as Flat,
-        /// `ORIGINAL`: the source, if the job is a replica.
+        /// `ORIGINAL`: where the job came from, if it is a replica.
         pub original: Option<Original> = "ORIGINAL",
         /// `FIRST_ATTEMPT`: the first attempt after the job's last `RETRY`, or 0 if there was none.
         pub first_attempt: u32 = "FIRST_ATTEMPT" as Sparse,

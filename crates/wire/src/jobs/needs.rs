@@ -176,7 +176,8 @@ impl Needs {
         Needs((fields != NeedsFields::default()).then(|| Arc::new(fields)))
     }
 
-    /// Whether one slot was requested explicitly. That only limits the number of threads of a command.
+    /// Whether one slot was requested explicitly. Unlike the default of one slot, that limits a command's number of
+    /// threads.
     #[doc(hidden)]
     #[inline]
     pub fn has_explicit_single_slot(&self) -> bool {
@@ -285,7 +286,8 @@ impl Needs {
     #[inline]
     pub fn for_job(submit: &Submit, options: Option<&JobOptions>) -> Needs {
         let is_newer = match options {
-            // An earlier release stored this job's replica without its options, so the job must not run here.
+            // An earlier release stored this job's replica without its checkpoint options, so the job must not run on
+            // this master.
             Some(options) if options.needs.has_checkpoints() && options.stop_grace_period().is_none() => {
                 return Needs::default().with_named(["a-master-that-knows-its-checkpoint"]).expect("it is a name");
             }
@@ -366,9 +368,9 @@ codec! {
         }
     }
 
-    /// `SERVICES` and `HAS` of a worker. [`NativeWorker`] is published and cannot gain fields, so in memory the
-    /// [`WorkerResources`] are carried as its last service offer. That offer's name is their JSON, which is never a
-    /// valid service name.
+    /// `SERVICES` and `HAS` of a worker. [`NativeWorker`] is part of the public API and cannot gain fields, so in
+    /// memory the [`WorkerResources`] are carried as its last service offer. That offer's name is their JSON, which is
+    /// never a valid service name.
     ServicesAndResources for Vec<ServiceOffer> {
         schema(<ServiceList as Codec<Vec<ServiceOffer>>>::SCHEMA)
         read(parts, key) {

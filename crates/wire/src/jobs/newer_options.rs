@@ -17,7 +17,7 @@ impl JobOptions {
             let Submit { timeout } = submit;
             ignore service, method, params, priority, delay, attempts, key, wait, output, follow, hops, ignored
         }
-        // Check these two first, because version 0.2.0 does not support them either.
+        // Check `AFTER_ANY` and the checkpoint options first, because version 0.2.0 does not support them either.
         if after.as_ref().is_some_and(|after| !after.any.is_empty()) {
             return Some(super::batch::OPTIONS);
         }

@@ -15,8 +15,8 @@ pub const COPY_MAX_JOBS: usize = 500;
 /// Part of the `STORE_SLOW` message for a job that is only waiting to be replicated. It tells a client to keep waiting.
 pub const BEING_COPIED: &str = "it is being copied";
 
-/// The reason with which a worker refuses an attempt that it already received from another master. A master that takes
-/// over from a replica may not know that the attempt number was used.
+/// The reason with which a worker refuses an attempt that it already received from another master. This happens because
+/// a master that takes over a job from its replica may not know that the attempt number was used.
 pub const GIVEN_UP: &str = "this attempt was given up when another master took the worker";
 
 declare! {
@@ -174,7 +174,8 @@ impl JobCopy {
         }
         self.reason = self.reason.as_deref().map(|reason| crate::quote(reason, crate::MAX_QUOTE));
         if self.size() > COPY_MAX_BYTES {
-            // Only a third-party worker can deliver such a result, and no answer could carry it either.
+            // Drop the result. Only a third-party worker can deliver one this long, and it would not fit into an answer
+            // to a client either.
             self.result = None;
         }
         false

@@ -1,5 +1,6 @@
-//! Commands with a *setup*, which runs once on each worker, and *resident* commands, whose process serves one job after
-//! the other. Both are members of the `PARAMS` of `shell.run`; `docs/protocol/setup.md` describes them.
+//! Types and constants for commands with a *setup*, which runs once on each worker, and *resident* commands, whose
+//! process serves one job after the other. Both are specified in the `PARAMS` of `shell.run`; `docs/protocol/setup.md`
+//! describes them.
 //!
 //! A *need* is a named resource that a job requires, and that only workers with the feature have. A *run* is the jobs
 //! that one invocation of a client submits.

@@ -1,4 +1,5 @@
-//! The named resources that describe a worker's software, and the keys that report a mismatch.
+//! The named resources that describe a worker's software, and the keys of `WHY` that tell a user when this software
+//! does not match a job.
 
 use crate::declaration::declare::{FieldValue, Sparse, declare};
 

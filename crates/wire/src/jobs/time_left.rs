@@ -1,4 +1,5 @@
-//! The fields that describe workers with a time limit, such as those in a Slurm allocation, and the runs lost on them.
+//! The fields that describe workers with a time limit, such as those in a Slurm allocation, and the attempts that those
+//! limits have interrupted.
 
 use std::time::Duration;
 
@@ -14,15 +15,15 @@ declare! {
         pub whole: Duration = "WHOLE_MS",
     }
 
-    /// The runs that a job has lost because workers reached their time limits.
+    /// A record of the job's attempts that were interrupted because workers reached their time limits.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
     pub struct TimeLimitLosses {
         /// `OUTLASTED`: the number of workers that the job has outlasted since its last checkpoint.
         pub outlasted: u32 = "OUTLASTED",
-        /// `LONGEST_MS`: the longest run that the job has lost. 0 for a job with a checkpoint.
+        /// `LONGEST_MS`: the duration of the longest interrupted attempt. 0 for a job with a checkpoint.
         pub longest: Duration = "LONGEST_MS",
-        /// `CHECKPOINT`: a digest of the last checkpoint that the job has saved since. An attempt may save the same
-        /// checkpoint again.
+        /// `CHECKPOINT`: a digest of the last checkpoint that the job has saved since it was first interrupted. It
+        /// tells a new checkpoint, which resets this record, from the same one saved again.
         pub checkpoint: Option<u32> = "CHECKPOINT",
     }
 }

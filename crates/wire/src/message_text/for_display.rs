@@ -1,7 +1,7 @@
 //! Extracts parts of message texts, only in order to display them in another form.
 //!
 //! The functions that return [`Facts`] are the fallback for earlier releases and stored history. The public ones serve
-//! callers that have only a log line, or a published event or error.
+//! callers that have only a log line, or an event or error of the public API.
 //!
 //! Nothing here may decide what happens to a job, or who may see what.
 

@@ -1,7 +1,9 @@
-//! The only module that parses this program's own message texts. `tidy` checks that.
+//! Infers the cause of a failure or a wait from the text of this program's own messages. No other module may parse
+//! those texts; `tidy` checks that.
 //!
 //! Releases up to 0.3.0 neither send nor store a [`Cause`], so this file infers it from the text, and only if there is
-//! no code. Those releases match on the same wording, so writers must keep it, and the patterns here never change.
+//! no code. Those releases match on the same wording, so the code that writes these messages must keep that wording,
+//! and the patterns here never change.
 //!
 //! A message may quote a service's error, a command's output or a name. Each pattern is therefore anchored at the start
 //! of the message, and quoted text is never searched. One case remains ambiguous: on a worker of such a release, a
@@ -96,14 +98,14 @@ pub fn status_cause(status: &WorkerStatus) -> Cause {
     look_up(detail, if status.retry && status.result.is_none() { NOT_RUN_PATTERNS } else { COMMAND_PATTERNS })
 }
 
-/// Whether `detail` says that SIGTERM ended the run. Needed when a program drives a node through the published inputs,
-/// which carry no cause.
+/// Whether `detail` says that SIGTERM ended the run. Needed when a program drives a node through the inputs of the
+/// public API, which carry no cause.
 pub fn is_terminated(detail: &str) -> bool {
     matches!(detail.split(';').next(), Some("ended by signal 15" | "exit status 143"))
 }
 
-/// Whether a connection failed because nothing listens at the address. The published input carries only the system's
-/// error text.
+/// Whether a connection failed because nothing listens at the address. The input of the public API carries only the
+/// system's error text.
 pub fn is_connection_refused(reason: &str) -> bool {
     reason.contains("connection refused")
 }
@@ -171,7 +173,7 @@ pub fn queued_causes(reason: &str) -> CauseCodes {
     if first.starts_with("waits: no worker of this master") {
         codes.help.push(Cause::MayBorrow);
     }
-    // The first clause of a busy job's reason may quote an error, so its end cannot be found.
+    // The first clause of a busy job's reason may quote an error, so the clauses after it cannot be found reliably.
     if codes.cause() != Cause::Busy {
         codes.help.extend(clauses.map(lender_cause).filter(|cause| *cause != Cause::Other));
     }

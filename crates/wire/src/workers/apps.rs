@@ -22,7 +22,8 @@ pub const MAX_APP_NAME: usize = 32;
 /// The default `LEASE_MS`: long enough for a worker to fail over to another master, or for a single master to restart.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(20);
 
-/// The maximum size of a [`Spec`] as JSON, chosen so that two fit in a ledger entry.
+/// The maximum size of a [`Spec`] as JSON, chosen so that two (the current and the fallback revision) fit in a ledger
+/// entry.
 pub const MAX_SPEC_BYTES: usize = 7000;
 
 declare! {
@@ -89,7 +90,7 @@ declare! {
         pub env: Option<Environment> = "ENV",
         /// `DRY_RUN`: report what would change, without changing it.
         pub dry_run: bool = "DRY_RUN" as Sparse,
-        /// `OPEN`: set by an unauthenticated master, which anyone can reach.
+        /// `OPEN`: set by the master that receives the request if it is unauthenticated, so that anyone can reach it.
         pub open: bool = "OPEN" as Sparse,
     }
 
@@ -337,8 +338,8 @@ declare! {
         pub input: Option<String> = "INPUT",
         /// `OPEN`: the app was declared through an unauthenticated master, so anyone may have declared it.
         pub open: bool = "OPEN",
-        /// `ENV`: the environment variables. They come last, because older masters show the start of a record to
-        /// read-only users.
+        /// `ENV`: the environment variables. They may be secret, so they come last: older masters show the start of a
+        /// record to read-only users.
         pub env: Environment = "ENV",
     }
 

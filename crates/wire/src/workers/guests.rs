@@ -38,7 +38,8 @@ declare! {
     pub struct GuestsAnswer {
         /// `NEIGHBOURS`: as many neighbours as fit, with the disconnected ones first.
         pub neighbours: Vec<NeighbourView> = "NEIGHBOURS" as AtMost<{ usize::MAX }>,
-        /// `THRESHOLD`: whether this master follows the threshold rule.
+        /// `THRESHOLD`: whether this master follows the threshold rule, under which it lends and borrows only whole
+        /// workers.
         pub threshold: bool = "THRESHOLD",
         /// `NEXT`: the cursor to pass as `FROM`, to get the next page or to poll for newly finished jobs.
         pub next: u64 = "NEXT",
@@ -176,7 +177,8 @@ pub fn usage_report(attempt: Attempt, usage: ResourceUsage) -> AttemptProgress {
     AttemptProgress { attempt, result: Json::of(&result) }
 }
 
-/// The result in a starvation report. It starts like a usage report, which lenders of earlier releases do not forward.
+/// The result in a report that a guest is starved of CPU time. It starts like a usage report, so lenders of earlier
+/// releases do not forward it as output.
 const STARVED: &str = r#"{"MEASURED":true,"STARVED":true}"#;
 
 /// Builds the message with which a worker reports that a guest is starved of CPU time.

@@ -76,7 +76,8 @@ pub struct Epoch {
 }
 
 impl Epoch {
-    /// A native master counts its move commands in this many low bits of the counter, and its boots in the bits above.
+    /// A native master counts its move commands in this many low bits of an epoch's counter, and its own starts in the
+    /// bits above.
     #[doc(hidden)]
     pub const ORDER_BITS: u32 = 24;
 }

@@ -85,7 +85,8 @@ impl ServiceOffer {
     /// stripped of control characters. An empty string means none.
     #[must_use]
     pub fn described(mut self, version: &str, description: &str) -> ServiceOffer {
-        // Library users build this struct with a literal, so it cannot gain fields.
+        // Library users build this struct with a literal, so it cannot gain fields. The version and description are
+        // therefore kept as a pseudo-entry in `idempotent`.
         self.idempotent.retain(|name| name.version_and_description().is_none());
         let about = format!("{}\n{}", quote(version, MAX_VERSION), quote(description, MAX_DESCRIPTION));
         self.idempotent.extend((about != "\n").then(|| ServiceName::unchecked(&about)));

@@ -25,7 +25,8 @@ use crate::encode::push_text;
 use crate::needs::NestedNeeds;
 use crate::{Attempt, JobOrder, JobOutput, Json, Needs, OutputTaken, ServerId, ServiceName};
 
-/// Maximum number of methods in one `WANT`. With the longest names and the lists below, the line still fits.
+/// Maximum number of methods in one `WANT`. The line then fits even with the longest names and with the lists below at
+/// their limits.
 pub const MAX_SLOT_REQUESTS: usize = 128;
 
 /// Maximum number of entries with `NEEDS` in `WANTS` of one `WANT`, and in its `UNUSED`.
@@ -44,16 +45,16 @@ pub const MAX_REOFFERED_METHODS: usize = 4;
 /// such workers' slots are lent.
 pub const FEATURES_METHOD: &str = "features";
 
-/// The `shell` method under which a lender gives its worker a neighbour's sandboxed command. A worker that cannot
-/// sandbox lacks this method, whereas it would silently ignore a new field.
+/// The `shell` method under which a lender gives its worker a neighbour's sandboxed command. It is a method, not a
+/// field, because a worker that cannot sandbox refuses an unknown method but would silently ignore an unknown field.
 pub const GUEST_METHOD: &str = "guest";
 
 /// The `shell` method for a command from a member of a circle. It is sandboxed without the access that the owner has
 /// granted to other neighbours. A worker that trusts the circle runs it as [`GUEST_METHOD`] instead.
 pub const CIRCLE_METHOD: &str = "circle";
 
-/// Whether members of any circle may use a service. This holds for built-in services whose names the owner's programs
-/// cannot take.
+/// Whether members of any circle may use a service. This holds only for built-in services with reserved names, which
+/// cannot refer to one of the owner's own programs.
 pub fn is_open_to_circles(service: &str) -> bool {
     matches!(service, "shell" | "system" | "sleep" | "query" | "primes")
 }
@@ -66,7 +67,7 @@ pub const RAN_SANDBOXED: &str = "; it ran confined";
 pub const SANDBOX_VIOLATION: &str = "SANDBOX_DOUBT";
 
 /// The method of `shell` for speculative attempts: sandboxed, without a network, and at the usual priority. A worker
-/// has it only if its [`GUEST_METHOD`] commands are sandboxed and have no network either.
+/// offers this method only if its [`GUEST_METHOD`] commands are sandboxed and have no network either.
 pub const ISOLATED_METHOD: &str = "isolated";
 
 /// [`ISOLATED_METHOD`] as a name.
@@ -74,7 +75,8 @@ pub fn isolated_method() -> ServiceName {
     ServiceName::new(ISOLATED_METHOD).expect("a name of letters")
 }
 
-/// A speculative attempt has the number of the attempt that it races, plus a multiple of this step.
+/// A speculative attempt is a duplicate that races a running attempt. Its number is that attempt's number plus a
+/// multiple of this step.
 pub const SPECULATIVE_STEP: u32 = 1_000_000;
 
 /// The prefix of a job's failure message when its worker cannot exchange files with the borrower.
@@ -131,10 +133,10 @@ words! {
         Ok = "OK",
         /// The attempt failed.
         Nok = "NOK",
-        /// The worker was lost. The attempt counts. With `RETRY`, the worker was also running other jobs, so this is
-        /// never the job's last attempt.
+        /// The worker was lost. The attempt counts towards the job's limit. `RETRY` is set if the worker was also
+        /// running other jobs. One of those may be to blame, so this job is retried even if it has no attempts left.
         Lost = "LOST",
-        /// The lender stopped the attempt, or could not start it. The attempt does not count.
+        /// The lender stopped the attempt, or could not start it. The attempt does not count towards the job's limit.
         Returned = "RETURNED",
         /// The worker lacks what the job needs. The attempt does not count, and the worker gets no more such jobs.
         Unfit = "UNFIT",

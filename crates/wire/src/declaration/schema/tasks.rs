@@ -73,7 +73,8 @@ fn requests(task: &TaskDeclaration) -> Vec<(ObjectForm, Permission)> {
     let mut requests = Vec::new();
     for (request, declared) in task.requests.iter().copied().chain(undeclared) {
         for form in ObjectForm::all(&[request]) {
-            // Some forms need a higher permission than the declared one, which only the decoded message can tell.
+            // Some forms need a higher permission than the declared one. Only a decoded message reveals that, so decode
+            // an example.
             let permission = decode_example(task.name, &form).map_or(declared, |body| body.permission());
             if !matches!(permission, Permission::Work | Permission::Node)
                 && !HANDSHAKE.contains(&(task.name, form.title))

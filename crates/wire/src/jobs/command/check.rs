@@ -1,5 +1,5 @@
-//! Validates the `PARAMS` from which a [`CommandSpec`] was parsed. Later changes to its fields are not checked. Each
-//! error message names the invalid member.
+//! Validates the `PARAMS` of a command job, from which a [`CommandSpec`] was parsed. Later changes to the spec's fields
+//! are not checked. Each error message names the invalid member.
 //!
 //! A *member* is a key of the `PARAMS` object with its value.
 

@@ -1,4 +1,5 @@
-//! Encodings that must not change, because a lab may run several releases at once and stored digests must remain valid.
+//! Encodings in a command's `PARAMS` that must not change, because a lab may run several releases at once and stored
+//! digests must remain valid.
 //!
 //! A *member* is a key of a command's `PARAMS`, or of an object inside it, with its value.
 //!
@@ -46,7 +47,7 @@ impl CommandSpec {
     /// the rest and the versions, or `None` if there is nothing to separate.
     pub fn split_versions(&self) -> Option<(Json, String)> {
         let mut members = self.source.as_object()?.clone();
-        // The files of a conda bundle are among the inputs, so its digest adds nothing.
+        // The files of a conda bundle are among the inputs, so the job's identity does not need the bundle's digest.
         let bundle = members.remove("conda");
         let versions = members.remove("datasets_in_place").or(bundle.and(Some(Value::Null)))?;
         Some((Json::of(&members.into()), versions.to_string()))
