@@ -45,7 +45,7 @@ impl UdpState {
             UdpState::On => "full-size UDP packets arrive and are answered",
             UdpState::Unanswered => "UDP works from here, but the node reaches its peers only over TCP",
             UdpState::Off => "TCP only, because of --no-udp",
-            UdpState::Taken => "TCP only, because its UDP port could not be opened",
+            UdpState::Taken => "TCP only, because the node could not open its UDP port",
             UdpState::Discovery => "TCP only, because this UDP port is reserved for discovery",
             UdpState::NoSecret => "TCP only, because TLS does not protect UDP and there is no --secret-file",
             UdpState::Worker => "workers do not use UDP gossip",

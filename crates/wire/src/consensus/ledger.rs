@@ -47,7 +47,7 @@ declare! {
 declare! {
     /// A change to the ledger's data. Whether it takes effect is decided deterministically when each member applies it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub enum Command by "" of "a command that this version knows" {
+    pub enum Command by "" of "a command that this version knows; if a newer version wrote it, upgrade this master" {
         /// `FOUND`: the first entry of a group.
         Found {
             /// `GROUP_ID`.

@@ -352,7 +352,7 @@ mod tests {
         assert_eq!(error(r#"{"INDEX":-1,"TERM":1}"#), "`INDEX`: expected a whole number");
         assert_eq!(
             error(r#"{"INDEX":1,"TERM":1,"DO":{"GIVE":{}}}"#),
-            "`DO`: `GIVE`: expected a command that this version knows"
+            "`DO`: `GIVE`: expected a command that this version knows; if a newer version wrote it, upgrade this master"
         );
         assert_eq!(error(r#"{"INDEX":1,"TERM":1,"DO":{}}"#), "`DO`: expected an object with one key, the command");
         assert_eq!(

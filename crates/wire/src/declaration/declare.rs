@@ -288,7 +288,8 @@ macro_rules! headed {
             };
 
             fn read(parts: &$crate::declaration::parts::JsonParts<'_>) -> Result<$name, $crate::declaration::parts::FieldError> {
-                let missing = || parts.missing(<$type as $crate::declaration::declare::TaggedEnum>::BY, "the kind of the message");
+                let expected = || format!("one of {}", <$type as $crate::declaration::declare::TaggedEnum>::WORDS);
+                let missing = || parts.missing(<$type as $crate::declaration::declare::TaggedEnum>::BY, &expected());
                 <$name as $crate::declaration::declare::Declared>::maybe(parts)?.ok_or_else(missing)
             }
 

@@ -72,7 +72,8 @@ pub(crate) fn error_for_ignored(line: &[u8], is_first: bool) -> Option<Message> 
     }
     let task = truncated(fields.text("TASK").unwrap_or_default());
     let detail = if task.eq_ignore_ascii_case("REDIRECT") {
-        "as a question, REDIRECT needs no other field; with `SERVER_REDIRECT` it is an order, which only a worker's own master can give"
+        "to ask which node to use, send REDIRECT without other fields; only a worker's own master may add \
+         `SERVER_REDIRECT`, to move it"
     } else if is_task(&kind) {
         "put the name of the task in the `TASK` field"
     } else {

@@ -30,7 +30,7 @@ pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
     } else if fields.duplicate().is_some() {
         "a field appears twice in the message"
     } else if cycle::is_status(&fields) {
-        "a STATUS with a RESULT of more than 60 KiB"
+        "the RESULT in this STATUS message exceeds the limit of 60 KiB"
     } else if cycle::is_alive(&fields) {
         match (nameless, absent(["WORKER_UUID", "worker_uuid"])) {
             (true, true) => "WORKER ALIVE without WORKER_UUID; expected the id of the worker",

@@ -254,43 +254,46 @@ impl Gaps {
     /// One message for each kind of missing jobs, with advice for the user. `cut` is not covered.
     #[doc(hidden)]
     pub fn describe(&self, batch: &str) -> Vec<String> {
-        let or_close = format!("or declare it complete with `mutirao batch close {batch}`");
+        let or_close = format!("or mark the batch complete with `mutirao batch close {batch}`");
         let mut lines = Vec::new();
         if let Some(mark) = self.open.iter().min_by_key(|mark| mark.is_stopped) {
             let count = mark.jobs.map(|count| format!("{count} ")).unwrap_or_default();
             lines.push(match mark.is_stopped {
                 true => format!(
                     "batch `{batch}` is missing jobs: its command stopped before it had submitted all its \
-                     {count}inputs; continue that command, run it with --update, {or_close}"
+                     {count}inputs; repeat that command to resume, run it with --update, {or_close}"
                 ),
                 false => format!(
-                    "batch `{batch}` is still being submitted; if that was interrupted, continue its command, run it \
-                     with --update, {or_close}"
+                    "batch `{batch}` is still being submitted; if its command was interrupted, repeat it to resume, \
+                     run it with --update, {or_close}"
                 ),
             });
         }
         if self.expired > 0 {
             lines.push(format!(
-                "the results of {} jobs of batch `{batch}` have expired ({} succeeded); run its command with --update, {or_close}",
+                "the results of {} jobs of batch `{batch}` have expired ({} succeeded); repeat the batch's command \
+                 with --update, {or_close}",
                 self.expired, self.expired_ok
             ));
         }
         if self.lost > 0 {
             lines.push(format!(
-                "the master has lost the outputs of {} jobs of batch `{batch}`; run its command with --update",
+                "the master has lost the outputs of {} jobs of batch `{batch}`; to recompute them, repeat the batch's \
+                 command with --update",
                 self.lost
             ));
         }
         // While an update is running, a mix of old and new results is expected.
         if self.is_mixed && !self.is_growing() {
             lines.push(format!(
-                "batch `{batch}` mixes results from two versions of its dependencies; run its command with --update, \
-                 {or_close}"
+                "batch `{batch}` mixes results from two versions of its dependencies; repeat its command with \
+                 --update, {or_close}"
             ));
         }
         for part in &self.elsewhere {
             lines.push(format!(
-                "batch `{batch}` is missing the jobs stored on master {}; if that master will not return, run: mutirao batch close {batch}",
+                "batch `{batch}` is missing the jobs stored on master {}; if that master will not return, mark the \
+                 batch complete with `mutirao batch close {batch}`",
                 quote(&part.master, 16)
             ));
         }

@@ -53,7 +53,7 @@ impl<const MOST: usize> NamedAmounts<MOST> {
         match self.0.binary_search_by(|(known, _)| known.cmp(&name)) {
             Ok(_) => return Err(wrong("repeats a name; expected each name once").into()),
             Err(_) if self.0.len() >= MOST => {
-                return Err(wrong(&format!("is one name too many; expected at most {MOST}")).into());
+                return Err(wrong(&format!("is one name too many; expected at most {MOST} resources")).into());
             }
             Err(at) => self.0.insert(at, (name, count.transpose()?)),
         }

@@ -422,7 +422,7 @@ impl Environment {
         let is_own = |name: &str| name.strip_prefix("MUTIRAO_").is_some_and(|rest| own.contains(&rest));
         match self.pairs().map(|(name, _)| name).find(|name| *name == "PORT" || is_own(name)) {
             Some("PORT") => Err("the worker sets PORT; remove that variable, or give its number as --port".into()),
-            Some(name) => Err(format!("the worker sets {name}; remove that variable").into()),
+            Some(name) => Err(format!("the worker sets {name} itself; remove that variable from the app").into()),
             None => Ok(()),
         }
     }

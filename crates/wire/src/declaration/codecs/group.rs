@@ -267,7 +267,7 @@ codec! {
                 return Err(FieldError::bad("LEARNERS_NEXT", why));
             }
             if *auto_leave && voters_outgoing.is_empty() {
-                return Err(FieldError::bad("AUTO_LEAVE", "it is true without `VOTERS_OUTGOING`; expected both or neither"));
+                return Err(FieldError::bad("AUTO_LEAVE", "may be true only if `VOTERS_OUTGOING` is not empty"));
             }
             Ok(sets)
         }

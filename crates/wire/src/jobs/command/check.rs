@@ -110,7 +110,7 @@ fn check_variable(name: &str, value: &Value) -> Result<(), String> {
     if is_name && value.as_str().is_some_and(|text| !text.contains('\0')) {
         return Ok(());
     }
-    Err(format!("PARAMS `env` has {name:?} = {value}; expected a name and a string"))
+    Err(format!("PARAMS `env` has {name:?} = {value}; expected a variable name without `=`, and a string value"))
 }
 
 /// The type of a JSON value, for error messages.
