@@ -78,7 +78,7 @@ fn in_seconds(name: &str, text: String) -> String {
 fn hint(name: &str, text: &str) -> Option<String> {
     SettingName::parse(name).filter(|name| name.unit() == "ms")?;
     let ms: u64 = text.parse().ok().filter(|ms| *ms > 0)?;
-    Some(format!("note: {ms} without a unit is {ms} ms; for {ms} seconds: set {name} {ms}s"))
+    Some(format!("note: {ms} without a unit is {ms} ms; for {ms} seconds, write `set {name} {ms}s`"))
 }
 
 fn listing(answer: &SettingsAnswer) -> String {
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn a_time_without_a_unit_is_in_milliseconds_and_gets_a_note() {
         assert_eq!((value("hold", "1.5s").as_str(), value("hold", "2").as_str()), ("1500", "2"));
-        assert_eq!(hint("hold", "2").unwrap(), "note: 2 without a unit is 2 ms; for 2 seconds: set hold 2s");
+        assert_eq!(hint("hold", "2").unwrap(), "note: 2 without a unit is 2 ms; for 2 seconds, write `set hold 2s`");
         for (name, text) in [("hold", "2s"), ("hold", "0"), ("hold", "default"), ("capacity", "2"), ("other", "2")] {
             assert_eq!(hint(name, text), None, "{name} {text}");
         }

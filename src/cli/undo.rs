@@ -81,7 +81,7 @@ impl UndoArgs {
                 return self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print();
             }
             Err(UndoError::NoRecord(Some(dir))) => {
-                format!("its files were saved by a command run in {dir:?}; type this command there")
+                format!("its files were saved by a command run in {dir:?}; repeat the undo in that directory")
             }
             Err(UndoError::NoRecord(None)) => format!(
                 "no command in this directory saved its output files in the last 30 days, or the trash was emptied \

@@ -88,8 +88,9 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                      whoever reads it can run any command on the lab's machines."
                 }
                 BackupLabel { belongs_to_lab: true, .. } => {
-                    "\nThis backup has no credentials, so it cannot bring the lab back on a new machine. For that, \
-                     type `mutirao admin backup FILE` on the master's own machine."
+                    "\n\
+                     This backup has no credentials, so it cannot bring the lab back on a new machine. To include \
+                     them, type `mutirao admin backup FILE` on the master's own machine."
                 }
                 _ => "",
             };
@@ -188,7 +189,7 @@ fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
                     || label.belongs_to_lab && !own.has_state =>
             {
                 restore_state(args, &own.dir, owner(port))?;
-                return Ok(format!("`{PROGRAM} up` starts the lab"));
+                return Ok(format!("to start the lab, run `{PROGRAM} up`"));
             }
             Some(own) if !contents.matches_any_master(&base) => {
                 return Err(refusal(format!(
@@ -218,7 +219,10 @@ fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<()
     let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(NodeRunError::Options)?;
     let dir = StateDir::find_for_restore(base, owner).map_err(|error| match error {
         mutirao_store::StateError::InUse { dir, .. } => {
-            let text = format!("a master is running on {}; stop it first. Nothing was changed", dir.display());
+            let text = format!(
+                "a master is running with the state directory {}; stop it first. Nothing was changed",
+                dir.display()
+            );
             NodeRunError::StateDir { text, code: exit::STATE_IN_USE }
         }
         error => StartError::State(error).into(),

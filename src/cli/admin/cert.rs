@@ -96,9 +96,10 @@ impl CertArgs {
         let first = &self.masters[0].0[0];
         let first = if first.contains(':') { format!("'[{first}]:9101'") } else { format!("{first}:9101") };
         let mut text = format!(
-            "\nA certificate has no role. For roles, and to run commands on other machines, create a secret once:\n  \
-             {program} admin secret cluster.secret\n  \
-             {program} admin token --secret-file cluster.secret --role worker --ttl {}d > worker.token\n\
+            "\n\
+             Certificates do not distinguish admins, clients and workers. For such roles, and to run commands on \
+             other machines, create a secret once:\n  {program} admin secret cluster.secret\n  {program} admin \
+             token --secret-file cluster.secret --role worker --ttl {}d > worker.token\n\
              Each machine needs only the files in its command. Keep {ca_key} private.\n",
             self.days
         );

@@ -357,9 +357,11 @@ data-dir = "/var/lib/mutirao"
         }
         let program = ProgramName::invocation();
         Ok(format!(
-            "{notes}To use the cluster from here:\n  . {}\n  {program} member ls\n\n\
-             The first token or certificate expires at {}. Before that:\n  {program} admin setup {dir} --renew\n\n\
-             Keep {dir} private, and keep a copy: it has the secret and the key of the CA.",
+            "{notes}To use the cluster from this machine, run:\n  . {}\n  {program} member ls\n\n\
+             The first token or certificate expires at {}. Before then, renew them all with:\n  {program} admin \
+             setup {dir} --renew\n\n\
+             Keep {dir} private, and back it up: it contains the cluster's secret and the private key of its \
+             certificate authority.",
             quoted_path(&self.dir.join("admin.env")),
             Iso8601(expires),
             dir = quoted_path(&self.dir),

@@ -158,7 +158,8 @@ fn issue(args: TokenArgs) -> TokenCommandResult {
     let mut err = format!("token id: {}\n", claims.id());
     err += &format!("valid until: {}\n", Iso8601(Duration::from_secs(claims.expires())));
     if role == RoleArg::Neighbour {
-        err += "the other cluster starts its master with: --neighbour HOST:PORT,token-file=FILE\n";
+        err += "give this token to the other cluster, which starts its master with: --neighbour \
+             HOST:PORT,token-file=FILE\n";
     }
     Ok(CommandOutput { err, ..CommandOutput::line(token.expose(), exit::OK) }.print())
 }

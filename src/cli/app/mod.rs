@@ -246,7 +246,7 @@ fn check_versions(master: &mut Connection, changes: &[AppChange]) -> Result<(), 
         let check = literal!(Declaration { dry_run: true, ..declaration.clone() });
         let is_update = matches!(change, AppChange::Update(_));
         if !send_change(master, &if is_update { AppChange::Update(check) } else { AppChange::Apply(check) })?.newer {
-            let why = "a master runs an older version, which would ignore an option; nothing was changed";
+            let why = "a master runs an older version, which would ignore an option of this app; nothing was changed";
             return Err(format!("{}: {why}; update the masters first", declaration.name).into());
         }
     }

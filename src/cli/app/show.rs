@@ -45,7 +45,7 @@ const INSTANCES: TableColumns = TableColumns {
 /// a column.
 pub(super) fn table(apps: &[AppView], style: OutputStyle) -> String {
     if apps.is_empty() {
-        return format!("no apps; `{PROGRAM} app run` starts one, and `{PROGRAM} job ls` lists jobs");
+        return format!("no apps; to start one, run `{PROGRAM} app run`. To list jobs, run `{PROGRAM} job ls`");
     }
     let mut rows = Vec::new();
     let mut reasons = Vec::new();

@@ -342,7 +342,8 @@ impl<'a> BatchCollector<'a> {
             Err(ResultsError::Output(error)) if self.has_left_unsaved(total) => exit::error(
                 exit::FAILURE,
                 format!(
-                    "standard output: {error}, so the files of only {} jobs were saved; repeat the command to save the rest",
+                    "cannot write to standard output: {error}, so the files of only {} jobs were saved; repeat the \
+                     command to save the rest",
                     self.shown
                 ),
             ),
@@ -363,8 +364,8 @@ impl<'a> BatchCollector<'a> {
         }
         if self.with_files > 0 {
             eprintln!(
-                "note: {} of the jobs wrote files, which stay on the master. To save them: {PROGRAM} batch results \
-                 {batch} --output-dir DIR; or give `{PROGRAM} each` an --output such as '{{.}}.out'",
+                "note: {} of the jobs wrote files, which stay on the master. To save them, run `{PROGRAM} batch \
+                 results {batch} --output-dir DIR`, or give `{PROGRAM} each` an --output such as '{{.}}.out'",
                 self.with_files
             );
         }
@@ -373,8 +374,9 @@ impl<'a> BatchCollector<'a> {
         }
         if self.has_missing_dir {
             eprintln!(
-                "the directory is missing on a worker; with `{PROGRAM} each --input . --output .` the files travel with the \
-                 jobs, and with `--workdir .` the commands run in the worker's own directory"
+                "the jobs' working directory is missing on a worker; with `{PROGRAM} each --input . --output .` \
+                 the files travel with the jobs, and with `--workdir .` the commands run in the worker's own \
+                 directory"
             );
         } else if self.can_retry && self.is_update {
             // Don't suggest `batch retry`, which would use the old input files even after the user has fixed them.

@@ -342,7 +342,7 @@ fn describe(batch: &BatchView, is_terminal: bool) -> String {
     lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|gap| format!("incomplete: {gap}")));
     lines.extend(batch.warning());
     if batch.gaps.cut > 0 {
-        let advice = format!("`{PROGRAM} batch results {} --output-dir DIR` names them", batch.name);
+        let advice = format!("`{PROGRAM} batch results {} --output-dir DIR` names those jobs", batch.name);
         lines.push(format!(
             "incomplete: outputs of {} jobs were truncated or left on a worker; {advice}",
             batch.gaps.cut

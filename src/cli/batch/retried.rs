@@ -78,7 +78,10 @@ pub(crate) fn note_unsaved<'a>(mut jobs: impl Iterator<Item = &'a JobRecord>) {
     };
     if let Some(job) = jobs.find(|job| job.params.as_ref().is_some_and(has_outputs)) {
         let for_all = job.options.batch.as_ref().map(|batch| {
-            format!("`{PROGRAM} batch retry {batch} --wait` in the directory where you saw the jobs fail, or by ")
+            format!(
+                "`{PROGRAM} batch retry {batch} --wait` (run in the directory of the command that reported the \
+                 failures), or by "
+            )
         });
         eprintln!(
             "note: your --output files are not updated until they are saved by {}`{PROGRAM} job show {} --wait --output \

@@ -82,7 +82,9 @@ pub(crate) fn run(args: PartnerArgs) -> u8 {
         }
         Some(master) => (master, None),
         None if host.is_unspecified() => {
-            return usage("--host is sent to other nodes; expected an address that they can reach");
+            return usage(
+                "--host is sent to other nodes, so it cannot be a wildcard; expected an address that they can reach",
+            );
         }
         None if generation == CheckedGeneration::G2026_2 && name.is_some() => {
             return usage("--name: a 2026-2 master has a fixed label; remove this option");

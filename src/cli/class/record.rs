@@ -106,7 +106,7 @@ fn record(args: &ListenArgs, to: Address) -> Result<Vec<TrafficRecord>, u8> {
     if to.port == args.port && TcpListener::bind(format!("{}:0", to.host)).is_ok() {
         return Err(exit::error(
             exit::USAGE,
-            "the relay could connect to itself; choose a --port other than that of --to",
+            "the recorder could connect to itself; choose a --port other than that of --to",
         ));
     }
     let stop = interrupts(false).map_err(|error| exit::error(exit::FAILURE, error))?;

@@ -83,7 +83,8 @@ pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFind
         false => (
             "the neighbour's owner can see why with `mutirao doctor`; if it has left for good, this warning ends after 7 \
              days",
-            "give it a token from `mutirao admin token --role neighbour --confined`, and revoke the old one",
+            "give the neighbour a token from `mutirao admin token --role neighbour --confined`, and revoke the old \
+             one",
         ),
     };
     let state = format!("neighbour {}", view.describe());
@@ -163,7 +164,11 @@ pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
     if error.is_code(&ErrorCode::UnknownTask) {
         warning("not checked: the node's version is too old", "upgrade that node")
     } else if error.is_denied() {
-        problem(error, "use --tls-ca, --tls-cert and --tls-key of the same authority here and on all nodes")
+        problem(
+            error,
+            "use --tls-ca, --tls-cert and --tls-key from the same certificate authority, in this command and on \
+             all nodes",
+        )
     } else if error.is_unreachable() {
         problem(error, "start the node, check its --host and --port, and allow this TCP port in the firewall")
     } else {
@@ -198,9 +203,10 @@ pub(super) fn address(
             format!("{advertised}, but another node, {}, answers at that address", id.tag()),
             "correct its --advertise",
         ),
-        Err(error) => {
-            problem(format!("{advertised}, but: {error}"), "correct its --advertise, or allow and forward that port")
-        }
+        Err(error) => problem(
+            format!("{advertised}, but checking that address failed: {error}"),
+            "correct its --advertise, or allow and forward that port",
+        ),
     }
 }
 
@@ -214,8 +220,13 @@ pub(super) fn link(entry: &NodeEntry, node: &NodeProbe, peer: &NodeProbe) -> Doc
             "allow TCP between the two machines, and give both the same --tls-ca or none",
         ),
         (Some(id), status) => (if status == Status::Alive { problem } else { warning })(
-            format!("another node answers at the address of {}; {seen}", id.tag()),
-            "give each node its own --advertise; the entry of a replaced node goes away after --forget",
+            format!(
+                "another node answers at the address of {}, so the two share an address or one has replaced the \
+                 other; {seen}",
+                id.tag()
+            ),
+            "give each node its own --advertise; a replaced node leaves the peer list by itself after the time set \
+             by --forget",
         ),
     }
 }
@@ -282,7 +293,8 @@ pub(super) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
 
 /// Reports a problem if a worker of this master has a full disk.
 pub(super) fn worker_disks(disk: &DiskAnswer) -> Option<DoctorFinding> {
-    let solution = "free space on that worker, which `mutirao why JOB` names; it resumes automatically";
+    let solution =
+        "free disk space on that worker, which then resumes automatically; `mutirao why JOB` names the worker";
     disk.worker_is_full.then(|| problem("a worker is rejecting jobs, because its disk is full", solution))
 }
 

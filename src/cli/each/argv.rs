@@ -105,8 +105,8 @@ impl EachArgv {
 
     fn warn(&mut self, option: &[OsString], theirs: &str, fix: &str) {
         self.warnings.push(format!(
-            "`{PROGRAM} each` reads `{}` as its own option, whereas GNU parallel would {theirs}. If you meant that, \
-             {fix}; otherwise move it before the command",
+            "`{PROGRAM} each` reads `{}` as its own option, whereas GNU parallel would {theirs}. If you meant \
+             that, {fix}; otherwise move the option before the command",
             option.join(OsStr::new(" ")).display()
         ));
     }

@@ -182,8 +182,8 @@ fn watch(
     if run.plan.is_resumed() {
         let age = age_text(run.plan.record.age);
         eprintln!(
-            "continuing a run that was interrupted {age} ago: only the remaining jobs will run. To run all \
-             again: --again"
+            "continuing a run that was interrupted {age} ago: only the remaining jobs will run. To run all jobs \
+             again, add --again"
         );
         if run.plan.record.is_old() {
             eprintln!("note: the results reused from that run are up to {} old", age_text(run.plan.record.since_start));
@@ -192,7 +192,8 @@ fn watch(
     let limit = if run.plan.is_long_lived() { "" } else { " within 20 h" };
     let saving = if collector.saves_files { ", and saves the outputs that are still missing" } else { "" };
     let rest = format!(
-        "the same command{limit} continues the batch{saving}; to cancel its jobs: {PROGRAM} batch cancel {batch}"
+        "repeating the same command{limit} continues the batch{saving}; to cancel its jobs: {PROGRAM} batch cancel \
+         {batch}"
     );
     SubmitMonitor::start(run, rest, &collector.bar)
 }

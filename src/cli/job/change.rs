@@ -119,7 +119,7 @@ impl BulkChange {
         while let Some(master) = jobs.first().map(|(master, _)| master.clone()) {
             let here = jobs.extract_if(.., |(at, _)| *at == master).map(|(_, job)| job).collect();
             if let Err(failure) = change(&master, here, &mut changed.count) {
-                changed.errors.push(format!("{failure}; the other jobs may be unchanged"));
+                changed.errors.push(format!("{failure}; the other jobs at that master may be unchanged"));
             }
         }
         changed

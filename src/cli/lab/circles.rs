@@ -148,7 +148,9 @@ fn remove(home: &LabHome, circle: &CircleView, member: &MemberView) -> LabResult
     for entry in issued.invitations.values().filter(|entry| entry.is_for(circle) && entry.check(now()).is_ok()) {
         let program = ProgramName::invocation();
         report += &format!(
-            "\nAny other lab can still use an open invitation; `{program} admin revoke {}` cancels it",
+            "\n\
+             An invitation to the circle is still valid, so other labs can join with it; `{program} admin revoke \
+             {}` cancels it",
             entry.name
         );
     }
@@ -214,7 +216,7 @@ pub(crate) fn connections(neighbours: &[NeighbourView]) -> Vec<DoctorFinding> {
             detail += &format!("; offline or unreachable: {names}");
         }
         if connected.is_empty() {
-            warning(detail, "check the network; `mutirao why NAME` has the reason")
+            warning(detail, "check the network; run `mutirao why NAME` to see why a neighbour is not connected")
         } else {
             ok(detail)
         }

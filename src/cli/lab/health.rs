@@ -25,7 +25,10 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
     if !machine.program.exists() {
         let detail =
             format!("the program {} is gone, so mutirao will not start after a reboot", machine.program.display());
-        found.push(problem(detail, "type `mutirao up` from a permanent installation; running jobs continue"));
+        found.push(problem(
+            detail,
+            "install mutirao in a permanent location, and type `mutirao up` with that copy; running jobs continue",
+        ));
     }
     for node in machine.nodes().iter().filter(|node| !home.is_running(node.as_str())) {
         if *node == MemberRole::Worker && matches!(lifetime::report(&home), Ok(Some(_))) {

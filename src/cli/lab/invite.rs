@@ -75,7 +75,7 @@ fn require_master() -> LabResult<(LabHome, MachineConfig)> {
     match machine.role {
         _ if !machine.exists() => Err(format!("this machine has no lab yet; `{PROGRAM} up` starts one"))?,
         MemberRole::Master => Ok((home, machine)),
-        role => Err(format!("this machine is a {}; type this on a master of its lab", role.as_str()))?,
+        role => Err(format!("this machine is a {}; type this command on a master of its lab", role.as_str()))?,
     }
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn run(args: &InviteArgs) -> LabResult<CommandOutput> {
         _ => (if args.master { MemberRole::Master } else { MemberRole::Worker }, format!("invitation-{id:.6}")),
     };
     if let Some((_, other)) = roster.names().find(|known| known.0 == name && known.1 >= MemberRole::Worker) {
-        Err(usage(format!("{name} is the name of a {} of this lab; expected another one", other.as_str())))?;
+        Err(usage(format!("{name} is the name of a {} of this lab; choose another name", other.as_str())))?;
     }
     let expires = now() + args.ttl.as_secs() + 1;
     // Expired invitations are kept for a while, so that a latecomer is told why it is refused.

@@ -57,7 +57,10 @@ pub(crate) fn run(args: &JoinArgs) -> LabResult<String> {
     let invitation = text.trim_matches('\'').parse::<Invitation>().map_err(|why| usage(why.to_string()))?;
     let mut change = MachineChange::begin()?;
     if !args.up.master.is_empty() {
-        Err(usage("--master: put the address before the `/` of the invitation"))?;
+        Err(usage(
+            "--master cannot be used with an invitation; to use another address, put it before the `/` of the \
+             invitation",
+        ))?;
     }
     change.check_clone()?;
     let own: MemberProfile = change.home.load()?;
@@ -106,8 +109,8 @@ fn redeem(
             Ok((profile, answer))
         }
         Err(CredentialError::Unreachable(why)) => Err(format!(
-            "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If the master has \
-             another address from here, put that before the `/` of the invitation. {}",
+            "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If this \
+             machine reaches the master at another address, put that address before the `/` of the invitation. {}",
             PROGRAM.substitute(IPV6_HINT)
         ))?,
         Err(refusal) => Err(format!("{refusal}. Nothing was changed"))?,

@@ -52,8 +52,8 @@ pub(crate) fn run(args: &LeaveArgs) -> LabResult<String> {
     let program = ProgramName::invocation();
     if role != MemberRole::Master && clones::may_be_shared(home) {
         eprintln!(
-            "note: {name} stays a member, because this machine may be a clone of it; if not, type `{program} admin \
-             revoke {name}` on a master"
+            "note: {name} stays a member, because this machine may be a clone of it; if it is not a clone, type \
+             `{program} admin revoke {name}` on a master"
         );
     } else if is_member && let Err(error) = renewal::leave(home, role) {
         eprintln!(
@@ -80,7 +80,10 @@ fn retire_master(home: &LabHome, machine: &MachineConfig, force: bool) -> LabRes
         && let Some((name, _)) =
             roster.names().find(|(_, role)| matches!(role, MemberRole::Worker | MemberRole::Client))
     {
-        Err(format!("this is the only master of {name}; `{PROGRAM} invite --master` adds another"))?;
+        Err(format!(
+            "this is the only master of {name}, which is still a member of the lab; `{PROGRAM} invite --master` \
+             adds another master"
+        ))?;
     }
     if !home.is_running("master") {
         if !is_last {

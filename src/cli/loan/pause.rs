@@ -60,7 +60,12 @@ pub(crate) fn resume() -> u8 {
 fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
     let dir = match state_directory() {
         Ok(base) => PauseDir::under(&base),
-        Err(name) => return exit::error(exit::FAILURE, format!("{name} is not set; nothing has changed")),
+        Err(name) => {
+            return exit::error(
+                exit::FAILURE,
+                format!("the environment variable {name} is not set; nothing has changed"),
+            );
+        }
     };
     let request = PauseRequest { id: wall_clock().as_micros() as u64, until, reason };
     if let Err(error) = dir.request(&request) {
@@ -104,7 +109,7 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
     };
     let mut lines: Vec<String> = answers.iter().map(|answer| one_line(&line(answer))).collect();
     if answers.is_empty() {
-        lines.push("none of your workers on this machine responded".to_owned());
+        lines.push("none of your workers on this machine responded; perhaps none is running".to_owned());
     }
     lines.push(
         pause.map_or("lending is no longer paused".to_owned(), |why| {
@@ -113,7 +118,8 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
     );
     let how = match Path::new("/var/lib/mutirao-worker").exists() {
         true => {
-            "; for the service, put `sudo -u mutirao-worker env HOME=/var/lib/mutirao-worker/home` before the command"
+            "; for the mutirao-worker system service, put `sudo -u mutirao-worker env \
+             HOME=/var/lib/mutirao-worker/home` before the command"
         }
         false => "",
     };

@@ -96,8 +96,10 @@ pub(crate) fn list(args: &LeaseListArgs, kind: LeaseKind) -> u8 {
     }
     let text = |leases: Vec<Lease>| match kind {
         _ if !leases.is_empty() || args.all => listing(&leases, &schedules, style),
-        LeaseKind::Lock => format!("no locks: {PROGRAM} lock run NAME -- COMMAND takes one"),
-        LeaseKind::Schedule => format!("no schedules: {PROGRAM} schedule run NAME --every 1h -- COMMAND starts one"),
+        LeaseKind::Lock => format!("no locks are held. To take one, run `{PROGRAM} lock run NAME -- COMMAND`"),
+        LeaseKind::Schedule => {
+            format!("no schedules exist. To start one, run `{PROGRAM} schedule run NAME --every 1h -- COMMAND`")
+        }
     };
     CommandOutput::answer(outcome, style, text).print()
 }
@@ -190,7 +192,7 @@ const SCHEDULES_WITH_OWNER: TableColumns = TableColumns {
 
 fn listing(leases: &[Lease], schedules: &ScheduleStatuses, style: OutputStyle) -> String {
     if leases.is_empty() {
-        return format!("no locks: {PROGRAM} lock run NAME -- COMMAND takes one");
+        return format!("no locks are held. To take one, run `{PROGRAM} lock run NAME -- COMMAND`");
     }
     let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
     let cells = |lease: &Lease| schedules.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();

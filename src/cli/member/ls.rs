@@ -429,7 +429,9 @@ impl MemberRow {
 /// Formats the group's status, the member table, and then each member's status reason, which would not fit in a column.
 fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -> String {
     if all.is_empty() {
-        return format!("no member offers this service; `{PROGRAM} member resolve` also finds backends");
+        return format!(
+            "no member offers this service; to search registered proxy backends too, use `{PROGRAM} member resolve`"
+        );
     }
     let others = || all.iter().filter(|member| member.in_circle.is_none());
     let rows: Vec<_> = others().map(MemberRow::row).collect();

@@ -60,7 +60,9 @@ pub(crate) fn list(args: &NodesArgs) -> u8 {
     let facts = outcome.as_ref().map(|(lines, _)| Facts::from_lines(lines)).unwrap_or_default();
     let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, &facts, style.viewport()).get(1..) {
         Some(lines) => lines.join("\n"),
-        None => format!("no master offers this service; `{PROGRAM} member resolve` also finds backends"),
+        None => format!(
+            "no master offers this service; to search registered proxy backends too, use `{PROGRAM} member resolve`"
+        ),
     };
     match outcome {
         Ok(_) if args.watch => {

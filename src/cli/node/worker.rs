@@ -286,7 +286,7 @@ impl WorkerArgs {
         let uses_defaults = searches && self.discovery.is_none();
         let exec_from_anybody = self.allow_exec_from_anybody == Some(true);
         check(!exec_from_anybody || self.allow_exec == Some(true), || {
-            "--allow-exec-from-anybody has no effect without --allow-exec; expected both".to_owned()
+            "--allow-exec-from-anybody has no effect without --allow-exec; add that option too".to_owned()
         })?;
         let mut shared = self.shared;
         shared.token_file = self.token_file;

@@ -349,7 +349,10 @@ impl OutputSaver<'_> {
             return saved.and(outputs.save(vec![(path.clone(), **file)], self.saved)).map(|()| false);
         }
         if !hint.is_empty() && !is_dash(path) {
-            eprintln!("warning: {} gets the job's standard output{hint}", path.display());
+            eprintln!(
+                "warning: the job wrote no file with the --output name, so {} gets the job's standard output{hint}",
+                path.display()
+            );
         } else if command_result::stream_tail(&outputs.result, Stream::Out).is_some() && !is_dash(path) {
             let path = path.display();
             if is_empty(&outputs.result) {

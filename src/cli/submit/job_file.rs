@@ -272,7 +272,7 @@ impl<'a> JobFile<'a> {
         let total = plan.total.unwrap_or_default();
         let before = plan.record.count.min(total);
         let done = format!("{total} jobs were already accepted {} ago", age_text(plan.record.age));
-        let again = "To submit all again: --again";
+        let again = "To submit all jobs again, add --again";
         if before > 0 && before == total && plan.wait.is_some() {
             eprintln!("all {done}; waiting only for their results. {again}");
         } else if before > 0 {

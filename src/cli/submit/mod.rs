@@ -278,7 +278,7 @@ fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
     if let (Some(time), Some(params)) = (time_after_wait(&command_line()), &args.params)
         && params.as_str() == time
     {
-        eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
+        eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one, write --wait={time}");
     }
     let spec = CommandSpec::parse(&submit.params);
     let line = match &spec.command[..] {

@@ -35,8 +35,8 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[
         if let Some(dir) = missing_directory(&error_text, Path::is_dir) {
             let dir = quoted(printable(&dir).as_bytes());
             return Some(format!(
-                "note: a job could not find a path in {dir}. If that directory is ignored or not sent, begin the command \
-                 with `mkdir -p {dir};`"
+                "note: a job could not find a path in {dir}. If that directory was not sent with the job, for \
+                 example because it is ignored, begin the command with `mkdir -p {dir};`"
             ));
         }
         return error_text.contains(DENIED).then(|| OTHER_ACCOUNT.to_owned());

@@ -40,7 +40,10 @@ impl ValueListItem {
             return Ok(ValueListItem::Word(word.to_vec()));
         }
         let parse = |number: &str| {
-            number.parse::<i64>().map(i128::from).map_err(|_| format!("the range {text} has too large a number"))
+            number
+                .parse::<i64>()
+                .map(i128::from)
+                .map_err(|_| format!("the range {text} has a number that is too large"))
         };
         let first = parse(numbers[0])?;
         let last = parse(numbers[1])?;
@@ -49,7 +52,9 @@ impl ValueListItem {
             return Err(format!("the range {text} has the step 0, so it would never end"));
         }
         if Path::new(text).exists() {
-            warnings.push(format!("{text} is a range, unlike in GNU parallel; write ./{text} for the file"));
+            warnings.push(format!(
+                "{text} is a range, unlike in GNU parallel; if you mean the file of that name, write ./{text}"
+            ));
         }
         let ends = &numbers[..2];
         let is_padded = ends.iter().any(|end| matches!(end.trim_start_matches('-').as_bytes(), [b'0', _, ..]));

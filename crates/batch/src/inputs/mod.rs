@@ -217,7 +217,9 @@ impl EachInputs {
         let line = match &mut self.commands {
             Some(commands) => commands.line(&values.join(&b' ')),
             None if self.takes_one_value && values.len() > 1 => {
-                Err("with -N, {} must be an unquoted word of its own; use {1}, {2} and so on".to_owned())
+                Err("with -N, {} must be an unquoted word of its own; inside quotes or a longer word, use {1}, {2} \
+                     and so on"
+                    .to_owned())
             }
             None => self.template.fill(number, &values),
         };

@@ -36,7 +36,9 @@ pub(super) fn lines(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, S
             // other lists, it may be the name of a file that only the workers have.
             Err(error) if line.end == Some(b'\r') => return Err(error),
             Err(error) if !std::mem::replace(&mut has_warned, true) => {
-                warn(&format!("{error} (not needed for file names); the input's bytes are passed on as they are"));
+                warn(&format!(
+                    "{error} (ignore this if the inputs are file names); the input's bytes are passed on as they are"
+                ));
             }
             _ => {}
         }

@@ -244,12 +244,13 @@ impl CommandTemplate {
                 let word = quoted(value);
                 let is_plain = word.as_bytes() == value;
                 if !is_plain && substitution.within == SyntaxContext::Arithmetic {
-                    return Err(format!("`{}` is used in $(( )), but is not a number", quote(&word, 40)));
+                    return Err(format!("the input `{}` is used in $(( )), but is not a number", quote(&word, 40)));
                 }
                 if self.may_evaluate && value.iter().skip_while(|byte| **byte != b'[').any(|byte| b"$`".contains(byte))
                 {
                     return Err(format!(
-                        "bash could run a part of `{}` as code in an expression; use --shell sh",
+                        "bash could run a part of `{}` as code in an expression; use --shell sh, which does not \
+                         evaluate inputs",
                         quote(&word, 40)
                     ));
                 }
@@ -437,7 +438,8 @@ fn is_number(text: &str) -> bool {
 pub fn bash_warning(line: &str) -> Option<String> {
     let found = Vec::from_iter(bashisms(line).iter().map(|text| format!("`{text}`")));
     let all = quote(&found.join(", "), 200);
-    (!found.is_empty()).then(|| format!("sh runs this line, and may misread {all} without failing; use --shell bash"))
+    (!found.is_empty())
+        .then(|| format!("the command runs in sh, which may misread {all} without failing; use --shell bash"))
 }
 
 #[cfg(all(test, not(windows)))]

@@ -99,7 +99,8 @@ pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Gener
 pub(crate) fn compare(CompareArgs { load, work }: CompareArgs) -> GenerateResult<()> {
     let expected = (work.0 / 2).max(load.every.0) * load.tasks;
     print_line(format!(
-        "two workers for each master, {work} for each task; this takes about {} s",
+        "comparing runs with and without help: two workers for each master, {work} for each task; this takes about \
+         {} s",
         expected.as_secs() + 1
     ));
     // The tasks only sleep, so the two runs do not slow each other down.
@@ -170,7 +171,7 @@ impl TaskLoadArgs {
         own.extend(own_workers(connection)?);
         let borrowed = workers.iter().flatten().filter(|worker| !own.contains(worker)).count();
         let share = (100 * borrowed + tasks / 2) / tasks;
-        Ok((seconds, format!("{tasks} right sums in {seconds:.1} s, {borrowed} ({share} %) by borrowed workers")))
+        Ok((seconds, format!("{tasks} correct sums in {seconds:.1} s, {borrowed} ({share} %) by borrowed workers")))
     }
 
     /// Starts an in-process master with two workers for each group, and submits the tasks to the last one. All nodes
