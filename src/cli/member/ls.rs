@@ -247,7 +247,7 @@ fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) 
                 lent_to: view.owner.as_ref().map(|_| name.clone()),
                 ..worker(view, Facts::of_worker(view, &answer.facts), &answer.loans)
             };
-            // A worker that has just moved is still AWAY at its last master.
+            // A worker that has just moved is still AWAY at its previous master, so prefer any other entry for it.
             if view.status != WorkerState::Away || !workers.contains_key(&view.worker) {
                 workers.insert(&view.worker, member);
             }
@@ -430,7 +430,7 @@ impl MemberRow {
 fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -> String {
     if all.is_empty() {
         return format!(
-            "no member offers this service; to search registered proxy backends too, use `{PROGRAM} member resolve`"
+            "no member offers this service; to search the registered web services too, use `{PROGRAM} member resolve`"
         );
     }
     let others = || all.iter().filter(|member| member.in_circle.is_none());

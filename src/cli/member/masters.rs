@@ -61,7 +61,7 @@ pub(crate) fn list(args: &NodesArgs) -> u8 {
     let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, &facts, style.viewport()).get(1..) {
         Some(lines) => lines.join("\n"),
         None => format!(
-            "no master offers this service; to search registered proxy backends too, use `{PROGRAM} member resolve`"
+            "no master offers this service; to search the registered web services too, use `{PROGRAM} member resolve`"
         ),
     };
     match outcome {

@@ -163,12 +163,12 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
         healed_ms,
     } = total;
     println!(
-        "seeds {} to {}: {runs} simulations, {steps} steps, {faults} faults (including {crashes} crashes, {cuts} \
+        "seeds {} to {}: {runs} simulations, {steps} steps, {faults} faults ({crashes} crashes, {cuts} \
          network cuts, {failed_writes} failed writes); {jobs} jobs in {attempts} attempts, {timeouts} expected peer \
          timeouts; {loans} loans of workers or slots ({strange} of them with other implementations), {adopted} \
          workers adopted by another master, fair lending checked in {feasts} simulations; {agreed} settings and \
          leases agreed under {leaders} leaders, {lost} data directories lost, every consensus group recovered \
-         within {healed_ms} simulated ms; in real time, {:.1} s: all invariants hold",
+         within {healed_ms} simulated ms; wall-clock time, {:.1} s: all invariants hold",
         args.seed,
         next.saturating_sub(1),
         started_at.elapsed().as_secs_f64()
