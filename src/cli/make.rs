@@ -1,4 +1,5 @@
-//! `node make`: executes GNU make with a hook that turns each recipe line into `node submit --wait`.
+//! `node make`: runs a Makefile's recipes on the cluster. It executes GNU make with a hook that turns each recipe line
+//! into `node submit --wait`.
 //!
 //! Setting `SHELL` on the command line would override the Makefile's own setting. Instead, the hook prepends a script
 //! to the final `.SHELLFLAGS`, so the Makefile's shell runs that script with the original command as its arguments.

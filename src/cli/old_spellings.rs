@@ -165,7 +165,7 @@ pub(super) fn rewrite(arguments: &mut Vec<OsString>, tree: &Command) -> Option<&
 /// Applies the new spelling's option changes to the command at `path`, unless the user `typed` its old spelling.
 pub(super) fn apply_option_changes(path: &str, command: &mut Command, typed: Option<&Spelling>) {
     if typed.is_some_and(|row| row.command() == path) {
-        // `backend` alone must not start a proxy.
+        // Require a subcommand. The old `backend` maps to `proxy`, which would start a proxy without one.
         if command.has_subcommands() {
             *command = mem::take(command).subcommand_required(true);
         }

@@ -91,7 +91,7 @@ impl NodeReport {
             Ok(answer) => {
                 let rtt = started.elapsed();
                 if let Ok(Message { body: Body::HelloAnswer(hello), .. }) = wire::decode(answer.as_bytes()) {
-                    // Close this connection, so that the next one does not have to wait for it.
+                    // Close this connection first, in case the node serves only one at a time.
                     drop(client);
                     return NodeReport::native(
                         &mut credentials::connection(address, wait),

@@ -27,7 +27,7 @@ pub(super) fn without_values(mut error: toml::de::Error, text: &str) -> String {
     let at = error.span().map_or(0, |span| span.start);
     let before = text.get(..at).unwrap_or_default();
     let line = before.split('\n').count();
-    // Without its input text, a type error prints the path of keys instead.
+    // Remove the source text from the error. It then prints the path of keys instead of quoting the line.
     error.set_input(None);
     let whole = error.to_string();
     let keys = whole.trim_end().rsplit_once("\nin `").map(|(_, keys)| keys.trim_end_matches('`'));

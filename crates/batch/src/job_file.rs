@@ -144,7 +144,7 @@ impl<R: Read> JobFileReader<R> {
             let mut options = job_options(&fields, settings.options)?;
             let mut command = settings.command;
             if options.checkpoint != settings.options.checkpoint {
-                // The line has a checkpoint of its own.
+                // The job sets its own checkpoint, which replaces those from the command line.
                 command.checkpoints = &[];
             }
             command.apply(&mut submit, &mut options)?;
@@ -244,7 +244,8 @@ impl<R: Read> JobFileReader<R> {
         }
         let what = describe(&fault, rest);
         let text = format!("{what} at column {}, in the object that begins on line {}", fault.column(), self.line);
-        // What follows may be a part of this object, and must not become a job.
+        // If the object is too long to find its end, stop reading: what follows may be part of it, and must not become
+        // a job.
         self.is_unrecoverable = length > MAX_JOB_BYTES;
         self.skip(length, self.line + fault.line() - 1, text)
     }

@@ -3,8 +3,8 @@
 /// The words that Python prints for non-finite numbers, which JSON lacks.
 const NOT_FINITE: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
 
-/// Splits the output into its last possible JSON object and the surrounding log. Earlier objects count as progress, not
-/// as the result.
+/// Splits the output into the text that may be its JSON result, and all other text. The candidate begins at the last
+/// `{` that starts a line, and is not validated here. Earlier objects are taken to be progress reports.
 pub(crate) fn split(output: &str) -> Option<(&str, String)> {
     let begins_line = |at: &usize| *at == 0 || output[..*at].ends_with(['\n', '\r']);
     let start = output.rmatch_indices('{').map(|(at, _)| at).find(begins_line)?;

@@ -64,7 +64,7 @@ pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
     }
     placed.order_by_key(|(order, _)| *order);
     let mut jobs = Vec::from_iter(placed.into_iter().map(|(_, job)| job));
-    // After an update, the jobs of several runs form a single list.
+    // After `--update`, jobs from several runs belong to one input list, so sort them by their position in it.
     mutirao_wire::batch::sort_by_position(&mut jobs, |job| job.options.identity.as_ref().and(job.options.position()));
     jobs
 }

@@ -306,8 +306,8 @@ impl ClusterWriter {
     }
 
     fn master_config(&self, own: &Address, peers: &[Address]) -> String {
-        // Gossip cannot send packets to a host name, so a master known by name advertises the address of its
-        // connections instead.
+        // Gossip cannot send packets to a host name, so `advertise` is left unset for a master known by name. It then
+        // advertises the IP address that its connections use.
         let advertise = own.socket().map(|_| format!("advertise = \"{own}\"\n")).unwrap_or_default();
         format!(
             r#"# Options of the master; `mutirao help options` lists all.

@@ -23,7 +23,8 @@ use crate::cli::output::command_output::report_write_error;
 /// read.
 const MAX_PAGES: usize = 64;
 
-/// The interval between polls for new lines, and how long a new leader may take to collect the old ones.
+/// The interval between polls for new lines, and how long a new leader may take to collect earlier lines from the
+/// workers.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -316,7 +316,8 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &A
             let (index, report) = current().find(|(_, report)| report.state == state && report.reason.is_some())?;
             Some(format!("{name}.{index}: {}", printable(report.reason.as_ref()?)))
         };
-        // Ignore failures from before this change, which an app that is only being scaled may have.
+        // An app that is only being scaled may have restarted before this change, so count only the restarts since
+        // then.
         let count: u64 = current().map(|(_, report)| u64::from(report.restarts)).sum();
         let has_failed = count > *restarts.get_or_insert(count) || current().any(|(_, it)| it.failures > 1);
         let more = format!("`{PROGRAM} app logs {name}` shows its output");

@@ -101,7 +101,7 @@ pub(crate) struct BatchCollector<'a> {
     pub(crate) merges: Vec<Arc<OutputMerge>>,
     /// Whether to merge only the jobs that an earlier command postponed.
     pub(crate) merges_only_awaited: bool,
-    /// The in-place edit records of the commands that these jobs may belong to.
+    /// The records of which input files were edited in place, one for each command that may have submitted these jobs.
     pub(crate) edits: Vec<Arc<EditTracker>>,
     /// Whether any job has files to save.
     pub(crate) saves_files: bool,
@@ -245,7 +245,8 @@ impl<'a> BatchCollector<'a> {
         let in_project = || {
             let merge = self.merges.iter().find(|merge| !self.merges_only_awaited || merge.awaits(job.id));
             let ended = JobToMerge { id: job.id, is_ok, line, outputs };
-            // A failed job's output must not replace a good file.
+            // Without a merge, save the named outputs only if the job succeeded, so that they cannot replace good
+            // files.
             let edited = merge.map_or(Ok(is_ok.then(Vec::new)), |merge| merge.apply(&ended, saved))?;
             edited.map(|edited| save_named(outputs, &job.info.outputs, saved).map(|()| edited)).transpose()
         };

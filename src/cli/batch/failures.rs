@@ -9,7 +9,7 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{BatchName, JobId, quote};
 
-/// Further kinds of failure are reported job by job.
+/// The maximum number of distinct failures that are grouped. Any others are reported job by job.
 const MAX_GROUPS: usize = 32;
 const MAX_LISTED_INPUTS: usize = 10;
 

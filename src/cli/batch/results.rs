@@ -30,7 +30,8 @@ impl BatchArgs {
     ) -> BatchCommandResult<u8> {
         let (all, gaps) = self.all_jobs(until)?;
         let all = mutirao_batch::table::in_input_order(all);
-        // A user who specifies a directory expects no files anywhere else.
+        // With `--output-dir`, save the `--output` paths only on request: the user expects no files outside that
+        // directory.
         let saves = saves_all || dir.is_none();
         let awaits_any = |merge: &OutputMerge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id));
         let merges = Vec::from_iter(OutputMerge::load_unfinished().filter(awaits_any).map(Arc::new));

@@ -1,4 +1,4 @@
-//! After a successful retry, saves the `--output` files that were skipped when their jobs first failed.
+//! After a successful retry, saves the `--output` files that were not saved when their jobs first failed.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -152,7 +152,8 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
         Ok(run) => run,
         Err(cause) => return exit::error(exit::FAILURE, lang.explain(&cause).join(" ")),
     };
-    // A case from another protocol generation is only kept if the name that selected it matches no applicable case.
+    // Drop the cases that do not apply to this protocol generation, unless the user named one and that name matches no
+    // case that does apply.
     let applies = |case: &CheckCase| case.generations.contains(&run.generation());
     let mut unmatched_names = args.cases;
     unmatched_names.retain(|name| !chosen.iter().any(|case| applies(case) && case.is_named(name)));

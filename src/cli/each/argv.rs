@@ -121,7 +121,8 @@ fn is_followed_by_options(first: &OsStr, mut tail: &[OsString], own: &[&Arg]) ->
     let Some(next) = tail.first().filter(|next| looks_like_option(next)) else { return false };
     let first = first.to_string_lossy();
     if first.contains(char::is_whitespace) {
-        // After a quoted command, a misspelt option must still be reported as an error.
+        // `first` is a quoted command. If it has a placeholder, it is probably complete, so treat even an unknown
+        // `--word` after it as our option. The parser then reports a misspelling instead of passing it to the command.
         let may_be_misspelt = first.contains('{') && next.as_encoded_bytes().starts_with(b"--");
         return may_be_misspelt || option_word_count(next, own).is_some();
     }

@@ -97,7 +97,8 @@ fn split_shared_paths(paths: &[PathBuf], inputs: &EachInputs) -> (Vec<PathBuf>, 
     let mut shared = Vec::new();
     let mut own = Vec::new();
     for path in paths {
-        // A file may have braces in its name, but one named `{}` is a leftover from a mistake.
+        // Take an existing path literally even if it has braces. The exception is `{}`: a file of that name was
+        // probably created by mistake.
         let is_literal = path.exists() && !path.to_string_lossy().contains("{}");
         match inputs.path(path.as_os_str().as_encoded_bytes()) {
             _ if is_literal => shared.push(path.clone()),
@@ -117,7 +118,7 @@ pub(super) struct BatchPaths {
     pub(super) merge: Option<Arc<OutputMerge>>,
     /// The files under the shared input paths that do not count as inputs, such as saved outputs.
     incidental: IncidentalFiles,
-    /// Whether the run resumes an interrupted one, whose jobs have not seen later edits.
+    /// Whether the run resumes an interrupted one, whose jobs got the files as they were before any later edits.
     pub(super) is_resumed: bool,
     /// Whether files are transferred, so that each job runs in its own directory.
     pub(super) transfers_files: bool,

@@ -96,8 +96,8 @@ pub(super) fn resume(
         if !record.is_old() {
             return ahead.any(|input| record.inputs.contains(&input));
         }
-        // Resume only if the inputs match, so that the same command with other inputs starts afresh. Either run may
-        // have read only some of its inputs.
+        // For an old run, resume only if the inputs match, so that the same command with other inputs starts afresh.
+        // Either run may have read only some of its inputs.
         let ahead = HashSet::from_iter(ahead);
         let has_no_new = !record.has_all_inputs || ahead.is_subset(&record.inputs);
         has_no_new

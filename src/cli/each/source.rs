@@ -99,8 +99,8 @@ impl<'a> EachJobSource<'a> {
                 self.batch
             );
         }
-        // Removing leftover outputs requires knowing all current ones. The paths of postponed outputs are known, but
-        // those of a postponed merge are not.
+        // Outputs left over from earlier runs can be removed only if all current outputs are known. If saving is
+        // postponed, named `--output` paths are still known, but those of `--output .` are not.
         let knows_outputs = is_complete || is_postponed && self.template.paths.merge.is_none();
         if knows_outputs && self.progress.halted.is_none() {
             self.template.paths.saved.remove_leftovers()?;
@@ -147,7 +147,8 @@ impl<'a> EachJobSource<'a> {
         }
     }
 
-    /// Withdraws the accepted jobs after a halt. BURY does not affect jobs that are already running.
+    /// Withdraws the accepted jobs after a halt. `--halt now` cancels them. `--halt soon` uses BURY, which lets running
+    /// jobs finish.
     fn withdraw(&mut self) {
         let Some(when) = self.progress.halted else { return };
         let mut jobs: Vec<_> = self.progress.in_flight.values_mut().filter_map(Option::take).collect();
@@ -249,7 +250,8 @@ impl JobSource for EachJobSource<'_> {
     }
 
     fn on_kept(&mut self, job: &JobId) {
-        // With `--update`, the merge need not be told: the jobs that are kept had the current version of the files.
+        // Tell the `--output .` merge that this job is reused from an earlier run. With `--update` that is unnecessary,
+        // because a job is reused only if it had the current version of the files.
         if let (Some(merge), false) = (&self.template.paths.merge, self.template.args.job.update) {
             merge.keep(job);
         }

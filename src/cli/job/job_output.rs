@@ -1,7 +1,8 @@
 //! Writes the output of a job to standard output and standard error, and checks that it is complete.
 //!
-//! Losing a master must not show in the output. Gaps are therefore filled from the job's result if it reaches back far
-//! enough, and the output of a new attempt is suppressed for as long as it repeats what was already written.
+//! The output must be the same even if a master fails while the job runs. Gaps are therefore filled from the job's
+//! result if it reaches back far enough, and the output of a new attempt is suppressed for as long as it repeats what
+//! was already written.
 //!
 //! An attempt that had no watcher when it started does not stream its output. It is followed through its progress
 //! reports instead, each of which contains the tail of its output so far.

@@ -132,7 +132,8 @@ pub(crate) fn restore(
     }
     restore_state(&LocalLabMaster::new(home.clone(), &machine).dir, machine.bind().port())?;
     write_missing(&home, &backup.lab)?;
-    // Mark a newly restored machine as up, because `up` would otherwise replace its stored variables.
+    // Mark a newly restored machine as up, because `up` would otherwise replace the restored environment variables with
+    // this terminal's.
     machine.is_up = is_new;
     home.save(&machine)?;
     drop(lock);

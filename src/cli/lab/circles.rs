@@ -157,8 +157,8 @@ fn remove(home: &LabHome, circle: &CircleView, member: &MemberView) -> LabResult
     Ok(report)
 }
 
-/// Prevents circles from reintroducing the neighbours in `ended`. Returns a note if they remain in a circle that this
-/// lab founded.
+/// Prevents circles from reintroducing the revoked neighbours in `ended`. Returns a note if they remain in a circle
+/// that this lab founded.
 pub(super) fn keep_revoked(home: &LabHome, ended: &LabRoster) -> LabResult<String> {
     circles::refuse(home, ended, None)?;
     let founded = circles::overview(home)?.into_iter().filter(|circle| circle.is_founder);

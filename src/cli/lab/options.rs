@@ -1,4 +1,5 @@
-//! The master and worker options accepted by `node up` and `node join`, and which node each one is passed to.
+//! The master and worker options accepted by `node up` and `node join`, and whether each is passed to the machine's
+//! master or its worker.
 //!
 //! The options are taken from the definitions of `node master` and `node worker`, so a new node option needs no change
 //! here.

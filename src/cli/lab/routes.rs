@@ -1,4 +1,4 @@
-//! Records a master's new address that the user has given with `--master`.
+//! `node up --master ADDRESS`: tells this machine the new address of a master that has moved.
 
 use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::{LabRoster, MemberRole};

@@ -1,5 +1,5 @@
-//! The definition, next run and last run of each schedule, for `node schedule ls`. They come from the records that the
-//! lease holders publish, checked against the ledger.
+//! Finds the definition, next run and last run of each schedule, for `node schedule ls`. The process that runs a
+//! schedule publishes these in a record, which is checked here against the ledger.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;

@@ -112,7 +112,8 @@ fn resume_failing(to: &ToArgs, word: &ServerId) -> Option<WithLines<ControlAnswe
 }
 
 /// Resolves a name or id to a worker and the master responsible for it. Returns `None` if no reachable master has such
-/// a worker; the named node then knows whether it is a master or a drained worker that has gone.
+/// a worker; the target node then resolves the word itself, since it may name a master, or a drained worker that has
+/// disconnected.
 fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<(Address, ServerId)>, Box<dyn Error>> {
     let names = |id: &ServerId| [id.as_str(), id.tag()].contains(&word.as_str());
     let is_release = action == ControlAction::Release;
@@ -160,7 +161,7 @@ fn wait_until_drained(
     let mut master = to.open();
     if let Some(address) = drained.address {
         master = mutirao_cli_support::credentials::connection(&address, to.timeout.0);
-        // Repeat the request, because that master may not know yet that it is being drained.
+        // Send the request directly to the drained master too, because it may not have heard of the drain yet.
         send_control(&mut master, ControlAction::Drain, &drained.worker)?;
     }
     let started_at = Instant::now();

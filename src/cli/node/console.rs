@@ -189,7 +189,7 @@ impl Console {
     /// group's state is kept for later.
     fn defer_group_event(&mut self, event: &Event, entry: &Option<(HistoryEntry, Facts)>) -> bool {
         match event.kind {
-            // A new member learns of its leader before it knows any names.
+            // Don't keep an event that names no leader. A new member gets one before it knows the other members.
             EventKind::Leader if event.server_id.is_none() => {}
             EventKind::Leader | EventKind::QuorumLost => self.deferred_event = Some((event.clone(), entry.clone())),
             EventKind::QuorumBack => {

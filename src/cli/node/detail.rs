@@ -1,4 +1,5 @@
-//! The level of detail of the live table. On a terminal, it starts with heartbeats only and grows once there is work.
+//! The level of detail of the live table. This is the status table that a node redraws on its terminal. It starts with
+//! heartbeats only, and grows once there is work.
 
 use mutirao_state_machine::LoadConfig;
 use mutirao_wire::{Address, Host, LoadReport, NodeEntry, Status};

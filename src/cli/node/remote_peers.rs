@@ -1,8 +1,8 @@
 //! Handles a master that listens on loopback but has a `--peer` on another machine, which cannot reach it there.
 //!
-//! The master prints the command that would open it to the network. If it only has the options of the course's first
-//! sprint, it also opens a [`HeartbeatPort`]. A thread keeps resolving the peers and the routes to them, because a
-//! laptop may join its network after the start.
+//! The master prints the command that would open it to the network. If it only has the basic options that the course's
+//! first sprint (assignment) uses, it also opens a [`HeartbeatPort`]. A thread keeps resolving the peers and the routes
+//! to them, because a laptop may join its network after the start.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;

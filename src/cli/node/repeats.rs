@@ -1,5 +1,5 @@
 //! Suppresses repeated log messages. Each message is shown once a minute, followed by a summary with the latest repeat
-//! and the number suppressed. A new message flushes the summaries early, so that the log stays in order.
+//! and the number suppressed. A different message flushes the pending summaries early, so that the log stays in order.
 //!
 //! Messages count as repeats if they differ only in timestamps, numbers, and job, loan or request ids. State changes
 //! are always shown, and reset the suppression for that node.

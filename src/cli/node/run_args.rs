@@ -13,7 +13,7 @@ use serde::Deserialize;
 use super::shared_options::SharedArgs;
 use crate::cli::path;
 
-/// Value names of options that take a number, so that `-1` is a bad value and not an unknown option.
+/// The value names of options that take a number. After these, `-1` is reported as a bad value, not an unknown option.
 const NUMERIC_VALUE_NAMES: [&str; 7] = ["BYTES", "COUNT", "JOBS", "PERCENT", "PORT", "SECONDS", "WORKERS"];
 
 /// Completes an option's definition with its environment variable, and with the parser settings implied by its value

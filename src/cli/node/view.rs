@@ -1,4 +1,4 @@
-//! Formats a registry and events as lines of text or JSON.
+//! Formats a node's peer registry and events for its console, as lines of text or JSON.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -110,7 +110,7 @@ pub(crate) struct OutputSaver<'a> {
     /// The paths in `files` that were also inputs of the job. `None` if only its master knows.
     pub(crate) inputs: Option<&'a [PathBuf]>,
     pub(crate) saved: &'a SavedOutputs,
-    /// The edit tracker and the job's command line, for an update whose job edits its inputs.
+    /// The edit tracker and the job's command line, if an `--update` job edits its inputs in place.
     pub(crate) edits: Option<(&'a EditTracker, &'a str)>,
 }
 
@@ -271,7 +271,7 @@ impl OutputSaver<'_> {
         Ok(())
     }
 
-    /// Like [`OutputSaver::save`], and records what an update has edited.
+    /// Like [`OutputSaver::save`], but also records which inputs an `--update` job has edited in place.
     fn save_and_record(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
         let Some((edits, line)) = self.edits else { return self.save(outputs, job) };
         let mut took_result = false;
@@ -327,7 +327,8 @@ impl OutputSaver<'_> {
                 return Err(io::Error::other(format!("{paths}: the job wrote no such file, only {names:?}")));
             }
         };
-        // Guessing which output was meant is harmless if the destination is an empty file, a device or a pipe.
+        // The requested file is missing, so another output may be saved in its place. That guess is harmless if the
+        // destination is an empty file, a device or a pipe.
         let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
         let was_input = || self.inputs.map_or_else(|| outputs.had_as_input(path), |inputs| inputs.contains(path));
         // An update may overwrite the file as its first run would have, unless the job produced nothing.

@@ -467,7 +467,7 @@ fn summary(jobs: &SendWindow, unsure: usize, before: usize, bad: usize, took: Du
     if before > 0 {
         text += &format!(", {before} were accepted before");
     }
-    // Don't report duplicate keys after an interruption, because they come from the same file.
+    // Don't report duplicate keys when resuming, because the interrupted run submitted those jobs from this same file.
     if jobs.known > 0 && before == 0 {
         text += &format!(", {} already submitted with the same key", jobs.known);
     }

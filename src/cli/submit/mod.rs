@@ -310,7 +310,7 @@ fn draft(
     let datasets = args.files.datasets().map_err(SubmitCommandError::Other)?;
     let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
     args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
-    // Use an empty input key, so that all versions of a batch's single job match each other.
+    // `--update` matches jobs by their input. Use an empty one, so that this job always matches its earlier version.
     let mut draft = JobDraft { input: Some(String::new()), ..JobDraft::new(submit, plan.options.clone()) };
     let command = CommandOptions {
         inherited: args.job.inherited.as_ref(),

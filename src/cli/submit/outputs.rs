@@ -61,8 +61,9 @@ impl SubmitFileArgs {
         let mut without_directories = Vec::new();
         for path in self.output.iter().filter(|path| !is_dash(path)) {
             let name = name_in_job(path);
-            // Don't always create an output's directory in advance: `mkdir out` fails if it exists, and so may a script
-            // written for an earlier release. Those releases required the user to create the local directory.
+            // List the outputs whose directory the worker must not create in advance, because a `mkdir out` in the
+            // command or its script would then fail. Scripts written for earlier releases may do that, and those
+            // releases required the user to create the local directory.
             let is_expected = || named.contains(&name) || path.parent().is_some_and(|dir| saved.has_created(dir));
             if name.depth() > 1 && (named.iter().any(|dir| name.is_below(dir)) || !is_expected()) {
                 without_directories.push(escape(&name));

@@ -6,7 +6,7 @@ use super::{CommandText, bash_warning, warn};
 
 pub(super) struct CommandInputs {
     shell: Shell,
-    /// Whether an input may also be the path of a program, whatever characters that has.
+    /// Whether an input may also be the path of a program, even one with spaces or other special characters.
     takes_paths: bool,
     has_warned: bool,
 }
@@ -28,7 +28,8 @@ impl CommandInputs {
         }
         let word = quoted(input);
         if self.takes_paths && input.contains(&b'/') && word.as_bytes() != input {
-            // Only the worker can tell whether the path exists, so the shell line decides.
+            // Only the worker can tell whether the path exists, so emit a line that runs the input as a program if it
+            // does, and as shell code otherwise.
             return Ok(format!(r#"_in0={word}; if [ -e "$_in0" ]; then "$_in0"; else eval "$_in0"; fi"#));
         }
         String::from_utf8(input.to_vec()).map_err(|_| "the command is not UTF-8".to_owned())

@@ -17,7 +17,7 @@ pub struct InputLayout {
     pub columns: Option<ColumnSeparator>,
     /// Whether the first value of each list is its name.
     pub has_header: bool,
-    /// How many inputs a job gets. With 0 it consumes one, and gets no value.
+    /// How many inputs a job gets. With 0, each input still makes a job, but is not passed to it.
     pub per_job: Option<usize>,
     /// Whether GNU parallel would repeat a word such as `{}.out` for each value. We refuse such a word.
     pub repeats_words: bool,

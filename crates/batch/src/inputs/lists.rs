@@ -1,5 +1,5 @@
-//! The lists after `:::` and in the files after `::::`, and all combinations of their values. Neither ranges nor
-//! combinations are expanded ahead of their use.
+//! The lists after `:::` and in the files after `::::`, and all combinations of their values. Ranges and combinations
+//! are expanded lazily.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -9,7 +9,8 @@ use super::{InputLayout, InputValues, records};
 /// The separator that introduces files, each of which contains a list.
 pub const FILES: &str = "::::";
 
-/// Whether this word begins a list, or names of files. With `+`, each list is paired with the one before it.
+/// Whether this word is `:::` or `::::`, which begin a list of values or of files. A trailing `+` pairs each such list
+/// with the one before it.
 pub fn is_separator(word: &[u8]) -> bool {
     matches!(word, b":::" | b":::+" | b"::::" | b"::::+")
 }

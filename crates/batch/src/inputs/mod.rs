@@ -172,7 +172,8 @@ impl EachInputs {
         };
         let mut rows = CsvRows::new(source, &command.columns()).map_err(&with_context)?;
         let names = rows.names.clone();
-        // A number in the header suggests a data row, unless it is the position by which an unnamed column is named.
+        // A number in the header suggests a data row, unless it is the column's own position, which is the name given
+        // to an unnamed column.
         let is_value = |(name, number): (&String, u32)| name.parse().is_ok_and(|it: f64| it != f64::from(number));
         // pandas leaves the first column without a name, and numbers the others from 0.
         let is_from_pandas = names.first().is_some_and(|name| name == "column1");

@@ -60,7 +60,7 @@ impl<R: Read> CsvRows<R> {
                 text if text.starts_with(b"#TYPE ") => {}
                 text if text.iter().all(|byte| SEPARATORS.contains(byte) || b" \"".contains(byte)) => {}
                 _ => {
-                    // The names may have line breaks within quotes.
+                    // A quoted column name may span lines, so keep reading until all quotes are closed.
                     let mut text = line.bytes;
                     while memchr::memchr_iter(b'"', &text).count() % 2 == 1 {
                         rows.extend(&mut text, line.number)?;

@@ -128,7 +128,8 @@ impl CommandTemplate {
         }
         if !edits.iter().any(|(_, edit)| matches!(edit, TemplateEdit::Substitution(..))) {
             let end = command.trim_end().len();
-            // Nothing may follow the closing delimiter of a here-document.
+            // If the command ends with a here-document, add the values after its `<<WORD`, because nothing may follow
+            // the closing delimiter.
             let range = match reader.documents.last().filter(|last| last.closing.end >= end) {
                 Some(last) => last.opening.end..last.opening.end,
                 None => end..command.len(),
@@ -193,7 +194,7 @@ impl CommandTemplate {
             is_simple(&self.start) && self.substitutions.iter().all(|substitution| is_simple(&substitution.after));
     }
 
-    /// A warning if GNU parallel would insert one of these values differently, in a way that a line may rely on.
+    /// A warning if GNU parallel would insert one of these values differently, in a way that the command may rely on.
     pub(super) fn parallel_warning(&self, values: &[Vec<u8>]) -> Option<&'static str> {
         let mut is_for_shell = false;
         let texts = [&self.start].into_iter().chain(self.substitutions.iter().map(|substitution| &substitution.after));
@@ -381,9 +382,9 @@ fn check_unknown_braces(
     if UNSUPPORTED.contains(&text) || UNSUPPORTED.contains(&modifier) || is_perl || is_edit {
         return Ok(Some(format!("{shown} is not replaced: GNU parallel replaces it, but `mutirao each` does not")));
     }
-    // curl writes `%{name}`, and git `@{name}` and `^{name}`.
+    // These are not column names: curl's `%{name}`, and git's `@{name}` and `^{name}`.
     let is_word = name.starts_with(char::is_alphabetic) && !before.ends_with(['%', '@', '^']);
-    // Within quotes, dots and spaces are usual in the code of other programs.
+    // Within quotes, braces that contain dots or spaces are probably another program's code, not a column name.
     let signs = if is_quoted { "_-" } else { "_-. " };
     let is_name = name.chars().all(|it| it.is_alphanumeric() || signs.contains(it)) && !name.contains("..");
     if origin != InputKind::Table || !is_word || !(is_name || names.iter().any(|column| is_similar(name, column))) {

@@ -1,4 +1,5 @@
-//! `node class generate` and `node class compare`: generate the workload for the course's test case CT_14.
+//! `node class generate` and `node class compare`: send a master many tasks, to show whether borrowed workers speed it
+//! up. This is the course's test case CT_14.
 //!
 //! The protocol cannot query a task's status, so completion can only be tracked on a native master, where tasks are
 //! jobs.
@@ -171,7 +172,7 @@ impl TaskLoadArgs {
         own.extend(own_workers(connection)?);
         let borrowed = workers.iter().flatten().filter(|worker| !own.contains(worker)).count();
         let share = (100 * borrowed + tasks / 2) / tasks;
-        Ok((seconds, format!("{tasks} correct sums in {seconds:.1} s, {borrowed} ({share} %) by borrowed workers")))
+        Ok((seconds, format!("{tasks} right sums in {seconds:.1} s, {borrowed} ({share} %) by borrowed workers")))
     }
 
     /// Starts an in-process master with two workers for each group, and submits the tasks to the last one. All nodes

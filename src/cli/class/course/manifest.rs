@@ -142,8 +142,8 @@ fn check(args: ManifestCheckArgs, force: bool) -> Result<Vec<TeamManifest>, Stri
         .ok_or_else(|| format!("no manifest is imported; name a file, or run `{PROGRAM} class manifest create`"))?;
     let given = files.iter().map(|file| read_lenient(file)).collect::<Result<Vec<_>, _>>()?;
     let mut kept: Vec<TeamManifest> = imported().iter().flat_map(|file| read(file)).collect();
-    // A new version of a manifest shares a node id with the old one. Without that, two teams may just have chosen the
-    // same label.
+    // A given manifest replaces an imported one only if they share a node id. An equal label is not enough, because two
+    // teams may have chosen the same one.
     let is_given = |old: &Party| given.iter().flat_map(|it| it.0.nodes()).any(|new| new == old);
     kept.retain(|old| !old.nodes().any(is_given));
     let mut count = 0;
@@ -184,7 +184,7 @@ fn probe_master(master: &Master) -> Option<String> {
 }
 
 fn import(manifest: &TeamManifest) -> Result<(), String> {
-    // The label is untrusted, and must not escape the directory.
+    // The group label becomes a file name. It is untrusted, so it must not lead outside the import directory.
     let dir = import_dir()?;
     let name = manifest.group.replace(|c: char| !c.is_ascii_alphanumeric(), "_") + ".json";
     let written =

@@ -68,7 +68,7 @@ fn double_last_backslashes(line: &mut String) {
 fn part_of_path(path: &[u8], part: usize) -> Vec<u8> {
     let slashed: Vec<u8> = path.iter().map(|byte| if *byte == b'\\' { b'/' } else { *byte }).collect();
     let found = part_of(&slashed, part);
-    // Only a prefix of the path can contain separators. Copy a prefix from `path`, to keep its backslashes.
+    // A part that contains separators is always a prefix of the path. Copy it from `path`, to keep its backslashes.
     if slashed.starts_with(found) { path[..found.len()].to_vec() } else { found.to_vec() }
 }
 
