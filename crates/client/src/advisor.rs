@@ -1,6 +1,6 @@
-//! Shows the master's advice about submitted jobs, each note once: which machines cannot run them, when they wait for
-//! an installation, and when they need more slots. A background thread polls, so that no result is delayed. The master
-//! says whether to poll again.
+//! Shows the master's advice about submitted jobs, such as which machines cannot run them, that they are waiting for an
+//! installation, or that they need more slots. Each note is shown once. A background thread polls for the advice, so
+//! that no result is delayed. Each answer says whether to poll again.
 
 use std::thread;
 use std::time::Duration;

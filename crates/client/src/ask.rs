@@ -156,8 +156,8 @@ pub(crate) fn is_denial(code: &ErrorCode) -> bool {
     matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden)
 }
 
-/// Translates advice in error messages from protocol terms to command-line terms. Nodes of all versions send the
-/// protocol wording, which programs that speak the protocol need.
+/// Translates advice in error messages from protocol terms to command-line terms. Some of these phrases are only sent
+/// by older nodes.
 const ADVICE: [(&str, &str); 14] = [
     ("WORKERS and NODES list them", "`mutirao member ls` lists them"),
     ("MEMBERS lists them", "`mutirao member ls` lists them"),
@@ -552,7 +552,7 @@ mod tests {
         let at = |address: &str, hops| (address.to_owned(), hops);
         let (served, asked) = followed([redirect("b:1", 1), redirect("c:1", 2), ScriptStep::Answer(Body::NoTask)]);
         assert_eq!((served.unwrap().as_str(), asked), ("c:1", vec![at("a:1", 0), at("b:1", 1), at("c:1", 2)]));
-        // This node does not count the hops.
+        // This node redirects to itself, and never increases the hop count.
         let circle = || (0..9).map(|_| redirect("a:1", 0));
         let (served, asked) = followed(circle());
         assert!(matches!(served, Err(AskError::Redirected(_))), "{served:?}");

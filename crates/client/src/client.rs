@@ -32,7 +32,8 @@ use super::waiting::JobWaiter;
 /// The default timeout for connecting, and for requests that are answered immediately.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of upload digests to remember. An update treats a forgotten upload as changed.
+/// The maximum number of upload digests to remember. If an upload's digest was dropped, an update treats its files as
+/// changed.
 const MAX_UPLOADS: usize = 200_000;
 
 /// A blocking client for a node. It connects on the first request, and reconnects if the connection is lost.

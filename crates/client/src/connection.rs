@@ -141,7 +141,7 @@ struct OpenStream {
     /// Whether the answer to a probe is still to come.
     is_probe_pending: bool,
     closed_mid_line: bool,
-    /// The time since which this connection has been silent although the peer answers on new ones.
+    /// When this connection was first found to be silent although the peer answers on new connections.
     stalled_since: Option<Instant>,
 }
 
@@ -227,7 +227,8 @@ impl Connection {
     }
 
     /// Probes an idle connection, which a firewall or an address change can break silently. Returns how long the probe
-    /// has gone unanswered although the peer `answers_others`. Read from the connection between two calls.
+    /// has gone unanswered while the peer was answering on other connections (`answers_others`). The caller must read
+    /// from the connection between two calls, so that the probe's answer is seen.
     pub(crate) fn probe(&mut self, answers_others: bool) -> Result<Duration, ConnectionError> {
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(self.address.clone())) };
         if !answers_others {
@@ -414,7 +415,7 @@ impl Connection {
         let stream =
             connect(&address, timeout, self.reports_waits).inspect_err(|_| mutirao_transport::routes::reload())?;
         if self.resets_on_close {
-            // If this fails, the node only notices the closed connection later.
+            // If this fails, the node just takes longer to notice that the connection was closed.
             let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
         }
         let stream =

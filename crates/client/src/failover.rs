@@ -19,12 +19,13 @@ use super::waiting::status_query;
 /// How often a client that waits on a replica checks whether the job's own master is back.
 const FAILBACK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a client checks its master if there are others. It must reach the replica before that takes the job over,
-/// because only attempts that are watched from their start send their output.
+/// How often a client checks its master if there are other masters. After a failure, the client must reach the master
+/// with the replica before that master takes the job over, because an attempt sends its output only if it is watched
+/// from its start.
 const FAST_LIVENESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A connection is considered dead if a probe goes unanswered for this long while new connections work. Including the
-/// intervals between checks, this is detected within 25 s.
+/// intervals between checks, a dead connection is detected within 25 s.
 const DEAD_AFTER: Duration = Duration::from_secs(8);
 
 /// The delay before retrying a request.
@@ -52,7 +53,8 @@ pub enum MasterLiveness {
     Alive,
     /// The master does not answer on a new connection either.
     Unresponsive,
-    /// The master is up, but this connection is dead. Neither a power cut nor a firewall closes a connection.
+    /// The master is up, but this connection is dead. A power cut or a firewall can break a connection without closing
+    /// it.
     ConnectionDead,
 }
 

@@ -193,9 +193,9 @@ impl KnownMasters {
         self.state().find_mut(address).is_some_and(|master| master.down_since.is_some())
     }
 
-    /// The masters that may still have a job, excluding those in `not_found_at`. The master that issued the job's id
-    /// counts however long it is unavailable; any other counts for [`OUTAGE_TIMEOUT`]. If there are none, the job is
-    /// gone.
+    /// The masters that may still have a job, excluding those in `not_found_at`. The master that issued the job's id is
+    /// included however long it has been unavailable; any other unavailable master is included only for
+    /// [`OUTAGE_TIMEOUT`]. If there are none, the job is gone.
     pub fn possible_holders(&self, job: &JobRef, not_found_at: &[Address]) -> Vec<Address> {
         let is_origin = |master: &MasterEndpoint| match (job, &master.id) {
             (JobRef::Id(job), Some(id)) => job.as_str().starts_with(id.short()),

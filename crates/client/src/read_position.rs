@@ -1,8 +1,8 @@
 //! Tells a master that the reader of a job's output is still active, and how far it has read.
 //!
-//! On the main connection, a slow pipe looks like a suspended laptop. So a thread sends the read cursor on a second
-//! connection while much output flows or a write blocks. The job waits for a reader that reports, and continues without
-//! one that does not.
+//! From the main connection alone, the master cannot tell a client that is blocked on a slow pipe from a suspended
+//! laptop. So a thread sends the read cursor on a second connection while much output flows or a write blocks. The job
+//! waits for a slow reader that reports its cursor, but not for one that is silent.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;

@@ -136,7 +136,8 @@ impl Changes {
     fn accept(&mut self, change: Change) -> Result<Option<Change>, Error> {
         match change {
             Change::Current => self.has_caught_up = true,
-            // A value that was fetched may be ahead of the stream.
+            // Skip a version that is no newer than the delivered one: a long value is fetched separately, and may be
+            // ahead of the stream.
             Change::Published(entry) if self.delivered.get(&entry.key) >= Some(&entry.version) => {}
             Change::Removed { key, version } if self.delivered.get(&key) > Some(&version) => {}
             Change::Removed { ref key, .. } => return Ok(self.delivered.remove(key).map(|_| change)),

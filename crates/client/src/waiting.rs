@@ -238,7 +238,8 @@ impl JobWaiter<'_> {
             Some(submit) if self.on_accepted.is_some() => submit.key.clone(),
             _ => None,
         };
-        // The SUBMIT is answered when the job ends. This query is answered as soon as the job is accepted.
+        // The SUBMIT is answered only when the job ends, so also send a status query, which is answered as soon as the
+        // job is accepted.
         if let Some(key) = &accept_key {
             channel
                 .send(&Message::plain(status_query(JobRef::Key(key.clone()), None)))
@@ -324,7 +325,7 @@ impl JobWaiter<'_> {
                         (self.notify)(&format!("note: {note}"));
                     }
                 }
-                // The answer to the SUBMIT reports the same error.
+                // Ignore an error for the status query, because the answer to the SUBMIT reports the same error.
                 Body::Error(error) if accept_key.is_some() && error.task == JobTask::Result.as_str() => {}
                 Body::JobAnswer(_) | Body::Redirect(_) | Body::Error(_) => {
                     wait_state.refusal = reply.cause_codes().cause();

@@ -1,4 +1,5 @@
-//! The outputs of dependencies that a job with `AFTER` finds in its directory, beside its inputs:
+//! Lays out the files that a job with `AFTER` gets from its dependencies. The job finds them in its directory, beside
+//! its inputs:
 //!
 //! ```text
 //!   after/NAME.jsonl    one line for each job that NAME refers to
@@ -253,9 +254,10 @@ impl DependencyLayout {
                 .is_some_and(|top| top == DIRECTORY || (take.is_empty() && RESERVED.contains(&top)));
             let mut files = writers.iter().filter(|it| it.node != TreeNode::Directory && !it.is_internal);
             let (Some(first), false) = (files.next(), is_reserved) else { continue };
-            // A job that is named both by its id and by its batch appears twice.
+            // A file is no clash if all its writers are the same job, which appears twice if it is named both by its id
+            // and by its batch.
             if files.all(|other| self.jobs[other.job].0 == self.jobs[first.job].0) {
-                // Another dependency may have a file where this one has a directory.
+                // Ignore a conflict: another dependency may have a file where this one has a directory.
                 let _: io::Result<()> = tree.insert(name.clone(), first.node.clone());
             } else {
                 clashes.push(name.clone());
@@ -329,7 +331,8 @@ pub fn words(params: &Json) -> Vec<String> {
 /// The words of a command that may refer to files of its dependencies by their top-level paths.
 pub fn top_level_read_candidates(params: &Json) -> Vec<String> {
     let words = words(params);
-    // A command that refers to the numbered folders may use the same file names inside or beside them.
+    // If the command refers to the numbered folders, its bare file names may mean files in those folders, so none of
+    // them is a candidate.
     if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
         return Vec::new();
     }

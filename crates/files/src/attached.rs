@@ -31,8 +31,8 @@ const MAX_PATHS_BYTES: usize = 16 << 10;
 /// The entry in a command's `outputs` that means that the client merges the whole directory.
 pub const WHOLE_DIRECTORY: &str = ".";
 
-/// The output (named [`hidden_name`] of this) that lists the deleted inputs if they may not fit into the result. It has
-/// one escaped path per line.
+/// The internal output that lists the deleted inputs, one escaped path per line, if they may not fit into the result.
+/// It is stored under its [`hidden_name`].
 pub const DELETED_FILE: &str = "deleted";
 
 /// The plain names of the outputs that the worker itself creates.
@@ -197,7 +197,8 @@ pub fn internal_output(tree: &Tree, result: &Json, plain: &str) -> Option<TreePa
         "stdout" => is_truncated("STDOUT_LEFT_OUT"),
         "stderr" => is_truncated("STDERR_LEFT_OUT"),
         RESULT_FILE => result.as_str() == RESULT_IN_FILE,
-        // A command's result lists the outputs left on the worker inline, unless it is nearly full.
+        // A command's result normally lists the outputs left on the worker itself. The file is used only for another
+        // service, or if the result is nearly full.
         LEFT_BEHIND_FILE => result.member("STDOUT").is_none() || result.as_str().len() > MAX_JSON_BYTES / 4 * 3,
         _ => true,
     };

@@ -128,7 +128,8 @@ pub fn read(
         for (dir, listing) in std::mem::take(&mut level) {
             for (name, line) in parse(listings.get(&listing).ok_or(io::ErrorKind::NotFound)?)? {
                 let name = dir.join(&name);
-                // A few small listings that reference each other many times can expand to any number of entries.
+                // Count every line, because a few small listings that reference each other many times can expand to any
+                // number of entries.
                 lines += 1;
                 name_bytes += name.len() as u64;
                 if lines.max(tree.len()) > limit || name_bytes > MAX_LISTING_BYTES {

@@ -52,7 +52,7 @@ impl InputScan {
     pub fn add(&mut self, name: TreePath, base: &Path, typed: &Path, exclusions: &Exclusions) -> io::Result<()> {
         let path = &base.join(typed);
         let metadata = path.metadata().map_err(with_path(path))?;
-        // Files in /proc report a size of zero.
+        // Treat an empty file as a stream too, because files in /proc report a size of zero.
         if !metadata.is_dir() && (!metadata.is_file() || metadata.len() == 0) {
             let stamp = metadata.is_file().then(|| FileStamp::of(&metadata));
             return File::open(path)

@@ -1,5 +1,5 @@
 //! Detects whether a run has opened any file below a directory. If that cannot be determined, as always outside Linux,
-//! the answer is yes.
+//! a file is assumed to have been opened.
 
 pub use system::OpenWatch;
 

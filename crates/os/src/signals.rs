@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-/// Whether a signal was ignored when this process started, as under `nohup`. It must then stay ignored.
+/// Whether a signal was ignored when this process started, as under `nohup`. The caller must then leave it ignored.
 ///
 /// Without unsafe code, this can be determined only on Linux. On other systems SIGHUP counts as ignored, so its default
 /// action stays in effect.

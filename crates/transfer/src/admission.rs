@@ -1,9 +1,9 @@
-//! Admission control for large input transfers on the master's uplink. Running only a few at a time lets the first
-//! workers start early.
+//! Decides which large input transfers may use the master's uplink, and which must wait. Running only a few at a time
+//! lets the first workers start early.
 //!
 //! A transfer runs unless those ahead of it saturate the uplink, whose capacity is estimated as the best recent
-//! throughput. Some waiting transfers are periodically run as *probes*, in case the receivers were the bottleneck. An
-//! overestimate only increases concurrency and wastes no bandwidth. Rates are in bytes per second.
+//! throughput. Some waiting transfers are periodically run as *probes*, in case the receivers were the bottleneck.
+//! Overestimating the capacity only increases concurrency and wastes no bandwidth. Rates are in bytes per second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -131,8 +131,8 @@ impl TransferAdmission {
         }
         self.ended.truncate(MAX_REMEMBERED);
         self.tick(now);
-        // Short transfers finish within one measurement window, so that window cannot show whether more concurrency
-        // helps.
+        // Short transfers finish within one measurement window. Replace a finished transfer with a probe, or the window
+        // could not show whether more concurrency helps.
         if self.windows_to_probe == WINDOWS_PER_PROBE {
             self.probe_up_to(running);
             self.tick(now);

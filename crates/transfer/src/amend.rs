@@ -57,8 +57,8 @@ impl Transfers<'_> {
         let options = view.job_options(&job);
         let old_set = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
         let keeps_paths = options.is_some_and(|options| options.row.is_some());
-        // Derive the new set's name from the old one's, so that jobs which shared a set still do. A replacement also
-        // inherits a checkpoint, so its set must be unique to the job.
+        // Derive the new set's name from the old one's, so that jobs which shared the old set also share the new one. A
+        // replacement also inherits a checkpoint, so its set must be unique to the job.
         let mut text = format_stable("% % %", &[&old_set, &keeps_paths, &paths]).0;
         if for_replacement {
             text += job.as_str();

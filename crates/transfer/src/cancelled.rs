@@ -26,8 +26,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct StoppedAttempts(SortedMap<Attempt, (Time, Option<LinkId>)>);
 
 impl StoppedAttempts {
-    /// Extends the deadlines while an attempt's files arrive, because reports from the same lender may be queued behind
-    /// them.
+    /// Extends the deadlines of all attempts on the same link while one attempt's files arrive, because the others'
+    /// reports may be queued behind those files.
     pub(crate) fn on_progress(&mut self, attempt: &Attempt, now: Time) {
         let Some(&(_, busy)) = self.0.get(attempt) else { return };
         for (until, _) in self.0.values_mut().filter(|(until, link)| *link == busy && now < *until) {

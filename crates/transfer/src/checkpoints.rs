@@ -25,8 +25,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for an attempt that keeps reporting, beyond the time that its command has after SIGTERM.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
-/// How long a signal to all processes takes to become visible at the master, and how long the master then waits for
-/// checkpoints.
+/// How long the master takes to learn that a stop signal has also reached the jobs, and the longest time that it then
+/// waits for their checkpoints.
 const SIGNAL_LATENCY: Duration = Duration::from_millis(500);
 const MAX_STOP_DELAY: Duration = Duration::from_secs(30);
 

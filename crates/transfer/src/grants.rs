@@ -1,5 +1,5 @@
-//! Authorises the requests on a link, on the event loop. Each request is checked anew, so a transfer token expires with
-//! its job, and an access token with its revocation.
+//! Authorises the requests on a file transfer link. This runs on the event loop. Each request is checked anew, so a
+//! transfer token stops working when its job ends, and an access token when it is revoked.
 //!
 //! A *grant* is the result of this check: the one operation that the link's thread may then perform.
 
@@ -68,7 +68,7 @@ pub(crate) struct WriteGrant {
     pub(crate) hold: Option<String>,
     /// The attempt whose outputs the folders are.
     pub(crate) attempt: Option<Attempt>,
-    /// Whether the folders are a checkpoint of the running attempt, which outranks all stored ones.
+    /// Whether the folders are a checkpoint of the running attempt, and so count as newer than all stored checkpoints.
     pub(crate) is_newest: bool,
 }
 

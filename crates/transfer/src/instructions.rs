@@ -58,7 +58,8 @@ impl Transfers<'_> {
     fn file_instructions(&mut self, order: &JobOrder, to_lender: Option<LinkId>) -> Option<FileInstructions> {
         let view = self.host.view();
         let (set, mut job) = view.files_of(&order.attempt.job_id, self.now)?;
-        // This master may store the replica of a guest job, whose files still come from its borrower.
+        // A job that is stored here but not running is the replica of a guest job. Its files must still come from the
+        // borrower.
         if job.status != JobStatus::Running {
             return None;
         }
@@ -67,7 +68,8 @@ impl Transfers<'_> {
         if let Some(worker) = view.speculating_worker(&order.attempt) {
             job.attempt = order.attempt.attempt;
             job.worker = Some(worker.clone());
-            // A speculative attempt saves no checkpoint, and a job may be waiting for its slot.
+            // Give a speculative attempt no time after SIGTERM: it saves no checkpoint, and a job may be waiting for
+            // its slot.
             time_after_term = time_after_term.and(Some(Duration::ZERO));
         }
         let mut files = FileInstructions {

@@ -102,7 +102,7 @@ const LOG: &str = "mutirao::node";
 /// The interval between searches for abandoned sets, and the margin for clock skew in a ticket's lifetime.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Released sets are collected for this long, because each sweep scans all jobs with files.
+/// The interval between sweeps. Released sets are deleted together, because each sweep scans all jobs with files.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 const MAX_PUSHES: usize = 8;
@@ -261,7 +261,8 @@ impl TransferState {
         };
         let is_master = config.role == Role::Master;
         let has_files = dir.exists();
-        // If jobs are kept in memory, stored files may belong to an existing job log that was not loaded.
+        // If this master keeps its jobs in memory but finds a job log on disk, the stored files may belong to the jobs
+        // in that log, and must not be deleted.
         let has_other_jobs = config.queue.durability == Durability::Memory
             && settings.dir.as_ref().is_some_and(|dir| dir.join("jobs").exists());
         let syncs = is_master && config.queue.durability == Durability::Fsync;

@@ -23,7 +23,8 @@ const TRICKLE_BYTES: usize = 64;
 const TRICKLE_INTERVAL: Duration = Duration::from_millis(500);
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A 0.4.0 lender without cache space forwards only full buffers, and its worker gives up after 30 s.
+/// The bytes that a waiting transfer sends at a time to a 0.4.0 lender. Without cache space, such a lender forwards
+/// only full buffers, and its worker gives up after 30 s of silence.
 const TRICKLE_BYTES_FOR_OLD_LENDERS: usize = 4096;
 
 /// The admission queue that the sending threads share.

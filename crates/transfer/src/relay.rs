@@ -1,4 +1,4 @@
-//! A lender relays the files of its guests, so its workers talk to no other master.
+//! Relays the files of guest jobs through their lender, so that the lender's workers need not contact the borrower.
 //!
 //! ```text
 //!   worker ── link ──> lender ── link ──> borrower

@@ -303,7 +303,7 @@ fn bundle<'a>(
     // A worker that asks for a bundle does not apply `TAKE`, so the master does.
     let (parts, pin) = match shared.mailbox.query(move |transfers| transfers.inputs_of(&attempt.job_id, None))? {
         Some(TransferGrant::Inputs(_, Some(dependency_spec), _)) => {
-            // This also detects incomplete outputs.
+            // Call this even without `TAKE`, because it also fails if a dependency's outputs are incomplete.
             Some(shared.taken_by_dependency(&dependency_spec)?).filter(|_| !dependency_spec.take.is_empty())
         }
         _ => None,

@@ -140,8 +140,8 @@ impl Transfers<'_> {
         let shared = Arc::clone(&self.files.shared);
         let is_master = self.host.view().config().role == mutirao_wire::Role::Master;
         let has_displaced = self.host.view().evictable().next().is_some();
-        // A worker that is out of space may share this disk. Its inputs are no larger than the store, so free that
-        // much.
+        // A worker that is out of space may share this disk. The inputs that it needs are no larger than the store, so
+        // aim for as much free space as the store's size.
         let divisor = if self.host.view().any_worker_disk_full(self.now) { 1 } else { HEADROOM_DIVISOR };
         let trim = move || {
             if is_master && let Err(error) = shared.find_lost() {

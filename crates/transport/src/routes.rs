@@ -1,4 +1,5 @@
-//! A per-process table that maps addresses to the addresses actually connected to, like a private hosts file.
+//! Lets a lab's nodes reach a master whose address has changed. A per-process table maps each known address to the one
+//! that is actually connected to, like a private hosts file.
 //!
 //! A lab's node keeps referring to a master by the first address that it used, so sessions, jobs and transfers survive
 //! a change of route. Open connections are not affected. Outside a lab the table is empty.

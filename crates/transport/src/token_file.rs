@@ -82,7 +82,7 @@ impl TokenFile {
         self.state().newest.clone()
     }
 
-    /// The validity period of [`TokenFile::token`], with an empty holder.
+    /// The validity period of [`TokenFile::token`], without the name of its holder.
     pub fn lifetime(&self) -> Option<CredentialLifetime> {
         AnyClaims::inspect(&self.token()).ok().map(|claims| claims.lifetime())
     }

@@ -20,10 +20,11 @@ pub(crate) struct JobIdentity {
     /// A digest of the service, the parameters, and the names of the dependencies.
     pub command: u64,
     pub files: u64,
-    /// A digest of the limits and needs. It matters only for unfinished jobs, which may be waiting because of the old
-    /// values.
+    /// A digest of the limits and needs. A change to them matters only for unfinished jobs, which may be waiting
+    /// because of the old values.
     pub(super) settings: u32,
-    /// A digest of the conda environment. It only serves to explain a rerun, because `files` also covers it.
+    /// A digest of the conda environment. It only serves to tell the user why a job runs again, because `files` already
+    /// changes with the environment.
     pub conda: Option<u16>,
 }
 
@@ -76,7 +77,7 @@ impl JobIdentity {
             None => (submit, String::new()),
         };
         let input = input.unwrap_or(submit.params.as_str());
-        // Only 16 more bits fit into the encoded identity.
+        // The digest is cut to 16 bits, because the encoded identity has no room for more.
         let conda = spec.conda.as_ref().map(|conda| digest([&conda.id]) as u16);
         JobIdentity { conda, ..JobIdentity::of(submit, options, input, &format!("{files}{versions}")) }
     }
@@ -173,7 +174,7 @@ pub(crate) struct BatchComparison {
     pub(super) moves: Vec<NewPosition>,
     /// Whether all work of the existing jobs is discarded, including their checkpoints.
     discards_all: bool,
-    /// The job that the latest new job replaced, if the new one can resume from its checkpoint.
+    /// The job that the most recently compared new job replaces, if the new job can resume from its checkpoint.
     unfinished: Option<(usize, BatchJob)>,
     pub(crate) report: UpdateReport,
     pub(crate) rescheduling: super::reschedule::Rescheduling,
@@ -311,8 +312,8 @@ impl BatchComparison {
         self.unfinished.as_ref().map(|(_, job)| job)
     }
 
-    /// Keeps the replaced unfinished job until the update ends, or `permanently`, so that an interrupted update loses
-    /// no checkpoint.
+    /// Postpones the removal of the replaced unfinished job until the update ends, so that an interrupted update loses
+    /// no checkpoint. With `permanently`, that job is not removed at all.
     pub(crate) fn retain_unfinished(&mut self, permanently: bool) {
         let Some((index, job)) = self.unfinished.take() else { return };
         self.to_remove.retain(|id| *id != job.job_id);

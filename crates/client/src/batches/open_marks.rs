@@ -91,7 +91,7 @@ impl OpenBatches {
         let Some(PublishedMarks { client, keys, jobs }) = self.take() else { return };
         let mut client = client.patience(STOP_TIMEOUT);
         let stopped = literal!(OpenMark { jobs, is_stopped: true, ..OpenMark::default() }).to_value();
-        // If this fails, the batch counts as still being submitted.
+        // If this fails, the batch appears to be still receiving jobs instead of interrupted.
         let _: Result<(), _> = keys.iter().try_for_each(|key| client.publish_for(key, &stopped, MAX_DELAY).map(drop));
     }
 }

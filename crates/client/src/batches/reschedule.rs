@@ -52,7 +52,8 @@ impl Rescheduling {
         let digest = JobIdentity::from_job(job)?.settings;
         let mut options = options.clone();
         options.needs = options.needs.with_memory_or_none(old.memory);
-        // The listing does not say which values were defaults.
+        // The listing does not say whether the timeout and the attempts were given or defaulted, so try each
+        // combination.
         let candidates = [(None, None), (old.timeout, None), (None, old.attempts), (old.timeout, old.attempts)];
         let is_rest_equal = candidates.into_iter().any(|(timeout, attempts)| {
             settings_digest(&Submit { priority: old.priority as u8, timeout, attempts, ..submit.clone() }, &options)

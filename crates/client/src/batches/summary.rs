@@ -35,8 +35,8 @@ pub struct MasterBatches {
     pub batches: Vec<BatchView>,
 }
 
-/// The answers of all masters about a batch, the connected master first. Only [`BatchSummary::merged`] is valid for
-/// several batches.
+/// The answers of all masters about a batch, the connected master first. If they cover several batches, use only
+/// [`BatchSummary::merged`].
 pub struct BatchSummary {
     pub(super) connection: Connection,
     /// The full names of other users' batches with the same name, which were removed from the answers.
@@ -162,20 +162,23 @@ impl BatchSummary {
             merged.gaps.lost = merged.gaps.lost.max(view.gaps.lost);
             merged.is_outdated = merged.is_outdated.max(view.is_outdated);
         }
-        // A master with replicas may lack their dependencies, and then cannot tell which changes matter.
+        // A master that holds replicas may lack their dependencies, and then cannot tell whether the results are mixed.
+        // Its view is ignored if the master that owns those jobs has answered.
         let defers = |view: &BatchView| {
             let has_answered = |part: &Part| self.answers.iter().any(|answer| answer.id.short() == part.master);
             view.is_outdated != Some(true)
                 && view.gaps.elsewhere.iter().any(|part| part.is_copied && has_answered(part))
         };
         merged.gaps.is_mixed = views.iter().any(|(_, view)| view.gaps.is_mixed && !defers(view));
-        // Use the fewest open markers, because a removal takes a moment to reach the other masters.
+        // Believe the master with the fewest open marks, because the removal of a mark takes a moment to reach the
+        // others.
         let marks = holders.iter().filter(|(answer, _)| answer.supports_batch).map(|(_, view)| &view.gaps.open);
         if let Some(open) = marks.min_by_key(|open| open.len()) {
             merged.gaps.open.clone_from(open);
         }
         let mut absent = self.unavailable_parts(views.iter().map(|(_, view)| *view));
-        // With two masters unavailable, one may hold the other's replicas.
+        // A replicated part is not missing if only its own master is unavailable. With two masters unavailable, the
+        // replicas may be on the second one.
         absent.retain(|part| !part.is_copied || holders.is_empty() || self.unavailable.len() > 1);
         merged.gaps.elsewhere = absent;
         let exists = !holders.is_empty() || merged.gaps != Gaps::default();

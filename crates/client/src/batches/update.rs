@@ -91,8 +91,9 @@ impl BatchUpdate {
         Ok(is_undecided)
     }
 
-    /// Whether removed results can be kept. An older master would not restore its replica of a job; if it is the only
-    /// holder, it just ignores the request.
+    /// Whether removed results can be set aside for a later update. With several holders, all must support that,
+    /// because an older master would not restore its replica of a job. An older master that is the only holder just
+    /// ignores the request.
     fn can_displace(&self) -> Result<bool, Error> {
         if self.summary.holders().count() > 1 {
             let request = Body::Batch(Box::new(BatchQuery { with_displaced: true, ..self.query.clone() }));

@@ -47,7 +47,8 @@ impl UpdateWarnings {
         }
     }
 
-    /// Asks the masters which jobs of the batch are running. Without this call, the update never pauses.
+    /// Asks the masters which jobs of the batch are running. Without this call, the update never pauses to let the user
+    /// press Ctrl-C before jobs are removed.
     pub(crate) fn list_running(&mut self, summary: &BatchSummary) -> Result<(), Error> {
         for holder in summary.holders() {
             let page = |after| {
@@ -65,7 +66,7 @@ impl UpdateWarnings {
         Ok(())
     }
 
-    /// Whether removing further jobs may still lead to a pause.
+    /// Whether removing further jobs may still cancel enough work to warn the user and wait for Ctrl-C.
     pub(crate) fn may_pause(&self) -> bool {
         self.cancelled + self.running.values().sum::<Duration>() > NEGLIGIBLE_WORK && !self.running.is_empty()
     }
@@ -106,7 +107,8 @@ impl UpdateWarnings {
         }
     }
 
-    /// Adds these jobs' run time to the cancelled total. Returns true the first time that it exceeds the threshold.
+    /// Adds these jobs' run time to the cancelled total. Returns true the first time that the total exceeds
+    /// `NEGLIGIBLE_WORK`.
     fn crosses_threshold(&mut self, jobs: &[JobId], now: Instant) -> bool {
         if self.running.is_empty() {
             return false;

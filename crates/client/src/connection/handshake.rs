@@ -90,8 +90,8 @@ impl Connection {
         })
     }
 
-    /// Connects and performs the handshake. With `may_retry`, a refused token is followed by the other of the current
-    /// and previous tokens.
+    /// Connects and performs the handshake. With `may_retry`, if the node refuses the current token, the previous one
+    /// is tried, and vice versa.
     fn log_in(&mut self, may_retry: bool) -> Result<(), ConnectionError> {
         self.open_stream()?;
         let Some(login) = self.credentials.login.clone() else { return self.handshake(None) };
@@ -139,7 +139,7 @@ impl Connection {
     /// cluster has a secret.
     fn verify_secret(&mut self, token: &Token) -> Result<bool, ConnectionError> {
         // The address in the challenge stops an impostor from relaying it to a real master. An address that the user
-        // chose is omitted, so that it can be a forwarded port.
+        // chose is left out, because it may be a forwarded port, which the master would not recognise as its own.
         let reached = self.link.as_ref().and_then(|link| link.stream.socket.peer_addr().ok()).map(Address::of);
         let mut to: Vec<Address> = [self.address.clone()].into_iter().chain(reached).collect();
         to.retain(|_| self.masters.is_discovered(&self.address));

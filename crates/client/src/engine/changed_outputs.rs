@@ -1,5 +1,6 @@
 //! Lets an update keep a job although `--output` has changed. A master stores all files that a job writes, but the
-//! paths of `--output` are part of its parameters, and so of its stored identity. If a query fails, the job runs again.
+//! paths of `--output` are part of its parameters, and so of its stored identity. The master is therefore asked whether
+//! the earlier job has the requested files. If that query fails, the job runs again.
 
 use mutirao_files::attached::requested_output;
 use mutirao_files::listing::unescape;
@@ -57,7 +58,8 @@ impl OutputChangeMatcher {
     fn has_output(&mut self, master: &Connection, job: &JobRecord, path: &str, is_only: bool) -> bool {
         let Some(name) = unescape(path) else { return false };
         if !job.view.status.is_ended() {
-            // If the job never writes this output, a stale local file would be mistaken for it.
+            // The job has not finished, and may never write this output. Keep it only if there is no stale local file
+            // that would then be mistaken for the output.
             return name.to_path().is_ok_and(|path| !path.exists());
         }
         let outputs = self.links.outputs_of(master, &job.view.job_id, job.view.result.as_ref());

@@ -82,7 +82,8 @@ impl PipelinedRequests {
         exchange.client = client.with_credentials(master.credentials.clone()).with_masters(master.masters());
         // Always use the full window, so that jobs that finish early are not stuck behind others.
         exchange.jobs.small_window = WINDOW;
-        // Reserve a slot for the probe, because the master stops reading beyond a full window.
+        // Reserve one place in the window for the liveness probe, because the master stops reading when the window is
+        // full.
         exchange.jobs.reserved = 1;
         exchange
     }

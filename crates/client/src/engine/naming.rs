@@ -46,9 +46,9 @@ pub(super) fn choose_naming(inputs: &[PathBuf], params: &Json) -> InputNaming {
     }
 }
 
-/// The [`nested_inputs`] inputs that a command gets under their full paths as well as at the top level, because it
-/// names them. A command that moves an input into a directory that it creates, or reads `$INPUT`, would fail on a
-/// second copy.
+/// Selects the [`nested_inputs`] that the command names, which it gets under their full paths as well as at the top
+/// level. There is no second copy if the command creates that directory itself or reads `$INPUT`, because the copy
+/// would make it fail.
 pub(super) fn named_inputs(nested: &[TreePath], params: &Json) -> Vec<TreePath> {
     if nested.is_empty() {
         return Vec::new();

@@ -72,7 +72,8 @@ pub struct BatchPlan {
     pub inherited: Option<InheritedEnv>,
     /// The progress of the interrupted run. It is persisted only after a `resume` method was called.
     pub record: SubmissionRecord,
-    /// Whether the interrupted run has submitted every job, so that its masters need not be reachable.
+    /// Whether the interrupted run had already submitted every job, so that resuming it does not need all its masters
+    /// to be reachable.
     pub(super) is_submitted: bool,
 }
 
@@ -147,7 +148,8 @@ impl BatchPlan {
     }
 
     /// Resumes an interrupted run with this `work` if `accepts` approves its record, and matches its jobs in any order.
-    /// With `reruns_failed`, failed jobs are not kept, for example because one would immediately halt the run again.
+    /// With `reruns_failed`, failed jobs are not kept, for example because a kept failure would immediately halt the
+    /// run again.
     pub fn resume_by_input(
         &mut self,
         work: &[u8],

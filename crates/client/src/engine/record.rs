@@ -32,7 +32,8 @@ use super::spill_map::SpillMap;
 /// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).
 pub(crate) const RESUME_WINDOW: Duration = Duration::from_secs(20 * 3600);
 
-/// How long a run can be resumed if its results depend only on what it has sent. A lab keeps batches for this long.
+/// How long a run can be resumed if it is long-lived, meaning that its results depend only on the files that it has
+/// sent. A lab keeps batches for this long.
 pub(crate) const LONG_RESUME_WINDOW: Duration = Duration::from_secs(300 * 24 * 3600);
 
 /// Maximum number of simultaneous runs of the same file that have records.
@@ -69,7 +70,7 @@ pub struct SubmissionRecord {
     pub since_start: Duration,
     /// The record's file, locked while this process runs. `None` if it cannot be written.
     file: Option<(PathBuf, BufWriter<File>)>,
-    /// Declared after `file`, so that the file is flushed before it is unlocked.
+    /// The lock on `file`. It is declared after `file`, so that on drop the file is flushed before it is unlocked.
     lock: Option<RecordLock>,
 }
 
@@ -224,7 +225,8 @@ impl SubmissionRecord {
     /// Adds an accepted job. [`SubmissionRecord::flush`] writes it.
     pub(crate) fn add_job(&mut self, number: u64, mark: &str, id: &JobId) {
         if let Some((_, file)) = &mut self.file {
-            // A job that is not recorded is sent again with its key.
+            // Ignore a write error: a resumed run resends an unrecorded job with the same key, which creates no
+            // duplicate.
             let _: io::Result<()> = writeln!(file, "{number},{mark},{id}");
         }
     }
@@ -295,7 +297,8 @@ impl SubmissionRecord {
     /// Deletes the record, because every job is accepted or refused.
     pub fn finish(mut self) {
         if let Some((path, mut file)) = self.file.take() {
-            // Truncate the file first: another run may already have opened it.
+            // Truncate the file before deleting it, so that another run that has already opened it does not resume from
+            // it.
             let _: io::Result<()> = file.get_mut().set_len(0).and_then(|()| fs::remove_file(path));
         }
     }

@@ -128,7 +128,7 @@ pub fn collect_results<T>(
 ) -> Result<OutcomeCounts, ResultsError> {
     let mut pending = BTreeMap::<usize, (JobId, T)>::new();
     let mut counts = OutcomeCounts::default();
-    // The masters that do not know a job, and the jobs that are held until the next master is asked.
+    // For each job, the masters that do not know it. Such jobs are held back until the next master is asked.
     let mut not_found_at = SortedMap::<usize, Vec<Address>>::new();
     let mut held = Vec::<usize>::new();
     let mut switched_at = Instant::now();

@@ -210,7 +210,7 @@ impl BatchRun {
         if self.plan.is_update() || self.plan.is_resumed() {
             return;
         }
-        // A batch that is named after this run is new, so no master is asked.
+        // Skip a batch that is named after this run: it is new, so no master can have jobs in it.
         for batch in self.plan.batches.iter().filter(|batch| !batch.as_str().ends_with(self.plan.record.short_id())) {
             let Ok(summary) = BatchSummary::fetch_own(&self.master, batch) else { continue };
             summary.notes(batch).iter().for_each(|note| (self.plan.show)(EngineEvent::OtherUsers(note)));
@@ -226,7 +226,7 @@ impl BatchRun {
         };
         let Some(shared) = shared.take() else { return Ok(()) };
         self.sharing = Some(SharedInputs::begin(shared, &record.run, &mut self.master, options)?);
-        // Check the master again, because directories as inputs also need a newer version.
+        // Check the master's version again, because an older master cannot take directories as inputs.
         let any_job = Submit::new(ServiceName::run(), ServiceName::run(), Json::null());
         Ok(self.master.require(newer_option.or(options.newer_option(&any_job)))?)
     }

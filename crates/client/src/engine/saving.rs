@@ -73,7 +73,8 @@ pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs)
                 outputs.save(vec![(path.clone(), *file)], saved)
             }
             Some((name, _)) => save_directory(outputs, name, path, saved),
-            // The worker found this path unchanged among the inputs. Older workers do not check that.
+            // The path is not among the outputs because it is an input that the job left unchanged, as the worker has
+            // checked. Older workers make no such check, and send no summary.
             None if OutputsSummary::from_result(&outputs.result).is_some()
                 && TreePath::from_path(path).is_some()
                 && path.exists() =>

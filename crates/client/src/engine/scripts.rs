@@ -1,7 +1,8 @@
 //! Decides where a job's inputs are placed in its directory when only a script or a wildcard refers to their paths.
 //!
-//! `runs/a.csv` is normally placed as `a.csv`, and existing scripts rely on that. It keeps its full path only if
-//! nothing suggests such a script. This is a word-based heuristic, and an unreadable script is treated as empty.
+//! `runs/a.csv` is normally placed as `a.csv`, and existing scripts rely on that. An input keeps its full path only if
+//! nothing suggests that a script expects it at the top level. This is a word-based heuristic, and an unreadable script
+//! is treated as empty.
 
 use std::path::{Path, PathBuf};
 
@@ -35,8 +36,8 @@ impl InputPlacement {
         InputPlacement::by_scripts(inputs, &nested, words(params))
     }
 
-    /// Places the inputs of a `submit --file` job, which always gets them at the top level. Returns those that it also
-    /// gets under their paths, and one that is [misplaced](InputPlacement::misplaced).
+    /// Places the inputs of a `submit --file` job, which always gets them at the top level. Returns the inputs that the
+    /// job also gets under their full paths, and any input that is [misplaced](InputPlacement::misplaced).
     pub fn copies(inputs: &[PathBuf], params: &Json) -> (Vec<TreePath>, Option<TreePath>) {
         let mut others = nested_inputs(inputs);
         let mut copies = named_inputs(&others, params);

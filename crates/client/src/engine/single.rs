@@ -1,5 +1,5 @@
-//! Runs a single job. Its SUBMIT request also waits for it to finish, so that no output is missed. The batch must
-//! therefore be prepared before the job is sent.
+//! Runs a single job. Its SUBMIT request also waits for it to finish, so that no output is missed. That request returns
+//! only when the job has finished, so the batch must be prepared before the job is sent.
 
 use mutirao_wire::{Address, Body, JobRef, Submit};
 

@@ -117,7 +117,8 @@ impl BatchRun {
         })
     }
 
-    /// Warns if dependencies changed while the jobs ran. Returns whether that has mixed the results of this `run`.
+    /// Warns if dependencies changed while the jobs ran. Returns whether the results of this `run` are therefore based
+    /// on different versions of the dependencies.
     fn report_if_mixed(&self, run: &str) -> bool {
         let mut is_mixed = false;
         for name in &self.plan.batches {

@@ -24,7 +24,8 @@ use crate::ask::{AskError, encode_line, refusal};
 /// restart does not split a batch.
 pub(super) const FAILOVER_AFTER: Duration = Duration::from_secs(5);
 
-/// The maximum backoff when the queue is full. The queue could drain completely during a longer one.
+/// The maximum backoff when the queue is full. During a longer backoff, the queue could run empty and leave workers
+/// idle.
 const MAX_BACKOFF_WHEN_FULL: Duration = Duration::from_secs(1);
 
 /// No more jobs are taken while the unanswered ones total this many bytes.

@@ -34,8 +34,8 @@ pub struct UnsentFileCheck {
 }
 
 impl UnsentFileCheck {
-    /// The local files that a job names but does not receive. Empty once an earlier job has had any. `shared` has the
-    /// inputs of all jobs.
+    /// The local files that a job names but does not receive. Empty if such files were already reported for an earlier
+    /// job. `shared` has the inputs of all jobs.
     ///
     /// A job can read absolute paths and its working directory in place, so these matter only to an update, which
     /// would miss their changes.

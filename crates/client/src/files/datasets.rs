@@ -19,7 +19,7 @@ use super::is_dash;
 pub struct JobDatasets {
     sent: Vec<String>,
     in_place: BTreeMap<String, String>,
-    /// The datasets, sent or in place, that all jobs of the run share. Only these count for a setup.
+    /// The datasets, sent or in place, that all jobs of the run share. A setup gets only these.
     shared: Vec<String>,
 }
 

@@ -1,6 +1,6 @@
 //! Handles files that are in an input directory without being meant as inputs. The batch's unchanged outputs are
 //! neither sent nor compared. Tool caches are sent, but not compared. A file that an option or the command names always
-//! counts.
+//! counts as an input.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -108,8 +108,8 @@ impl InputFiles {
 }
 
 impl IncidentalFiles {
-    /// The incidental files that a job's parameters name. An update must match a run from scratch, so there the job
-    /// does not get earlier versions of its own `outputs`.
+    /// The incidental files that a job's parameters name. An update must give the same results as a run from scratch,
+    /// so in an update the job does not get earlier versions of its own `outputs`.
     pub fn named(&self, params: &Json, outputs: &[TreePath], saved: &SavedOutputs) -> Vec<(TreePath, PathBuf)> {
         if self.0.is_empty() {
             return Vec::new();

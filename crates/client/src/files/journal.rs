@@ -158,7 +158,8 @@ fn line(path: &Path, change: &JournalChange) -> io::Result<Vec<u8>> {
     json_lines::line(&(StoredPath::from(path), change))
 }
 
-/// Rewrites the journal if that at least halves its size. `newest` is kept although its file does not exist yet.
+/// Rewrites the journal if that at least halves its size. Entries whose files are missing are dropped, except for
+/// `newest`, whose file is about to be written.
 fn compact(mut file: &File, newest: &Path) -> io::Result<()> {
     let JournalState { mut entries, unsaved } = JournalState::read(file)?;
     entries.retain(|path, _| path == newest || path.symlink_metadata().is_ok());

@@ -30,7 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a request waits for a job that is fetching its inputs or delivering its outputs.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each read overlaps the previous one by this many bytes. If they differ, the file was truncated or replaced.
+/// Each read overlaps the previous one by this many bytes. If the overlapping bytes differ, the file was truncated or
+/// replaced.
 const OVERLAP: usize = 1024;
 
 /// A view of one job's files, whether the job is running or has finished.
@@ -50,7 +51,7 @@ struct ReadCursor {
     position: u64,
     /// The last bytes before `position`.
     tail: Vec<u8>,
-    /// A copy of the stored output.
+    /// A local copy of the file, downloaded from the master once the job has finished.
     stored: Option<File>,
 }
 

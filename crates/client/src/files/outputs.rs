@@ -32,8 +32,8 @@ use crate::user_files::{Destination, UserFiles};
 enum OutputStorage {
     InResult(LocalObjects),
     InStore,
-    /// Plain files on the master, with their names, and the files already unpacked from archives. The former are not
-    /// content-addressed.
+    /// Plain files on the master, which are fetched by name instead of by hash. The fields are their folder, their
+    /// names, and the files already unpacked from archives.
     Plain(Box<RemoteFolder>, HashMap<Object, String>, LocalObjects),
 }
 

@@ -44,8 +44,8 @@ pub struct SavedOutputs {
     /// The canonical paths of the command's output directories.
     output_dirs: Arc<[PathBuf]>,
     pub(super) is_update: bool,
-    /// The digest of the command, if it uses `--output .`. Unless it is an update, its jobs then see earlier outputs,
-    /// as they would in a local loop.
+    /// The digest of the command, if it uses `--output .`. The jobs of such a command, unless it is an update, see
+    /// earlier outputs, as they would in a local loop.
     pub merging_command: Option<u64>,
     /// The command's start time, in Unix nanoseconds.
     started_at: i64,
@@ -156,7 +156,7 @@ impl SavedOutputs {
     }
 
     /// Whether the batch saved this content at this canonical path. A command that adds to a batch may be a later
-    /// pipeline step, so only its own output directories count.
+    /// pipeline step, which reads the earlier steps' outputs, so only files in its own output directories count.
     pub(super) fn is_batch_output(&self, path: &Path, content: Option<Object>) -> bool {
         self.batch.is_some()
             && self.entry(path).is_some_and(|entry| {
@@ -296,7 +296,7 @@ impl SavedOutputs {
     }
 
     /// Moves a complete file into place, as `> PATH` would. `written` is when the job wrote it, in Unix nanoseconds. An
-    /// unknown existing file counts as edited if it is newer.
+    /// existing file that is not in the journal counts as edited by the user if it is newer than that.
     pub(super) fn install(&self, partial: PartialFile, written: Option<i64>) -> io::Result<()> {
         if partial.destination().is_stream() {
             return Ok(());

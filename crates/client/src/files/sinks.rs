@@ -24,7 +24,8 @@ pub fn replace(
     replace_as_of(None, path, source, saved, write)
 }
 
-/// Like [`replace`], for content that was `written` at this time: see [`SavedOutputs::install`].
+/// Like [`replace`], with the time at which the job wrote the content, in Unix nanoseconds. [`SavedOutputs::install`]
+/// uses `written` to decide whether the user has edited the existing file.
 pub(super) fn replace_as_of(
     written: Option<i64>,
     path: &Path,

@@ -32,7 +32,8 @@ const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 /// The delay before retrying a master whose storage was full.
 const DISK_FULL_DELAY: Duration = Duration::from_secs(1);
 
-/// Inputs of this many bytes are sent without asking whether they are missing. That saves a round trip.
+/// Inputs of up to this many bytes are sent without first asking whether the master lacks them. That saves a round
+/// trip.
 const EAGER_UPLOAD_BYTES: u64 = 16 << 10;
 
 /// The length of the name of a set that many jobs share. Together with [`JOB_SET_SUFFIX_LEN`] and a user name, it fills
@@ -137,7 +138,7 @@ impl SharedInputs {
         let holder = remote(master, format!("/files/{set}"));
         let mut legacy_takes_dirs = None;
         if !uploader.put(vec![(set.clone(), vec![root])], Some(&set), &[&shared])? {
-            // Version 0.1 does not support holds. Any other refusal recurs in the upload.
+            // Ignore a refusal: version 0.1 does not support holds, and the upload below would report any other cause.
             let _: io::Result<()> = holder.hold(true);
             legacy_takes_dirs = Some(uploader.put_plain(&set, &shared.scan.tree, &[&shared])?);
         }

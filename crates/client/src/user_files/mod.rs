@@ -400,7 +400,8 @@ impl UserFiles {
         for trash in last.into_iter().chain(others) {
             match recorder.path_in_trash(&trash, path, retention).map(|kept| attempt(&mut recorder, kept)) {
                 Ok(Ok(kept)) => {
-                    // Evict early, because a master on the same disk stops long before a write would fail here.
+                    // Evict old outputs before the disk is full, because a master on the same disk stops long before a
+                    // write would fail here.
                     if recorder.trashed_bytes % EVICT_AFTER_BYTES + before.size >= EVICT_AFTER_BYTES {
                         trash::evict(&trash, false);
                     }

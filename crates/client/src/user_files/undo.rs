@@ -161,7 +161,8 @@ fn changes_to_revert(log: &UndoLog, job: Option<&str>) -> io::Result<Vec<FileCha
             _ => {}
         }
     }
-    // Filter only if the log has other jobs too, because a single job's directories are created before it has an id.
+    // Filter by job only if the log has other jobs too. A single job's directories are created before the job has an
+    // id, so the filter would drop those changes.
     if job.is_some() && changes.iter().any(|change| change.job.is_some() && change.job.as_deref() != job) {
         changes.retain(|change| change.job.as_deref() == job);
     }
@@ -218,7 +219,7 @@ impl VersionSources {
         if let Some(own) = change.kept.as_deref().filter(has_old_version) {
             return Some(own.to_owned());
         }
-        // A directory cannot be substituted, because another one would have different files.
+        // For a directory, no other source will do, because another directory would have different files.
         change.old.content()?;
         let others = self.kept.get_mut(&change.old.without_mode())?;
         while others.pop_if(|candidate| !has_old_version(&candidate.as_path())).is_some() {}

@@ -1,7 +1,7 @@
 //! A worker's single copy of a dataset file. Jobs get hard links to it.
 //!
-//! Permissions stop neither root nor `chmod`, so the file is also checked for changes. A changed copy is permanently
-//! invalid.
+//! Read-only permissions do not stop a job that runs as root or calls `chmod`, so the file is also checked for changes.
+//! A changed copy is permanently invalid.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -52,7 +52,8 @@ impl SharedCopy {
         Ok(false)
     }
 
-    /// Writes the file from offset `from` on. A resumed file stays unchecked.
+    /// Writes the file from offset `from` on. After a resumed download, the file stays `Unchecked` until its hash is
+    /// verified.
     pub(super) fn receive(&self, from: u64, bytes: &mut dyn Read) -> io::Result<()> {
         if from > 0 {
             return io::copy(bytes, &mut File::options().append(true).open(&self.path)?).map(drop);
@@ -91,7 +92,8 @@ impl SharedCopy {
             if *now == before && (has_reliable_stamps || !is_writable) {
                 return true;
             }
-            // Only the content distinguishes a new hard link from an edit whose mtime was reset.
+            // A new hard link changes only the ctime, but so does an edit whose mtime was reset. Hash the content to
+            // tell them apart.
             now.ignoring_links() == before.ignoring_links() && self.matches_hash(&|| Ok(())).unwrap_or(false)
         };
         *state = FileStamp::at(&self.path).ok().filter(is_same).map_or(CopyState::Invalidated, CopyState::Verified);

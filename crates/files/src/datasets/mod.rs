@@ -29,8 +29,8 @@ use crate::local::remove_all;
 use crate::store::{BATCH_OBJECTS, ObjectStore};
 use crate::{FileEntry, KeepaliveFn, KeepaliveReader, Object, Tree, TreeNode, TreePath, listing, refused};
 
-/// Recently used datasets stay ready for this long, even above the size limit. Otherwise each job would fetch a large
-/// one again.
+/// Recently used datasets stay ready for this long, even above the size limit. Otherwise each job would fetch a dataset
+/// that exceeds the limit again.
 const READY_TTL: Duration = Duration::from_secs(3600);
 const MAX_READY: usize = 16;
 

@@ -16,8 +16,8 @@ pub(super) const MIN_BYTES: usize = 512;
 const COMPRESSED: u32 = 1 << 31;
 const LEVEL: i32 = 1;
 
-/// Above these rates, in bytes per second, the bottleneck is probably the receiver's CPU or disk. A slow loopback link
-/// indicates a tunnel.
+/// Above these rates, in bytes per second, the bottleneck is probably the receiver's CPU or disk. The rate for loopback
+/// is lower, because a loopback link below it is probably a tunnel to another machine.
 const FAST_NETWORK: f64 = 300e6;
 const FAST_LOOPBACK: f64 = 20e6;
 

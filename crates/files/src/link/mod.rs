@@ -78,7 +78,8 @@ pub fn configure_socket(socket: &SockRef<'_>) -> bool {
     let is_remote = local != peer && peer.is_some_and(|peer| !peer.to_canonical().is_loopback());
     #[cfg(target_os = "linux")]
     if is_remote {
-        // Otherwise the kernel buffers megabytes, which look like throughput and cannot be paused.
+        // Limit the unsent data. Otherwise the kernel buffers megabytes, which inflate the measured throughput and keep
+        // flowing after a transfer is paused.
         let _: io::Result<()> = socket.set_tcp_notsent_lowat(64 << 10);
     }
     is_remote
@@ -230,7 +231,8 @@ impl TransferLink {
             return Ok(());
         }
         self.flush_at = Instant::now() + KEEPALIVE_INTERVAL / 4;
-        // Check the upgrade first: a master that refuses the link stops reading, and its response could be lost.
+        // Read the answer to the HTTP upgrade first: a master that refuses the link stops reading, and its response
+        // could be lost.
         self.await_upgrade()?;
         self.flush_with(bytes)
     }

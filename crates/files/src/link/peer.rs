@@ -1,4 +1,4 @@
-//! The requesting side of a link. An interrupted request resumes on another link.
+//! Sends file transfer requests to a master over links, and resumes an interrupted request on another link.
 //!
 //! A request fails when the master refuses it, when the keepalive callback fails, or after a timeout without progress.
 //! Bytes in either direction count as progress, and so does queueing, here or at the master.
@@ -27,7 +27,8 @@ pub type ForwardedFetchFn<'a> = &'a dyn Fn(&TransferPeer<'_>, &mut dyn ObjectSin
 /// A thread stops claiming objects once it has claimed this many bytes, so that other threads can share the work.
 const CLAIM_BYTES: u64 = 64 << 20;
 
-/// The claim limit with forwarding, where a fetch must last long enough to reveal a slow source.
+/// Replaces `CLAIM_BYTES` when workers forward objects to each other. It is larger, because a fetch must last long
+/// enough to reveal a slow source.
 const FORWARDED_CLAIM_BYTES: u64 = 4 << 30;
 
 /// Receives fetched objects.
@@ -54,7 +55,8 @@ pub struct TransferPeer<'a> {
     pub connect: Option<ConnectFn<'a>>,
     /// The fields that all requests share, such as the transfer token.
     pub template: LinkRequest,
-    /// How long the master may be unreachable. If zero, a request is retried only once the master has responded.
+    /// How long the master may be unreachable. If zero, a request fails at once unless the master has already responded
+    /// to it.
     pub timeout: Duration,
     /// Whether to wait until the master has disk space, instead of failing.
     pub waits_for_space: bool,
@@ -355,7 +357,8 @@ impl<'a> TransferPeer<'a> {
                 let mut read_result = Ok(());
                 for (object, from) in &parts {
                     let bytes = source.read(*object, *from);
-                    // Only a disconnect error aborts the message without sending the rest of the object.
+                    // Turn a keepalive failure into a disconnect error. After any other error, the rest of the object
+                    // would still be sent as padding.
                     let keep_sending = || keepalive().map_err(disconnect_error);
                     read_result = link.send_object(
                         (*object, *from),

@@ -31,7 +31,7 @@ pub(super) fn is_credential(path: &Path, found: &Metadata) -> bool {
     if CREDENTIALS_IN_USE.get().into_iter().flatten().any(is_copy_of) {
         return true;
     }
-    // Reading every small file would defeat the hash cache.
+    // Read only the files that look like credentials. Reading every small file would defeat the hash cache.
     let is_suspect = FileStamp::of(found).mode & 0o077 == 0 || name.contains("token") || name.contains("secret");
     let Some(Ok(text)) = is_suspect.then(|| fs::read_to_string(path)) else { return false };
     let text = text.trim();

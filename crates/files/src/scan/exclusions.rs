@@ -105,7 +105,8 @@ pub(super) struct IgnoreRules<'a> {
     input_path: TreePath,
     /// The ignore files, outermost first, each with the path of its directory.
     files: Vec<(TreePath, Gitignore)>,
-    /// The `.gitignore` files, outermost first. They exclude nothing.
+    /// The `.gitignore` files, outermost first. They exclude nothing, and only serve to warn about ignored files that
+    /// are sent.
     git_files: Vec<(TreePath, Gitignore)>,
 }
 

@@ -22,7 +22,7 @@ const MIN_CACHED_FILES: usize = 500;
 /// Cache files that have not been updated for this long are deleted.
 const CACHE_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// After this time the system has written a change to the disk. Linux usually takes half a minute.
+/// After this time, a change is assumed to have been written back to the disk. Linux usually takes half a minute.
 const WRITEBACK_DELAY: Duration = Duration::from_secs(600);
 
 /// For smaller files, hashing again is cheaper than forcing a writeback.
@@ -118,7 +118,7 @@ impl HashCache {
     }
 }
 
-/// Starts writing back the dirty pages of a file. Waiting for each of thousands of files would take minutes.
+/// Starts writing back the dirty pages of a file, but does not wait: for thousands of files, that would take minutes.
 #[cfg(target_os = "linux")]
 fn start_writeback(file: &File) -> bool {
     rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).is_ok()

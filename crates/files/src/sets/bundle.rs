@@ -1,5 +1,6 @@
-//! The outputs of all dependencies of a job as one file, `AFTER_FILE`. Each dependency has a [`DependencyHeader`] as a
-//! line of JSON, followed by its plain files. An empty line ends the bundle.
+//! Packs the outputs of all dependencies of a job into one plain file, the *bundle* (`AFTER_FILE`), for workers of
+//! earlier releases. Each dependency has a [`DependencyHeader`] as a line of JSON, followed by its plain files. An
+//! empty line ends the bundle.
 
 use std::io::{self, BufRead, Read, Write};
 

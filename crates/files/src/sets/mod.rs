@@ -1,5 +1,5 @@
 //! The file transfer format for curl and earlier releases: a *set* has folders of plain files, which are sent over
-//! HTTP, one connection for each.
+//! HTTP, one connection for each file. A *plain file* is identified by its name instead of its hash.
 //!
 //! A top-level file with an ordinary name is sent as it is, and the file [`EXECUTABLES`] says whether it is executable.
 //! All others are sent in tar archives, which hold only files and directories. Times and symlinks are not preserved.

@@ -1,6 +1,6 @@
 //! Keeps only the newest checkpoints of each job. A job's checkpoints form a *series* of folders, which are ordered by
-//! name, so a late arrival never replaces a newer one. Older folders lose their records, and the next trim of the cache
-//! deletes their files.
+//! name, so a late arrival never replaces a newer one. Older folders are removed from the index, and the next trim of
+//! the cache deletes their files.
 
 use std::io;
 use std::time::UNIX_EPOCH;

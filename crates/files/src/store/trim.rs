@@ -61,7 +61,8 @@ impl ObjectStore {
             if self.disk.free_bytes().saturating_add(stored) < bytes {
                 break;
             }
-            // Each round reads all listings, so evict more results per round.
+            // Each round is expensive because it reads all listings, so evict more results in each round than in the
+            // last.
             match self.evict_results(1 + evicted / 2)? {
                 0 => break,
                 count => evicted += count,

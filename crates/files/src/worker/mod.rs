@@ -333,7 +333,7 @@ impl Checkout {
                     "the input {name:?} collides with another input on the worker, whose file system may ignore the \
                      case of names"
                 )),
-                // Another worker may not have this limit, so the error must not be permanent.
+                // Another worker's file system may accept this name or size, so the error must not be permanent.
                 ErrorKind::InvalidInput | ErrorKind::FileTooLarge => {
                     io::Error::other(format!("the input {name:?}: {error}"))
                 }
@@ -347,8 +347,8 @@ impl Checkout {
         damage
     }
 
-    /// Newly written files are rehashed after the run, because a change might not alter their stamps. If that would be
-    /// slow, this waits instead until the file system's clock has passed all the stamps.
+    /// Avoids rehashing newly written inputs after the run, which is otherwise needed because a quick change might not
+    /// alter their stamps. If rehashing would be slow, waits until the file system's clock has passed all the stamps.
     fn await_stamps(&mut self) -> io::Result<()> {
         let racy = || self.placed.values().filter(|it| it.is_racy);
         if racy().map(|it| it.stamp.size + 4096).sum::<u64>() < 4 * LARGE_BYTES {

@@ -53,7 +53,8 @@ impl SharedFiles {
         Ok(LinkAnswer { route: Some(route), ..LinkAnswer::default() })
     }
 
-    /// Whether a `GET` is a bandwidth trial, which must bypass the admission queue.
+    /// Whether a `GET` is a trial, which tests whether the master is a faster source than the worker's current one. A
+    /// trial must bypass the admission queue.
     pub(crate) fn is_trial(&self, request: &LinkRequest) -> bool {
         request.fetch.is_some_and(|fetch| locked(&self.tracker).is_trial(fetch))
     }

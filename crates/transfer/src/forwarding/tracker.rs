@@ -104,7 +104,8 @@ impl TrackedFetch {
     }
 }
 
-/// Shortens a hash to save memory. After a collision, the source lacks the object and the receiver fetches it elsewhere.
+/// Shortens a hash to save memory. A collision is harmless: the chosen source lacks the object, so the receiver fetches
+/// it elsewhere.
 fn short_hash((object, _): &ObjectPart) -> u64 {
     u64::from_be_bytes(*object.hash.first_chunk().expect("a hash has 32 bytes"))
 }
@@ -234,7 +235,8 @@ impl ForwardTracker {
         (parts_size(&common) >= MIN_BYTES.min(parts_size(parts) / 2)).then_some(id)
     }
 
-    /// How many fetches each worker is serving, not counting demoted ones, which end a chain.
+    /// How many fetches each worker is serving. Demoted fetches are not counted, because they belong at the end of a
+    /// chain.
     fn followers(&self, now: Time) -> SortedMap<SocketAddr, usize> {
         let mut counts = SortedMap::new();
         let active = self.fetches.values().filter(|fetch| fetch.is_active(now) && self.may_serve(fetch, now));
@@ -382,7 +384,8 @@ impl ForwardTracker {
         }
     }
 
-    /// Moves a demoted fetch to the end of the chain if it shares a link with the chain. Returns whether it was moved.
+    /// Moves a demoted fetch to the end of the chain if it competes with the chain for the same source. Returns whether
+    /// it was moved.
     fn move_to_end(&mut self, id: u64, received: u64, now: Time) -> bool {
         let fetch = &self.fetches[&id];
         if self.may_serve(fetch, now) || self.isolated.contains_key(&fetch.forwarder.address) {

@@ -223,7 +223,7 @@ impl CheckpointUploader {
             }
             CheckpointValidity::Suspect => self.snapshot(&last?, Some(WORKER_NONCE.clone()), true),
             CheckpointValidity::Invalid if self.count == 0 => Ok(None),
-            // An empty snapshot retracts the ones that were sent.
+            // Send an empty snapshot, so that the next attempt does not resume from the ones that were already sent.
             CheckpointValidity::Invalid => {
                 self.copy(&CheckpointSnapshot::default(), CheckpointNotes::default(), true).map(Some)
             }
@@ -296,7 +296,8 @@ impl CheckpointUploader {
                 && let Some(root) = self.run_files.first_checkpoint.get()
             {
                 let first = Folder { roots: vec![*root], ..Folder::default() };
-                // If the original checkpoint's files have left the cache, the next attempt starts from scratch.
+                // Go back to the checkpoint from which this attempt started. If its files have left the cache, the next
+                // attempt starts from scratch.
                 if peer.put(vec![first], &[], &mut self.run_files.shared.store.reader(), &|_| {}).is_ok() {
                     return Ok(());
                 }

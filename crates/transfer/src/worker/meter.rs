@@ -1,5 +1,6 @@
-//! Counts the bytes that a run fetches or delivers. The event loop polls the meter regularly, and reports transfers
-//! that it sees twice. These reports keep the master from giving up on the attempt.
+//! Counts the bytes that a run fetches or delivers, so that the master does not give up on an attempt that is still
+//! transferring files. The event loop polls the meter regularly, and reports a transfer that is in progress at two
+//! polls.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -70,7 +70,8 @@ struct RunFiles {
     master: Address,
     tls: Option<Certificates>,
     pool: Arc<LinkPool>,
-    /// The store scope, which keeps a job from getting a file of another master or borrower by naming its hash.
+    /// The run's scope in the store. It keeps a job from getting a file of another master or borrower by naming its
+    /// hash.
     scope: AccessScope,
     /// The inputs that are datasets.
     datasets: Vec<TreePath>,

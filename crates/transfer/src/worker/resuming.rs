@@ -23,7 +23,8 @@ pub(super) static WORKER_NONCE: LazyLock<String> = LazyLock::new(mutirao_auth::n
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
 pub(super) struct CheckpointNotes {
     pub(super) unkept: UnsavedOutput,
-    /// The worker that made the checkpoint, if the checkpoint may be broken. Any other worker starts from scratch.
+    /// Set if the checkpoint may be broken: the worker that made it. Only that worker resumes from it, and any other
+    /// starts from scratch.
     pub(super) only_for: Option<String>,
 }
 

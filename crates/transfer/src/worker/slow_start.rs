@@ -1,6 +1,6 @@
 //! Handles runs whose inputs or setup are slow. The worker reports such a run to the job's master, which may then give
-//! the job to another worker. The worker must therefore ask before it starts the run. A run with quick inputs costs no
-//! message.
+//! the job to another worker. The worker must therefore ask before it starts the run. A run whose inputs arrive quickly
+//! is not reported, and starts without asking.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
@@ -63,7 +63,8 @@ impl RunFiles {
     /// Defers the start confirmation until after the setup, so that the job can still be reassigned during it. Returns
     /// false if this job must stay on this worker.
     pub(super) fn confirm_after_setup(self: &Arc<RunFiles>, spec: &CommandSpec, workspace: &Workspace) -> bool {
-        // In the job's own lab, a setup that the user has written is not interrupted.
+        // In the job's own lab, only installing a conda or Python environment may be interrupted, not a setup that the
+        // user has written.
         let installs = spec.conda.is_some() || spec.resident.is_some();
         if !self.instructions.preparing || !(self.is_guest() || installs) {
             return false;

@@ -191,7 +191,7 @@ impl Certificates {
         loaded.map_err(|error| error.with_option_syntax("--mqtt-", " "))
     }
 
-    /// The validity periods of the certificate and the CA, with empty holders.
+    /// The validity periods of the certificate and the CA, without the name of their holder.
     #[doc(hidden)]
     pub fn lifetimes(&self) -> Vec<CredentialLifetime> {
         self.configs().lifetimes.to_vec()

@@ -1,4 +1,4 @@
-//! Serves TLS to clients that send, close, and never read.
+//! Serves TLS to clients that send their data and close the connection without reading anything.
 
 use std::io::{self, Read, Write};
 

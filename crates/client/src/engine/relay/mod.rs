@@ -1,6 +1,6 @@
 //! Relays another program's job requests to the masters, and returns one answer for each. The Python package uses this
-//! through the bridge; `docs/protocol/setup.md` describes the lines. They are forwarded unchanged, because decoding
-//! them would cost more than a small call does.
+//! through the bridge; `docs/protocol/setup.md` describes the lines. The lines are forwarded unchanged, because
+//! decoding them would cost more than a small call does.
 //!
 //! ```text
 //!   JobRelay::add ──> a master's requests ──> its thread, which reads and reconnects (sessions) ──> output
@@ -110,7 +110,8 @@ impl JobRelay {
         locked(&self.shared.sessions).send();
     }
 
-    /// Lets the currently awaited jobs keep running after [`JobRelay::shut_down`]. Their requests get no answer.
+    /// Lets the jobs that the program is waiting for keep running after [`JobRelay::shut_down`]. Their requests get no
+    /// answer.
     pub fn detach_jobs(&self) {
         locked(&self.shared.sessions).all.iter_mut().for_each(|session| session.requests.stop_awaiting());
     }

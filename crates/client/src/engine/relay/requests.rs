@@ -84,8 +84,8 @@ impl RelayHead {
         self.task == "SUBMIT" && self.wait_ms.is_some()
     }
 
-    /// Whether the request submits a job that is for this master's local workers, has dependencies, or will be queried
-    /// later.
+    /// Whether the request submits a job that must stay on the current master: one that is only for its local workers,
+    /// has dependencies, or will be queried later.
     pub(super) fn needs_same_master(&self) -> bool {
         self.task == "SUBMIT"
             && (self.local == Some(true) || self.wait_ms.is_none() || self.after.or(self.after_any).is_some())
@@ -114,8 +114,8 @@ pub(super) struct RelayedRequests {
     deferred: VecDeque<(Instant, String)>,
     unprobed_bytes: usize,
     open_probes: usize,
-    /// The time since which the master has refused jobs without finishing any, and the reason until it is reported to
-    /// the program.
+    /// When the master started refusing jobs without finishing any, and its reason. The reason becomes `None` once it
+    /// has been reported to the program.
     refusal: Option<(Instant, Option<String>)>,
 }
 

@@ -117,8 +117,8 @@ impl SharedRelay {
                 // masters busy.
                 thread::sleep((4 * began.elapsed()).clamp(RETRY_INTERVAL, LIVENESS_INTERVAL));
             }
-            // Move requests back, because a recovered master reclaims its jobs, and only the master that runs a job has
-            // its output.
+            // Move requests back from the other sessions, because a recovered master reclaims its jobs, and only the
+            // master that runs a job has its output.
             let count = locked(&self.sessions).all.len();
             (0..count).filter(|other| *other != index).for_each(|other| self.reroute_requests(other, template));
             let mut sessions = locked(&self.sessions);
@@ -149,7 +149,8 @@ impl SharedRelay {
         }
     }
 
-    /// Moves new jobs and their files to another master. It must have workers, or the jobs could wait for ever.
+    /// Moves new jobs and their files to another master. That master must have workers, or the jobs could wait for
+    /// ever.
     fn fail_over(self: &Arc<SharedRelay>, index: usize, template: &Connection) {
         let may_move = |sessions: &RelaySessions| sessions.primary == index && !sessions.is_pinned;
         if !may_move(&locked(&self.sessions)) {

@@ -95,7 +95,8 @@ impl EditJob {
 impl EditLog {
     /// Loads the log of the command with this digest in the current directory.
     pub(super) fn of(command: u64) -> EditLog {
-        // Do not warn about a missing state directory, because the submission record has already done so.
+        // Do not warn about a missing state directory, because the user was already warned when the submission record
+        // could not be opened.
         let without_state = EditLog { has_failed: true, ..EditLog::default() };
         directory().map_or(without_state, |dir| EditLog::read(dir.join(format!("{command:016x}"))))
     }

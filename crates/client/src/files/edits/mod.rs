@@ -278,7 +278,8 @@ impl EditTrackerState {
         if !is_unfinished && !updates_its_batch {
             return false;
         }
-        // An update does its own comparison, and a job that is run daily must run again the next day.
+        // A recent job's result is reused, with two exceptions: an update does its own comparison, and a job that is
+        // run daily must run again the next day.
         let is_recent = !is_update && wall_clock().as_secs() < time + RESUME_WINDOW.as_secs();
         let own = self.history.compare(&earlier.own_inputs, &new.own_inputs);
         let in_place = Vec::from_iter(edits.iter().filter(|edit| edit.is_in_place));
@@ -298,7 +299,8 @@ impl EditTrackerState {
         }
         let paths = in_place.iter().map(|edit| edit.path.0.clone());
         if !both.all(|(edit, found)| self.history.results[&*edit.path].iter().any(|result| result.matches(*found))) {
-            // A file was changed after the edit. Unless the run was recent, it counts as a new input.
+            // A file was changed after the job had edited it. If the job ran recently, it is still skipped, and the
+            // user is told. Otherwise the file counts as a new input.
             if is_recent {
                 self.maybe_outdated.extend(paths);
             }
@@ -307,15 +309,16 @@ impl EditTrackerState {
         let mut changes = [&own].into_iter().chain(self.history.changes.get(&earlier.run));
         let edits_its_value = in_place.iter().any(|edit| new.targets.iter().any(|it| edit.path.starts_with(&it.0)));
         if is_unfinished {
-            // A job that did not edit its own input may only have overwritten an old result, which a corrected program
-            // would change.
+            // A job that did not edit its own input may just have overwritten an old result. If its program has changed
+            // since, that result may be outdated.
             let has_new_program = changes.any(|it| new.named.iter().any(|path| it.modified.contains(path)));
             if has_new_program && !edits_its_value {
                 self.maybe_outdated.extend(paths);
             }
             return true;
         }
-        // A new file beside the edited ones is most likely the input of a new job.
+        // If each job edits its own input, a new shared file does not count as a change, because it is most likely the
+        // input of a new job.
         let is_changed = has_dependencies
             || !own.added.is_empty()
             || changes.any(|it| !it.modified.is_empty() || (!it.added.is_empty() && !edits_its_value));

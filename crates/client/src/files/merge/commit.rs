@@ -30,8 +30,8 @@ pub(super) struct MergeCommit<'a> {
 }
 
 impl MergeCommit<'_> {
-    /// Applies the plan, and returns the paths that the job edited in place, where a rerun would start from its own
-    /// result. `before_changes` is called after all checks, just before the first change.
+    /// Applies the plan, and returns the paths that the job edited in place, which a rerun of the job would edit a
+    /// second time. `before_changes` is called after all checks, just before the first change.
     pub(super) fn run(&self, outputs: &JobOutputs, before_changes: impl FnOnce()) -> Result<Vec<PathBuf>, MergeAbort> {
         let mut downloads = self.download(outputs).map_err(MergeAbort::Failed)?;
         let removals = self.plan.removals.iter().map(|it| (&it.path, it.stamp));
@@ -104,7 +104,7 @@ impl MergeCommit<'_> {
             return false;
         }
         let FileVersion::File(old, _) = write.base else {
-            // An update does not send its outputs, so a job never appends to them.
+            // In an update, jobs do not receive earlier outputs, so they cannot have appended to them.
             return !is_update && self.named.is_appended(&write.name);
         };
         let has_grown = || download.and_then(PartialFile::hidden).is_some_and(|hidden| starts_with(hidden, old));

@@ -26,7 +26,7 @@ use crate::user_files::FileVersion;
 /// One line of the merge log. Paths are escaped as in a listing.
 #[derive(Deserialize, Serialize)]
 enum MergeLogLine {
-    /// A command started or resumed the run. It merges all jobs, including those that were merged before.
+    /// A command started or resumed the run. That command merges all jobs, including those that were merged before.
     Started,
     Sent {
         fingerprint: u64,

@@ -115,7 +115,7 @@ impl OutputMerge {
         let JobToMerge { id, is_ok, outputs, .. } = *job;
         if !is_ok {
             locked(&self.log).record_end(id.as_str(), false);
-            // Any file of an earlier update may be this job's last good output.
+            // Remove no outputs of earlier updates, because any of them may be this failed job's last good output.
             saved.protect(Path::new("."));
         }
         let mut tree = match outputs.tree() {

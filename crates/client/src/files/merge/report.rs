@@ -1,5 +1,5 @@
-//! Collects the ways in which a merge differs from running the commands in a local loop, and describes them to the
-//! user.
+//! Tells the user how the merged result differs from that of a *local loop*: a shell loop that would run the same
+//! commands one after another in the current directory.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
