@@ -59,7 +59,9 @@ pub fn retry(
     };
     let mut retry = RetryRequest { job: job.clone(), options: options.clone(), files: None, tree: false };
     let upload = || {
-        let record = before.as_ref().ok_or_else(|| io::Error::other("the master did not report the job's inputs"))?;
+        let record = before.as_ref().ok_or_else(|| {
+            io::Error::other("the master did not report the job's inputs, so they cannot be replaced")
+        })?;
         amend(master, inputs, exclusions, [(record, &mut retry)].into_iter())
     };
     let _hold = (!inputs.is_empty()).then(upload).transpose().map_err(AskError::Files)?;

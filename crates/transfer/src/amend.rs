@@ -42,7 +42,7 @@ impl Transfers<'_> {
     pub(crate) fn grant_amendment(&self, rights: &Rights, request: &LinkRequest) -> io::Result<AmendGrant> {
         let both = request.job_id.as_deref().and_then(JobId::new).zip(request.amendment.clone());
         let (job, InputAmendment { from, paths, for_replacement }) =
-            both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT"))?;
+            both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT in a request to change a job's inputs"))?;
         let newer = self.stored_set(rights, request, &from, false)?;
         let view = self.host.view();
         let named = JobRef::Id(job.clone());

@@ -41,7 +41,12 @@ impl BackupSource {
         };
         let snapshot = match BackupSnapshot::take(dir, self.address, self.has_jobs, wall_clock()) {
             Ok(snapshot) => snapshot.without(cached()),
-            Err(error) => return Ok(Some(Response::refusal(507, format!("the state cannot be read: {error}")))),
+            Err(error) => {
+                return Ok(Some(Response::refusal(
+                    507,
+                    format!("the master's state cannot be read for the backup: {error}"),
+                )));
+            }
         };
         let mut to = BufWriter::new(to);
         to.write_all(HEAD)?;

@@ -148,7 +148,10 @@ impl Transfers<'_> {
         if rights.user().is_none() {
             rights.require(Permission::Read).map_err(to_io_error)?;
         }
-        let job = request.job_id.as_deref().ok_or_else(|| refused("expected PASS or JOB_ID"))?;
+        let job = request
+            .job_id
+            .as_deref()
+            .ok_or_else(|| refused("expected PASS or JOB_ID in a file transfer request, to identify the job"))?;
         let view = self.host.view();
         let resumable = JobId::new(job).filter(|job| self.status_with_checkpoint(job).is_some());
         let (set, folder) = match (mutirao_http::outputs_of(view, rights, job, self.now), &resumable) {
@@ -256,7 +259,9 @@ impl Transfers<'_> {
             return Err(ended());
         }
         if request.action == LinkAction::Put {
-            let [Folder { roots, .. }] = &request.folders[..] else { return Err(refused("expected one of FOLDERS")) };
+            let [Folder { roots, .. }] = &request.folders[..] else {
+                return Err(refused("expected exactly one item in FOLDERS in an upload of a job's outputs"));
+            };
             let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
             let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
             return Ok(TransferGrant::Write(WriteGrant {

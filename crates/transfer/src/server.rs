@@ -297,7 +297,8 @@ fn bundle<'a>(
     let attempt = attempt_of(folder).ok_or(ErrorKind::NotFound)?;
     if dependencies.iter().any(|it| it.may_fail) {
         return Err(mutirao_files::refused(
-            "a worker or lender of an earlier release cannot run a job with --after-any",
+            "a worker or lender of an earlier release cannot run a job with --after-any; upgrade the worker and its \
+             master",
         ));
     }
     // A worker that asks for a bundle does not apply `TAKE`, so the master does.

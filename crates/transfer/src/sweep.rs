@@ -145,7 +145,7 @@ impl Transfers<'_> {
         let divisor = if self.host.view().any_worker_disk_full(self.now) { 1 } else { HEADROOM_DIVISOR };
         let trim = move || {
             if is_master && let Err(error) = shared.find_lost() {
-                log::warn!(target: crate::LOG, "cannot check the outputs of jobs: {error}");
+                log::warn!(target: crate::LOG, "cannot check whether job outputs are still stored: {error}");
             }
             let begun = Instant::now();
             shared.forget_older_than(TRIM_AFTER_RELEASE / 2);

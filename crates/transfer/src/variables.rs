@@ -17,7 +17,10 @@ use crate::{SharedFiles, Transfers};
 
 impl Transfers<'_> {
     pub(crate) fn grant_store_variables(&self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
-        let (set, _) = request.variables.as_ref().ok_or_else(|| refused("expected PASS or VARIABLES"))?;
+        let (set, _) = request
+            .variables
+            .as_ref()
+            .ok_or_else(|| refused("expected PASS or VARIABLES in a request for the --inherit-env variables"))?;
         self.stored_set(rights, request, set, false).map(TransferGrant::StoreVariables)
     }
 
@@ -47,7 +50,7 @@ impl SharedFiles {
         if text.len() > MAX_VARIABLES_BYTES {
             return Err(io::Error::new(
                 ErrorKind::FileTooLarge,
-                "the --inherit-env variables take more than 3 MiB in Base64",
+                "the --inherit-env variables take more than 3 MiB in Base64; unset the largest ones",
             ));
         }
         if self.sets.read(set, VARIABLES_FILE, VARIABLES_FILE).is_err() {

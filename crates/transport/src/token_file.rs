@@ -118,7 +118,7 @@ impl TokenFile {
         } else if token.expose().rsplit('.').next().is_none_or(|signature| signature.len() != SIGNATURE_BYTES) {
             Err("the token is incomplete".into())
         } else if AnyClaims::inspect(&state.newest).is_ok_and(|last| purpose(&last) != purpose(&claims)) {
-            Err(format!("the token is for {}", purpose(&claims)).into())
+            Err(format!("the token is for {}, unlike the one in use", purpose(&claims)).into())
         } else if claims.expires() <= wall_clock().as_secs() {
             Err(format!("the token expired at {date}").into())
         } else {

@@ -210,7 +210,8 @@ impl BatchSummary {
         gaps.elsewhere = self.unavailable_parts(self.answers.iter().flat_map(|answer| &answer.batches));
         let older = self.holders().find(|answer| !answer.supports_batch).map(|MasterBatches { address, .. }| {
             format!(
-                "batch `{name}` has jobs at {address}, whose earlier release cannot remove them; upgrade that master"
+                "batch `{name}` has jobs at {address}, which runs an earlier release that cannot remove them; \
+                 upgrade that master"
             )
         });
         let why = older.or_else(|| gaps.describe(name.as_str()).pop());

@@ -93,8 +93,9 @@ impl CheckpointWarnings {
         let streams = Vec::from_iter(streams.into_iter().flatten()).join(" and ");
         if !streams.is_empty() {
             warn(format!(
-                "resumed from its checkpoint without what an earlier attempt had printed, so its {streams} may be \
-                 incomplete. To keep that, append it to a file, and name the file with another --checkpoint"
+                "resumed from its checkpoint, but the text that an earlier attempt had printed was not saved, so \
+                 its {streams} may be incomplete. To keep printed text, append it to a file, and name the file with \
+                 another --checkpoint"
             ));
         }
         if !self.reported_missing_path

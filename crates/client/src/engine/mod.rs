@@ -114,7 +114,7 @@ impl fmt::Display for EngineEvent<'_> {
             ),
             EngineEvent::UnsentFiles(paths) => write!(
                 f,
-                "note: named in the command, but neither sent nor checked for changes without \
+                "note: these files are named in the command, but neither sent nor checked for changes without \
                  --input or --dataset: {}",
                 mutirao_wire::text::printable(&paths.join(", "))
             ),
@@ -126,7 +126,11 @@ impl fmt::Display for EngineEvent<'_> {
                 write!(f, "warning: the batch may appear complete before all its jobs are submitted: {why}")
             }
             EngineEvent::CloseFailed(why) => {
-                write!(f, "warning: the batch counts as incomplete until `{PROGRAM} batch close`: {why}")
+                write!(
+                    f,
+                    "warning: the batch counts as incomplete until you run `{PROGRAM} batch close`, because it \
+                     could not be closed: {why}"
+                )
             }
             EngineEvent::KeyUnchecked(master) => {
                 write!(f, "note: {master} does not answer, so it is not known whether it has a job with this key")

@@ -24,7 +24,10 @@ pub fn amend<'a>(
     jobs: impl Iterator<Item = (&'a JobRecord, &'a mut RetryRequest)>,
 ) -> io::Result<FileSetHold> {
     if has_only_plain_files(master) {
-        return Err(io::Error::other(format!("{} runs an older version, which cannot change a job", master.address())));
+        return Err(io::Error::other(format!(
+            "{} runs an older version, which cannot change the inputs of a job; upgrade that master",
+            master.address()
+        )));
     }
     let inputs = InputFiles::find(paths, InputNaming::AsTyped, exclusions)?;
     let paths = names_in(&inputs, paths)?;

@@ -119,7 +119,9 @@ impl SaveJournal {
         if let Err(error) = self.append(path, &change)
             && !self.has_failed
         {
-            super::note(&format!("cannot record what is saved, so --update will not remove outdated outputs: {error}"));
+            super::note(&format!(
+                "cannot record which outputs were saved, so --update will not remove outdated outputs: {error}"
+            ));
             self.has_failed = true;
             self.state();
         }

@@ -312,7 +312,9 @@ impl JobOutputs {
                 let placed = match node {
                     _ if is_in_users_repository(dir, &name, saved) => match name.to_path() {
                         Ok(path) if *node == TreeNode::Directory || is_cache(&path) => Ok(()),
-                        _ => Err(io::Error::other(format!("{name:?} would change your Git repository"))),
+                        _ => Err(io::Error::other(format!(
+                            "{name:?} would change your Git repository, because it is inside .git"
+                        ))),
                     },
                     _ if may_clash && has_case_clash(dir, &name) => Err(io::Error::other(format!(
                         "{name:?} differs from another name only in case, which this file system ignores"

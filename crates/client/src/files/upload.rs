@@ -239,7 +239,9 @@ impl SharedInputs {
         let all = Vec::from_iter(unsent.iter().map(|(_, own)| own).chain([&self.shared]));
         match folders.is_empty() || self.uploader.put(folders, None, &all)? {
             true => Ok(()),
-            false => Err(io::Error::other("the master was replaced by one of an earlier release")),
+            false => Err(io::Error::other(
+                "the master was replaced by one of an earlier release during the upload; run the command again",
+            )),
         }
     }
 }

@@ -104,7 +104,9 @@ impl ReadyDataset {
     /// The path of the dataset's view in `dir`. Fails if the path would lead through a symlink.
     fn view_path_in(&self, dir: &Path) -> io::Result<PathBuf> {
         if !dir.symlink_metadata()?.is_dir() {
-            return Err(refused("the command replaced its working directory"));
+            return Err(refused(
+                "the command replaced its working directory with a link or a file, so its dataset cannot be reached",
+            ));
         }
         let name = &self.spec.name;
         Ok(prepare_path(dir, &name.parent(), true)?.join(name.last().to_path()?))

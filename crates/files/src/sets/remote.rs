@@ -241,9 +241,9 @@ impl RemoteFolder {
             let mut link = self.request("GET", "", "")?;
             match ResponseInfo::read(&mut link)? {
                 Ok(ResponseInfo { status: 200, length: None, .. }) => Ok(link),
-                Ok(ResponseInfo { status: 404, .. }) => {
-                    Err(RemoteFailure::Permanent(io::Error::other("the master runs an older version")))
-                }
+                Ok(ResponseInfo { status: 404, .. }) => Err(RemoteFailure::Permanent(io::Error::other(
+                    "the master runs an older version, which does not support this request; upgrade that master",
+                ))),
                 Ok(ResponseInfo { status, length: Some(Length::Fixed(length)), .. }) => {
                     Err(read_error_response(&mut link, status, length))
                 }

@@ -91,7 +91,8 @@ impl Transfers<'_> {
             |transfers, result| {
                 transfers.files.saving -= 1;
                 if let Err(error) = result {
-                    log::warn!(target: crate::LOG, "cannot save the last checkpoint of a job: {error}");
+                    log::warn!(target: crate::LOG, "cannot save the last checkpoint of a job at its master; if the job \
+                        runs again, it repeats the work since its previous checkpoint: {error}");
                 }
             },
         );
@@ -203,7 +204,8 @@ impl CheckpointUploader {
                 Ok(()) => unsent = None,
                 Err(_) if is_closed(&ended) => {}
                 Err(error) => {
-                    log::warn!(target: crate::LOG, "cannot save a checkpoint of a job: {error}");
+                    log::warn!(target: crate::LOG, "cannot save a checkpoint of a job at its master; the job keeps \
+                        running, and the worker will try again: {error}");
                     self.run_files.report_saving(&self.run_files.pool, true, Some(error.to_string()));
                 }
             }

@@ -160,10 +160,16 @@ pub(super) fn prepare(
             Ok((inputs, checkout))
         })?,
         None if run_files.instructions.checkpoint.is_some() => {
-            return Err(io::Error::other("the job's checkpoint cannot be transferred to this worker"));
+            return Err(io::Error::other(
+                "the job's checkpoint cannot be transferred to this worker, probably because a master runs an \
+                 earlier release",
+            ));
         }
         None if !run_files.datasets.is_empty() => {
-            return Err(io::Error::other("the job's datasets cannot be transferred to this worker"));
+            return Err(io::Error::other(
+                "the job's datasets cannot be transferred to this worker, probably because a master runs an \
+                 earlier release",
+            ));
         }
         None => fetch_legacy_inputs(run_files, root, outputs)?,
     };

@@ -336,7 +336,11 @@ impl Transfers<'_> {
         entry.checkout = checkout;
         let id = run.run;
         if entry.stop_sender.is_none() || !self.host.run_in(run, Arc::clone(&entry.workspace)) {
-            return self.end_with_files(id, Failure::broken("this worker cannot run jobs with files").into());
+            return self.end_with_files(
+                id,
+                Failure::broken("this worker does not support --input or --output; run the job on another worker")
+                    .into(),
+            );
         }
         let has_next = entry.run_files.instructions.next && entry.checkout.is_some();
         if has_next && entry.run_files.instructions.pass.is_some() && self.files.prefetching < MAX_PREFETCHING {

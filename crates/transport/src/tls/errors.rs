@@ -76,7 +76,7 @@ pub(super) fn cause(error: &Error) -> Option<&webpki::Error> {
 /// Explains a failure between nodes and their clients.
 pub(super) fn explain_for_node(error: &Error) -> String {
     let advice = match error {
-        Error::InvalidMessage(_) => "; a node needs --tls-cert and --tls-key for that".to_owned(),
+        Error::InvalidMessage(_) => "; a node needs --tls-cert and --tls-key to speak TLS".to_owned(),
         Error::NoCertificatesPresented => {
             "; --tls-client-auth optional admits clients without a certificate".to_owned()
         }

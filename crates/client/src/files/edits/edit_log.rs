@@ -150,7 +150,7 @@ impl EditLog {
             Ok(file) => self.file = Some(file),
             Err(error) if !std::mem::replace(&mut self.has_failed, true) => {
                 note(&format!(
-                    "cannot record which files are edited, so repeating this command edits them again: {error}"
+                    "cannot record which files are edited, so repeating this command would edit them again: {error}"
                 ));
             }
             Err(_) => {}

@@ -224,7 +224,9 @@ impl MergeLog {
 }
 
 pub(super) fn warn_unrecorded(error: &io::Error) {
-    crate::files::note(&format!("cannot record what is merged, so this run cannot be continued or retried: {error}"));
+    crate::files::note(&format!(
+        "cannot record which changes were merged into your files, so this run cannot be continued or retried: {error}"
+    ));
 }
 
 fn directory() -> io::Result<PathBuf> {

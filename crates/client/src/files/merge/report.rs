@@ -50,8 +50,8 @@ impl MergeDifference {
             MergeDifference::EarlierResult => format!("the jobs replaced {names}, which another run had saved; {undo}"),
             MergeDifference::FromFailedJob => format!("the changes of failed jobs to {names} were not merged; {fetch}"),
             MergeDifference::InEnvironment => format!(
-                "changes to {names} were not merged, because an environment works only where it was installed. To \
-                 stop sending it, list it in .mutiraoignore"
+                "changes to {names} were not merged, because a software environment works only where it was \
+                 installed. To stop sending it, list it in .mutiraoignore"
             ),
             MergeDifference::GitIndex => {
                 format!("{names} is never merged, so what the jobs have staged with Git is not staged here")
@@ -59,9 +59,12 @@ impl MergeDifference {
             MergeDifference::DirectoryMode => {
                 format!("the jobs set the permissions of the directories {names}; those permissions are not merged")
             }
-            MergeDifference::HardLink => format!("the other hard links to {names} keep the old contents"),
+            MergeDifference::HardLink => {
+                format!("jobs changed {names}, but the other hard links to those files keep the old contents")
+            }
             MergeDifference::DeletionsUnknown => format!(
-                "any files that the jobs {names} deleted or renamed are still here: their worker is too old to report them"
+                "the jobs {names} ran on a worker whose version is too old to report deletions, so any files that \
+                 they deleted or renamed are still in your directory; upgrade that worker"
             ),
             MergeDifference::MaybeCumulative => format!(
                 "several jobs wrote the same contents to {names}. If each job appends or increments a counter, \
@@ -75,7 +78,9 @@ impl MergeDifference {
             MergeDifference::Protected => {
                 format!("jobs changed {names}, which you cannot write to; run `chmod u+w` to allow that")
             }
-            MergeDifference::Blocked => format!("a link, a directory or another file is in the way of {names}"),
+            MergeDifference::Blocked => {
+                format!("a link, a directory or another file is in the way of {names}; move it away")
+            }
             MergeDifference::NotSent => format!(
                 "jobs wrote or deleted {names}, but your files with those names were not inputs. Move yours \
                  away, or send \
