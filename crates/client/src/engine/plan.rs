@@ -72,8 +72,8 @@ pub struct BatchPlan {
     pub inherited: Option<InheritedEnv>,
     /// The progress of the interrupted run. It is persisted only after a `resume` method was called.
     pub record: SubmissionRecord,
-    /// Whether the interrupted run had already submitted every job, so that resuming it does not need all its masters
-    /// to be reachable.
+    /// Whether the interrupted run had already submitted every job, so that resuming it does not need a reachable
+    /// master.
     pub(super) is_submitted: bool,
 }
 

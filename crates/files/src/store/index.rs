@@ -1,7 +1,7 @@
 //! The in-memory index of a store, which maps objects and folder records to the files that contain them.
 //!
-//! A pack consists of its objects' data, a [`FileContents`] as JSON, and the length of that JSON as a little-endian
-//! `u64`.
+//! A *pack* is a file that holds many small objects. It consists of its objects' data, a [`FileContents`] as JSON, and
+//! the length of that JSON as a little-endian `u64`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
