@@ -202,7 +202,8 @@ pub(super) fn prepare(
         checkpoint.set_outputs(setups::to_paths(expected.iter().map(|output| &output.name)));
     }
     workspace.set_inputs(inputs.input.as_ref().map(TreePath::to_path).transpose()?.as_deref());
-    // If a setup has the job's files, do not watch: the setup reads its own copies of them, and may have run earlier.
+    // Do not watch `after` if a setup gets it too: the setup reads its own copies of the files, and may have run
+    // earlier.
     let setup_files = workspace.setups.as_ref().and_then(|access| access.job_files.get());
     let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
     let watch = if run_files.instructions.after && !is_in_setup { OpenWatch::begin(dir.join(DIRECTORY)) } else { None };
