@@ -563,7 +563,7 @@ impl Registry {
             let text = format!("{} at {address} is not added: too many peers were discovered", presence.server_id);
             return self.out.log(LogLevel::Debug, text);
         }
-        let detail = format!("{} called from {address}", presence.name);
+        let detail = format!("{} sent a heartbeat from {address}", presence.name);
         let key = self.insert(address, Learnt::Heartbeat, now);
         if let Some(peer) = self.peers.get_mut(&key) {
             peer.server_id = Some(presence.server_id.clone());

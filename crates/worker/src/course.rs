@@ -270,7 +270,13 @@ impl WorkerMachine {
             Some((request, _)) => {
                 // A different program may be listening at this address by now.
                 self.course.known_masters.remove(&address);
-                self.give_up(&format!("did not answer {} three times", request.payload.kind()), now);
+                self.give_up(
+                    &format!(
+                        "did not answer this worker's `{}` request, which was sent three times",
+                        request.payload.kind()
+                    ),
+                    now,
+                );
             }
             None => self.next_request(now),
         }

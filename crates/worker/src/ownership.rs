@@ -368,7 +368,8 @@ impl WorkerMachine {
         let adopted = native.loan_id.is_none() && native.epoch.generation > seen.generation;
         if !is_home && (!adopted || self.ownership.is_lent_to(&here)) {
             let text = format!(
-                "REDIRECT from the master at {here}, epoch {}, is ignored: this worker belongs to another master, and only that one may move it",
+                "REDIRECT from the master at {here}, epoch {}, is ignored: this worker belongs to another master, \
+                 and only that one may move it",
                 native.epoch
             );
             return self.log_ignored_command(text);

@@ -406,7 +406,7 @@ impl WorkerMachine {
                 let hint = if self.is_ending() { "" } else { "; a second signal (Ctrl-C) ends the wait" };
                 self.out.log(
                     LogLevel::Info,
-                    format!("draining: waits up to {within} s for {}{hint}", counted(running as u64, "running job")),
+                    format!("draining: waiting up to {within} s for {}{hint}", counted(running as u64, "running job")),
                 );
                 self.refresh(now);
             }

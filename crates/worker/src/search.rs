@@ -100,7 +100,7 @@ impl WorkerMachine {
                     Seconds(delay)
                 );
                 self.out.log(LogLevel::Warn, text);
-                self.reason = "no master answered its discovery".to_owned();
+                self.reason = "no master answered this worker's discovery broadcast".to_owned();
                 if let Some(address) = fallback {
                     self.attach(address, None, now);
                 }

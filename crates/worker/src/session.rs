@@ -202,7 +202,7 @@ impl WorkerMachine {
             Body::ElectionAccepted { master } => {
                 self.record_activity(now);
                 if let Some((_, SessionStage::Electing { .. })) = self.session_link() {
-                    let text = format!("{} accepted its election", quote(&master, MAX_NAME_BYTES));
+                    let text = format!("{} confirmed that this worker chose it", quote(&master, MAX_NAME_BYTES));
                     self.out.log(LogLevel::Info, text);
                     self.begin_cycle(link, now);
                 }
@@ -646,7 +646,7 @@ impl WorkerMachine {
         if session.pushed.len() < MAX_PUSHED {
             session.pushed.push_back(user);
         } else {
-            self.out.log(LogLevel::Warn, format!("QUERY is ignored: {MAX_PUSHED} tasks are already waiting"));
+            self.out.log(LogLevel::Warn, format!("a task (QUERY) is ignored: {MAX_PUSHED} tasks are already waiting"));
         }
     }
 

@@ -131,8 +131,10 @@ impl WorkerMachine {
             session.disconnected_since = None;
             self.reason = format!("master {address} did not answer ALIVE within 5 s");
             if is_new {
-                let text =
-                    format!("{}; this worker stays connected in case the master sends tasks unasked", self.reason);
+                let text = format!(
+                    "{}; this worker stays connected in case the master sends tasks without being asked",
+                    self.reason
+                );
                 self.out.log(LogLevel::Warn, text);
             }
             self.poll_with_alive(link, now);

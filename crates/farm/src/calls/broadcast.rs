@@ -23,7 +23,7 @@ const MAX_RESULTS_BYTES: usize = MAX_LINE_BYTES - 2048;
 /// The maximum length of one node's error message, in characters.
 const MAX_ERROR_CHARS: usize = 400;
 
-const TOO_LARGE: &str = "the call succeeded, but its result does not fit into the answer";
+const TOO_LARGE: &str = "the call succeeded, but its result is too large for the combined answer of all nodes";
 
 /// A broadcast that is still waiting for some nodes to answer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -324,7 +324,7 @@ impl CallRouter {
             return;
         }
         let Some(pending) = self.complete(call, true, now) else { return };
-        let detail = format!("{} was lost while it served the call: {reason}", pending.current.server_id.tag());
+        let detail = format!("{} was lost while it was serving the call: {reason}", pending.current.server_id.tag());
         let mut error = ErrorAnswer::new("CALL", ErrorCode::Lost, detail);
         error.retry = pending.current.idempotent || call.depth() > 0;
         self.out.error(pending.reply, error);

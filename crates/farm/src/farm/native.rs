@@ -164,7 +164,7 @@ impl Farm {
             let names: Vec<&str> = worker.services.iter().take(8).map(|offer| offer.name.as_str()).collect();
             let names = if worker.services.len() > 8 { names.join(", ") + ", ..." } else { names.join(", ") };
             let slots = counted(slots.into(), "slot");
-            let detail = format!("{} from {host}: {slots} for {names}; brings {job_count}{borrowed}", worker.name);
+            let detail = format!("{} from {host}: {slots} for {names}; already has {job_count}{borrowed}", worker.name);
             let detail = worker.event_facts().with_text(detail);
             self.out.event(EventKind::WorkerJoined, Some(id), detail);
         } else if resumed.is_some() {

@@ -130,7 +130,7 @@ impl Farm {
                 key
             }
             Some(_) => {
-                let text = format!("a program at {host} gets no job, because its id {id} belongs to another worker");
+                let text = format!("a program at {host} gets no job, because another worker already uses its id {id}");
                 self.out.log_limited(LogLevel::Warn, "third-party programs that use the id of another worker", text);
                 return None;
             }
@@ -250,7 +250,7 @@ impl Farm {
         third_party.rejects_acks |= begins;
         let text = match begins {
             true => format!("worker {called} rejects messages other than tasks, so from now on it is only sent tasks"),
-            false => format!("ignored a result from worker {called}, which has no job here"),
+            false => format!("ignored a result from worker {called}, which has no job from this master"),
         };
         self.out.log_limited(LogLevel::Info, "results from workers that have no job here", text);
         self.reindex(key);

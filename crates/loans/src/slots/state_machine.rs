@@ -247,7 +247,7 @@ impl SlotLoans {
             self.lending.released.insert(worker.clone(), now + self.policy.grace);
             self.lending.paused.insert(worker.clone(), now + self.policy.grace + RELEASE_PAUSE);
             return Some(
-                "is released: borrowers' jobs on it are stopped after the grace time; it is lent again 10 \
+                "is released: borrowers' jobs on it are stopped after the --grace period; it is lent again 10 \
                  minutes later, or after `mutirao member resume`",
             );
         }

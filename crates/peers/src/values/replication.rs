@@ -235,8 +235,8 @@ impl SharedValues {
         // The master that accepted a schedule's record has already checked that its lease exists.
         if is_new && is_full && !self.fits_reserve(&record.key, record.size(), &|_| true) {
             let text = format!(
-                "shared values are at {REPLICA_LIMIT_FACTOR} times their limit; `{}` is not copied to this \
-                 master; delete some",
+                "the shared value `{}` is not copied to this master, because the shared values here have reached \
+                 {REPLICA_LIMIT_FACTOR} times their limit; delete some of them",
                 record.key
             );
             self.out.log_limited(LogLevel::Warn, "shared values", text);

@@ -331,9 +331,12 @@ impl SlotLoans {
             Lend::Group if !is_in_group() => (Cause::Other, "lends to its own group only (lend=group)".to_owned()),
             _ if self.policy.rule == LendingRule::Threshold && partner.grant.is_none() => (
                 Cause::StaysHere,
-                "lends only whole workers, to a master that is overloaded (threshold rule)".to_owned(),
+                "lends a worker only to a master with more waiting jobs than its --capacity (threshold rule)"
+                    .to_owned(),
             ),
-            _ if keep > 0 && healthy <= keep as usize => (Cause::Other, format!("keeps all its workers (keep={keep})")),
+            _ if keep > 0 && healthy <= keep as usize => {
+                (Cause::Other, format!("keeps all its workers for its own jobs (keep={keep})"))
+            }
             _ if now < borrower.cooldown_until => (
                 Cause::LenderAway,
                 format!("has paused lending after its last loan (cooldown={} s)", Seconds(self.policy.cooldown)),

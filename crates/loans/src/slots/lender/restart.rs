@@ -121,7 +121,7 @@ impl SlotLoans {
             guest.awaited_until.is_some_and(|until| worker.map_or(until <= now, |worker| worker == runner))
         });
         for (key, loss) in Vec::from_iter(expired.map(|(key, guest)| (key.clone(), guest.loss))) {
-            let reason = "its worker has not come back with it after a restart of the owner";
+            let reason = "the lender was restarted, and its worker did not reconnect with the job";
             match loss {
                 Some(loss) => self.report_lost(key, loss, now),
                 None => self.return_guest(key, Cause::HandedBack, reason.to_owned(), now),

@@ -118,7 +118,7 @@ impl WorkerLoans {
     pub(super) fn on_release_failed(&mut self, token: LoanRequestToken, reason: &str, now: Time) -> bool {
         if let Some(pending) = self.borrower.releases.get(&token) {
             let count = format_workers(pending.workers.len());
-            let text = format!("command_release: gave {count} back, but the lender did not confirm: {reason}");
+            let text = format!("returning {count}, although the lender did not confirm command_release: {reason}");
             self.ctx.out.log(LogLevel::Warn, text);
         }
         self.finish_release(token, now)

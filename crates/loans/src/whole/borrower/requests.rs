@@ -346,7 +346,7 @@ impl WorkerLoans {
         let Some(in_flight) = self.borrower.take_request(token) else {
             let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = &answer;
             let who = master.as_ref().map_or("a master without an id", ServerId::as_str);
-            let text = format!("a late answer from {who} to a request for workers is ignored");
+            let text = format!("{who} answered a request for workers too late, so the answer is ignored");
             return self.ctx.out.log(LogLevel::Info, text);
         };
         let name = in_flight.target.name.clone();
@@ -369,7 +369,7 @@ impl WorkerLoans {
                 self.set_legacy_peer(&peer, is_legacy);
                 let promised = self.record_promises(&in_flight, offered, named, now);
                 if promised == 0 {
-                    self.on_refused(&in_flight.target, &format!("{name} agreed, but offered no workers"));
+                    self.on_refused(&in_flight.target, &format!("{name} accepted the request, but offered no workers"));
                 } else {
                     self.borrower.last_outcome = format!("{name} has promised {}", format_workers(promised as usize));
                     let detail = format!("{} ({} requested)", self.borrower.last_outcome, in_flight.needed);

@@ -149,7 +149,7 @@ impl WorkerLoans {
             let theirs = self.lender.lent_to(&loan.borrower.peer);
             let mine = self.lender.lent_to(peer);
             let why = format!(
-                "to share fairly, since {name} waits for workers and has {mine} from this master, while {} has {}",
+                "to share fairly, since {name} is waiting and has borrowed {mine} from this master, while {} has {}",
                 loan.name,
                 format_workers(theirs)
             );

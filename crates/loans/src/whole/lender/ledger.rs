@@ -45,7 +45,7 @@ impl WorkerLoans {
                 let maybe_recorded = maybe_recorded || matches!(outcome, Err(ProposalFailure::Unknown(_)));
                 let Some(loan) = self.lender.lent.get_mut(&worker).filter(|loan| loan.loan_id == loan_id) else {
                     if outcome.is_ok() || maybe_recorded {
-                        let reason = "it had ended before the group agreed on it".to_owned();
+                        let reason = "the loan ended before the group approved it".to_owned();
                         self.propose_end(loan_id, reason);
                     }
                     return;
@@ -145,7 +145,7 @@ impl WorkerLoans {
                 self.restore_loan(loan, now);
                 continue;
             }
-            let reason = "its owner was restarted and does not know it".to_owned();
+            let reason = "the lender was restarted and has no record of this loan".to_owned();
             if self.lender.proposed.len() < MAX_PROPOSED {
                 self.propose_end(id.clone(), reason);
             } else {

@@ -198,7 +198,7 @@ impl WorkerLoans {
                 _ => {
                     let reason = match loan.stage {
                         LendStage::Moving { .. } => format!("the worker returned without having joined {}", loan.name),
-                        LendStage::Recalled { .. } => "the worker returned after a recall".to_owned(),
+                        LendStage::Recalled { .. } => "the worker returned at this master's request".to_owned(),
                         _ => "the worker returned".to_owned(),
                     };
                     self.end_loan(worker, EventKind::WorkerReturned, &reason, now);

@@ -384,7 +384,9 @@ impl WorkerLoans {
                         format!("the worker did not return from {} within the maximum loan time", loan.name)
                     }
                     RenewalMode::Heartbeats => format!("{} stopped sending heartbeats", loan.name),
-                    RenewalMode::Unmonitored => format!("{} has never sent a heartbeat", loan.name),
+                    RenewalMode::Unmonitored => {
+                        format!("the loan reached its time limit, and {} never sent a heartbeat", loan.name)
+                    }
                 };
                 self.end_loan(worker, EventKind::LoanEnded, &reason, now);
             }

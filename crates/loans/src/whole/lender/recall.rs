@@ -73,7 +73,7 @@ impl WorkerLoans {
         } else if !loan.is_running() {
             Ok("is already returning to its own master")
         } else if (loan.renewal == RenewalMode::Lease || loan.is_at_home) && self.recall_worker(worker, why, now) {
-            Ok("is released: it is being recalled")
+            Ok("is released: it is being taken back from its borrower")
         } else {
             Err("cannot be recalled: only its borrower can return it")
         })
@@ -146,7 +146,7 @@ impl WorkerLoans {
     pub(crate) fn on_recall_failed(&mut self, token: LoanRequestToken, reason: &str) -> bool {
         let Some((worker, _)) = self.lender.recalls.remove(&token) else { return false };
         if let Some(loan) = self.lender.lent.get(&worker) {
-            let text = format!("{} did not get the recall of {worker}: {reason}", loan.name);
+            let text = format!("could not ask {} to return {worker}: {reason}; retrying", loan.name);
             self.ctx.out.log(mutirao_state_machine::LogLevel::Warn, text);
         }
         true
