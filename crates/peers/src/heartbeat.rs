@@ -178,7 +178,7 @@ impl HeartbeatSender {
 
     /// Handles a failed connection attempt.
     pub(crate) fn on_connect_failed(&mut self, now: Time, rng: &mut Rng) {
-        // The port may belong to another program next time.
+        // Forget how the peer behaved, because the port may belong to another program next time.
         self.paused = false;
         self.keeps_open = false;
         self.unanswered_links = 0;

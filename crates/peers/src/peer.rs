@@ -130,7 +130,8 @@ impl RegistryPeer {
     /// Records an answer with round-trip time `rtt`. Returns whether the peer has just become ALIVE.
     pub(crate) fn on_answer(&mut self, rtt: Duration, now: Time) -> bool {
         let sample = micros(rtt);
-        // While heartbeats are suppressed, the last sample may be minutes old.
+        // While heartbeats are suppressed, the last sample may be minutes old, so replace the average instead of
+        // smoothing it.
         self.rtt_us = Some(match self.rtt_us.filter(|_| !self.heartbeat.is_suppressed()) {
             None => sample,
             Some(old) => (old.saturating_mul(RTT_WEIGHT - 1).saturating_add(sample)) / RTT_WEIGHT,
@@ -275,7 +276,8 @@ impl RegistryPeer {
             server_id: self.server_id.clone(),
             name: self.name().map(str::to_owned),
             address: self.address.clone(),
-            // Clients, the proxy and HTTP send work to the peers that have this role.
+            // Clients, the proxy and HTTP choose where to send work by a peer's role, so omit it if the peer cannot
+            // serve native tasks.
             role: if self.serves_native_tasks() { presence.map(|presence| presence.role) } else { None },
             group: presence.map(|presence| presence.group.clone()),
             group_id: presence.and_then(|presence| presence.group_presence.group_id.clone()),

@@ -42,7 +42,8 @@ pub const MAX_DISCOVERED_PER_HOST: usize = 256;
 /// it over.
 const SELF_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
-/// Maximum number of heartbeat steps per peer in one tick. Two steps can occur back to back.
+/// Maximum number of heartbeat steps per peer in one tick. More than one is needed, because a step can make the next
+/// one due at once.
 const MAX_STEPS: usize = 4;
 
 type RegistryEffect = mutirao_state_machine::Effect<RegistryNotice>;

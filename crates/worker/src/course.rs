@@ -383,7 +383,7 @@ impl WorkerMachine {
                 self.course.epoch_guesses = 0;
                 Duration::ZERO
             }
-            // The master is about to send the redirect.
+            // The master is about to send `command_redirect`, so wait for it.
             (_, Payload::Registered { reason: Some(reason), .. }) if reason == "redirect_pending" => return,
             (Payload::Register { .. } | Payload::RegisterGuest { .. }, refusal) => {
                 if is_unknown && answer.source != Party::unknown() {

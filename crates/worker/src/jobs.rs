@@ -69,8 +69,8 @@ impl RunReport {
         let has_cause = !self.status.ok && self.status.attempt.is_some();
         let body = Body::WorkerStatus(Box::new(self.status));
         if matches!(self.cause, Cause::TimeUp | Cause::Outlasted) {
-            // Send `HandedBack` as the main cause. A master of an earlier release does not know the exact one, and
-            // would count the attempt as failed.
+            // Send `HandedBack` as the main cause. A master of an earlier release does not know `TimeUp` or
+            // `Outlasted`, and would count the attempt as failed.
             return body.with_cause(CauseCodes { exact: Some(self.cause), ..Cause::HandedBack.into() });
         }
         if has_cause { body.with_cause(self.cause) } else { body }

@@ -1,5 +1,5 @@
-//! The lending policy of the machine's owner. The worker enforces it itself, so it holds while the master is
-//! unreachable.
+//! Enforces the lending policy of the machine's owner. The worker does this itself, so the policy holds while the
+//! master is unreachable.
 //!
 //! A *run* is one execution of a job or call on this node. To *hand back* a job is to stop it and let its master
 //! requeue it.
@@ -154,7 +154,8 @@ impl WorkerMachine {
         if !self.lending_block.as_ref().is_some_and(|lending_block| lending_block.evicts) {
             return;
         }
-        // Tell a borrower that the worker is moving, because masters of all releases recognise that text.
+        // At a borrower, give the `MOVING` text as the reason, because masters of all releases recognise it as a
+        // hand-back.
         let (cause, why) =
             if self.is_at_borrower() { (Cause::HandedBack, MOVING) } else { (Cause::NoGuests, NO_GUESTS) };
         for run in Vec::from_iter(self.covered_runs()) {

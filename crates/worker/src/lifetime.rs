@@ -203,8 +203,8 @@ impl WorkerMachine {
         self.stop_accepting("its allocation has ended", now);
     }
 
-    /// Returns a run's outcome if it can be reported now. In an allocation it is delayed, because it may have been
-    /// caused by a signal that has not reached the worker yet.
+    /// Returns a run's outcome if it can be reported now. In a Slurm allocation the report is delayed, because the run
+    /// may have been ended by Slurm's stop signal, which has not reached the worker yet.
     pub(super) fn confirm(&mut self, run: RunId, outcome: Outcome, now: Time) -> Option<Outcome> {
         let Some(state) = &mut self.lifetime else { return Some(outcome) };
         let (Some(timing), true) = (state.runs.remove(&run), state.limits.is_in_allocation) else {
@@ -263,7 +263,7 @@ impl WorkerMachine {
         let due = Vec::from_iter(due.map(|(run, timing)| (*run, now.since(timing.started_at))));
         due.iter().for_each(|(run, _)| _ = state.runs.remove(run));
         for (run, ran) in due {
-            // The master must know that the worker is closed before the slot becomes free.
+            // The master must know that the worker accepts no more jobs before the slot becomes free.
             self.stop_accepting("its time limit was reached", now);
             self.out.output(Output::StopRun { run });
             self.hand_back(run, if ran >= whole / 2 { Cause::Outlasted } else { Cause::TimeUp });

@@ -300,7 +300,8 @@ impl WorkerMachine {
             || (master_is_owner && self.ownership.owner == Some(terms.owner.clone()));
         let adopted = terms.epoch.generation > seen.generation;
         if !is_home && !adopted && self.ownership.owner.is_some() {
-            // A master that hosts an orphan knows no more about its owner than the worker does.
+            // A master that hosts an orphan knows no more about the orphan's owner than the worker does, so ignore its
+            // terms.
             return;
         }
         self.ownership.epoch = Some(terms.epoch);

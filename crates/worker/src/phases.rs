@@ -476,7 +476,8 @@ impl WorkerMachine {
         self.session_mut().filter(|session| session.link() == Some(link))
     }
 
-    /// When the current master times out. Other timeouts apply until it has accepted the worker.
+    /// When the current master times out. Until the master has accepted the worker, only the timeouts of connecting and
+    /// registering apply.
     fn timeout_due(&self, session: &MasterSession) -> Time {
         match (session.disconnected_since, &session.connection) {
             _ if !session.joined => Time::FAR,

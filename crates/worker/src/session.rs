@@ -547,7 +547,7 @@ impl WorkerMachine {
             }
             // A master that pushes tasks keeps the connection open, and will answer the registration soon.
             (SessionStage::Registering { .. }, ThirdPartyMessage::KeepAlive) => return,
-            // Treat it like an answer to ALIVE.
+            // Treat QUERY or NO_TASK like an answer to ALIVE.
             (SessionStage::Registering { until }, ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask) => {
                 self.ownership.mark_registered();
                 stage = SessionStage::AliveSent { until };

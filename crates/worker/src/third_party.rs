@@ -91,7 +91,8 @@ impl WorkerMachine {
                 self.poll_with_alive(link, now);
                 self.set_stage(SessionStage::AliveSent { until: now + FIRST_ALIVE_TIMEOUT });
             }
-            // Only masters normally send a return notice, so the owner would mistake this link for a master's.
+            // Only masters normally send a return notice, so the owner would mistake this link for a master's. Use a
+            // new link.
             None => {
                 self.close(link);
                 self.reconnect_at(now);

@@ -1,7 +1,7 @@
-//! Desktops: workers whose lending policy applies to the jobs of all users except the machine's owners.
+//! Tells desktops which user submitted each job. A *desktop* is a worker whose lending policy applies to the jobs of
+//! all users except the machine's owners.
 //!
-//! The worker enforces its own policy. The farm tells it which user submitted each job, and the scheduler places no
-//! job there that it would refuse.
+//! The worker enforces its own policy. The scheduler places no job there that the worker would refuse.
 
 use mutirao_wire::needs::AttemptNeeds;
 use mutirao_wire::{Attempt, Body, Message};
@@ -56,8 +56,8 @@ impl Farm {
         }
     }
 
-    /// Asks the node for the users of a desktop's attempts, because the worker may have become a desktop while they
-    /// were running.
+    /// Asks the node who submitted each of a desktop's attempts, because the worker may have become a desktop while
+    /// they were running.
     pub(super) fn request_attempt_users(&mut self, key: WorkerKey) {
         let Some(worker) = self.workers.get(&key).filter(|worker| worker.is_desktop()) else { return };
         for (attempt, _) in worker.running.iter().filter(|(_, running)| !running.is_guest) {

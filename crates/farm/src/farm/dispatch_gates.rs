@@ -1,6 +1,6 @@
-//! Gated assignments, which are held back from a native worker until the queue has persisted their attempt numbers, or
-//! until the worker is running nothing else. The attempt holds its slot meanwhile, and does not count if the worker is
-//! lost.
+//! Delays sending an assignment to a native worker until the job may start. Such a *gated* assignment is held back
+//! until the queue has persisted their attempt numbers, or until the worker is running nothing else. The attempt holds
+//! its slot meanwhile, and does not count against the job if the worker is lost.
 
 use std::sync::Arc;
 
@@ -69,8 +69,8 @@ impl Farm {
     pub(super) fn try_send_gated(&mut self, key: WorkerKey, attempt: &Attempt) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let Some(gate) = worker.running.get(attempt).and_then(|running| running.gate) else { return };
-        // A worker that is moving to another master waits for the disk, which is quick, but not for an exclusive
-        // attempt.
+        // If the worker is moving to another master, keep an assignment that only waits for a disk write, which is
+        // quick. Abandon one that waits for the worker to run nothing else.
         let has_stopped = worker.drained || worker.native().is_some_and(|native| native.slots == 0);
         if has_stopped || gate.must_run_alone && (worker.is_leaving() || worker.reserved) {
             worker.running.remove(attempt);

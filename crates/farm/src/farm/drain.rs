@@ -25,7 +25,7 @@ impl Farm {
         }
     }
 
-    /// Drains a worker cluster-wide. It need never have connected to this master.
+    /// Drains a worker cluster-wide. The worker need never have connected to this master.
     pub fn drain_everywhere(&mut self, id: &ServerId, name: &str) {
         self.set_drained(id, true);
         self.drained_everywhere.insert(id.clone());

@@ -1,5 +1,6 @@
-//! Enrolled workers: third-party workers that register once and stay for the lifetime of their connection, as in
-//! generation 2026/2. The node handles their protocol, so the farm sends them no unsolicited messages.
+//! Adds and removes *enrolled* workers: third-party workers that register once and stay for the lifetime of their
+//! connection, as in generation 2026/2. The node handles their protocol, so the farm sends them no unsolicited
+//! messages.
 
 use std::net::IpAddr;
 

@@ -1,8 +1,8 @@
 //! An index of services: finds workers that offer a service and have a free slot, without scanning all workers.
 //!
 //! Workers that offer the same service with the same methods share a *variant*. A service has few variants, such as a
-//! program and its next version, even if it has many workers. Each variant keeps its workers sorted by load. So the
-//! best worker for a method is the first of one of a few sorted sets.
+//! program and its next version, even if it has many workers. Each variant keeps its workers sorted by load. Finding
+//! the best worker for a method therefore compares only the first worker of each variant.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{MAX_METHODS, MAX_SERVICES, ServiceName, ServiceOffer};
@@ -315,7 +315,7 @@ fn merge_offers(name: &ServiceName, offers: &[&ServiceOffer]) -> Option<ServiceO
             && (any || methods.contains(method))
     };
     let idempotent = claimed_idempotent.into_iter().filter(by_all).take(MAX_METHODS).cloned().collect();
-    // If the workers run different versions, show the first one.
+    // If the workers run different versions of the service, show the first version.
     let described = offers.iter().find(|offer| offer.version().or(offer.description()).is_some());
     let version = described.and_then(|offer| offer.version()).unwrap_or_default();
     let description = described.and_then(|offer| offer.description()).unwrap_or_default();

@@ -48,7 +48,7 @@ pub use state_machine::{Farm, FinishedAttempt};
 pub use worker::FarmWorker;
 
 /// Maximum number of dormant third-party workers (with neither a connection nor a job) that are tracked per host.
-/// Without this limit, a host could invent any number of names.
+/// Without this limit, a host could fill the farm with invented worker ids.
 const MAX_DORMANT_PER_HOST: usize = 1024;
 
 /// The maximum number of concurrent calls per worker. Calls use no slots, so they need a separate limit.

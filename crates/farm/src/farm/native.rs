@@ -125,7 +125,8 @@ impl Farm {
             native.ends_at = self.now + time.left;
             self.next_countdown = self.now;
         }
-        // A change of the lending policy alone does not revoke any job.
+        // Copy the lending policy's fields first, so that they do not count as changed resources below, which would
+        // revoke unsent assignments.
         if let Some((old, new)) = native.resources.as_mut().zip(resources.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
             self.changed |= std::mem::replace(&mut old.lend_slots, new.lend_slots) != new.lend_slots;
@@ -135,7 +136,8 @@ impl Farm {
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
             self.changed |= std::mem::replace(&mut old.time, new.time) != new.time;
         }
-        // The long list of named resources arrives after the first ALIVE. Assignments that fitted without it still fit.
+        // The long list of named resources arrives after the first ALIVE. Copy it first too, because assignments that
+        // fitted without it still fit.
         if let Some((old, new)) = native.resources.as_mut().zip(resources.as_ref())
             && old.named == Default::default()
         {

@@ -38,8 +38,8 @@ impl Farm {
     /// an epoch. Returns false if the worker is unknown.
     pub fn move_worker(&mut self, worker: &ServerId, command: WorkerMove, now: Time) -> bool {
         match self.is_borrowed(worker) {
-            // Undo a local drain. Otherwise the borrowed worker would be useless on its next loan, without its owner
-            // knowing why.
+            // The borrowed worker is leaving, so undo a drain that only this master knows of. Otherwise the worker
+            // would get no jobs on its next loan here, and its owner would not know why.
             Some(true) if !self.drained_everywhere.contains(worker) => self.set_drained(worker, false),
             _ => self.remember_name(worker),
         }
@@ -439,7 +439,8 @@ impl FarmWorker {
                 order.native.as_ref().is_some_and(|native| native.loan_id.is_some() && native.loan_id.as_ref() != loan);
             epoch < seen || outranked || (order.kind == MoveKind::Return && loan_ended)
         });
-        // The worker may have been taken out of use under a loan that has since ended.
+        // If a command to leave was dropped, give the worker jobs again: it may have been taken out of use under a loan
+        // that has since ended.
         self.reserved &= done.is_none_or(|done| !done.is_leaving);
     }
 }

@@ -1,8 +1,8 @@
 //! Quarantines classroom workers that fail quickly while others succeed. Such a worker is nearly always idle, so it
 //! would otherwise take and fail most of the queue.
 //!
-//! Only workers with a single service are quarantined, so no other work is affected. For all other workers, the queue
-//! avoids just the workload that fails on them.
+//! Only workers with a single service are quarantined, so no other work is affected. Any other worker keeps getting
+//! jobs, except those of the workload that fails on it.
 //!
 //! ```text
 //!   3 failures of a service in a row, each within 1 s of its start,      first time: 10 s without work

@@ -62,7 +62,7 @@ pub struct Farm {
     pub(super) borrowed: SortedSet<WorkerKey>,
     /// The workers that an operator has drained, including those not currently in the farm.
     pub(super) drained: SortedSet<ServerId>,
-    /// The drained workers whose owners know of the drain, so that it outlasts a loan.
+    /// The workers that are drained cluster-wide. Their owners know of the drain, so it stays when a loan ends.
     pub(super) drained_everywhere: SortedSet<ServerId>,
     /// The names of drained or moved workers, so that an operator can still refer to them by name.
     pub(super) names: SortedMap<ServerId, String>,

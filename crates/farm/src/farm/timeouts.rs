@@ -1,7 +1,7 @@
 //! Handles native workers that time out, having sent nothing for the period given by [`lost_after`].
 //!
 //! The worker is notified and removed, unless it may be a person typing the protocol into netcat. Such a worker has
-//! sent no heartbeats, and its open loopback connection proves that its process exists. It stays for
+//! sent no heartbeats, and its open loopback connection proves that its process exists. The worker stays for
 //! [`INTERACTIVE_TIMEOUT`], as long as that delays no work that another worker could do.
 //!
 //! [`lost_after`]: mutirao_state_machine::worker_timing::lost_after
@@ -51,7 +51,7 @@ impl Farm {
     fn may_be_interactive(&self, worker: &FarmWorker) -> bool {
         let Some(native) = worker.native() else { return false };
         let is_local = worker.link.is_some() && worker.host.to_canonical().is_loopback();
-        // An operator who shortens the timeout wants failures to be detected sooner.
+        // An operator who shortens the timeout wants failures to be detected sooner, so no worker is exempt then.
         let is_urgent = self.timeout < Config::default().timeout;
         is_local
             && !native.sends_heartbeats

@@ -1,4 +1,4 @@
-//! Attempts whose commands have finished, but whose outputs are still being uploaded.
+//! Frees the slots of attempts whose commands have finished, but whose outputs are still being uploaded.
 //!
 //! Such an attempt has released its slots and other resources for the next job. In every other respect it is still
 //! running: it can be stopped, and it is lost with its worker. The worker decides how many uploads it runs at once.

@@ -104,7 +104,8 @@ impl Farm {
     }
 
     /// The best worker for a job. If no worker has the method, the job goes to any worker with the service, which
-    /// refuses it. Otherwise it would hold up the jobs behind it. Call [`Farm::reindex_dirty`] first.
+    /// refuses it. Otherwise the job would wait forever and hold up those behind it. Call [`Farm::reindex_dirty`]
+    /// first.
     pub fn pick(&self, service: &ServiceName, method: &ServiceName) -> Option<WorkerKey> {
         self.index.pick(service, method).or_else(|| self.index.pick_any(service, method))
     }

@@ -303,8 +303,8 @@ impl FarmWorker {
         self.running.values().any(|running| !running.unwanted)
     }
 
-    /// Whether an assignment is waiting only for its attempt number to be persisted. A move command must not overtake
-    /// it.
+    /// Whether an assignment is waiting only for its attempt number to be persisted. A move command must not be sent
+    /// before that assignment.
     pub(super) fn awaits_disk(&self) -> bool {
         self.running.values().any(|running| running.gate.is_some_and(|gate| !gate.must_run_alone))
     }

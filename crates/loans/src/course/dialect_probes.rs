@@ -1,8 +1,8 @@
 //! Detects peers of generation 2026/2 that close the connection on any message of another generation.
 //!
-//! Such a peer never reads a probe that follows the usual first message, so every fourth connection starts with the
-//! probe instead. A native node answers the probe too. The first answer is therefore followed by the usual message, and
-//! only a later answer is trusted.
+//! A *probe* is a message of generation 2026/2. Such a peer never reads one that follows the usual first message, so
+//! every fourth connection starts with the probe instead. A native node answers the probe too. The first answer is
+//! therefore followed by the usual message, and only a later answer is trusted.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;

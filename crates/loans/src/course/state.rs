@@ -101,8 +101,8 @@ impl CourseState {
         self.workers.iter().find(|it| it.party.node_id == worker.node_id).map_or(0, |it| it.epoch)
     }
 
-    /// Records a worker's epoch. A worker whose entry was evicted reports its epoch when it registers again. A native
-    /// worker cannot, so it keeps its entry when another worker takes its label.
+    /// Records a worker's epoch, and evicts any third-party worker's entry with the same label. That worker reports its
+    /// epoch when it registers again. A native worker cannot, so its entry is kept.
     pub fn set_epoch(&mut self, entry: WorkerEpoch) {
         self.workers.retain(|it| it.party.node_id != entry.party.node_id);
         self.workers.retain(|it| it.is_native || it.party.node_label != entry.party.node_label);

@@ -20,7 +20,7 @@ pub enum LendingRule {
 /// The operator's slot lending options for a master, in addition to its [`LoanConfig`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SlotConfig {
-    /// The lending mode. `None` selects the threshold rule if a threshold was set, and slot lending otherwise.
+    /// The lending mode. `None` selects `Threshold` if `sets_threshold` is true, and slot lending otherwise.
     pub rule: Option<LendingRule>,
     /// Whether `capacity`, `release` or `hold` was set explicitly, even to its default value.
     pub sets_threshold: bool,

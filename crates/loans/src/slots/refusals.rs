@@ -1,4 +1,5 @@
-//! The texts with which a lender refuses certain jobs, and the borrower's lookup of the refusal that applies to a job.
+//! The messages in which a lender explains why it offers no slot, and the borrower's lookup of the one that applies to
+//! a job.
 //!
 //! Borrowers running earlier releases match on these strings, so they must not change.
 

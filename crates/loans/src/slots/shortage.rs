@@ -1,7 +1,8 @@
 //! Tracks how long jobs have waited, which decides when this master borrows slots and when it preempts a guest.
 //!
-//! A ready queue's wait starts with that of its oldest job, but no earlier than the queue was first seen waiting. A job
-//! that is requeued after a failed attempt, or restored from disk, is older than its wait.
+//! A ready queue's wait starts with that of its oldest job, but no earlier than the queue was first seen waiting.
+//! Otherwise a job that was requeued after a failed attempt, or restored from disk, would seem to have waited since it
+//! was submitted.
 
 use std::time::Duration;
 
@@ -153,8 +154,8 @@ impl ShortageTracker {
         waits.filter(move |(_, waited)| *waited >= grace)
     }
 
-    /// Discounts a suspension of this process for `lost`. Results may be waiting in its sockets, so that time must not
-    /// cause a preemption.
+    /// Discounts a suspension of this process for `lost`. Guests may have finished meanwhile, with their results still
+    /// unread, so that time must not cause a preemption.
     pub(super) fn compensate_for_suspend(&mut self, lost: Duration) {
         for backlog in self.ready_queues.values_mut() {
             backlog.first_seen = backlog.since + lost;

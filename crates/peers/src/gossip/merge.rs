@@ -144,7 +144,8 @@ impl Gossip {
         let other_run =
             rumor.profile.as_ref().filter(|it| it.run != own.profile.run && it.version >= own.profile.version);
         if let Some(other) = other_run {
-            // Rate-limit this, or two live processes with the same id would override each other in a tight loop.
+            // Rate-limit overriding another process's profile, or two live processes with the same id would override
+            // each other in a tight loop.
             if self.clock < self.next_override {
                 return;
             }
@@ -168,7 +169,8 @@ impl Gossip {
         change(&mut profile);
         let load = std::mem::replace(&mut profile.load, old.load);
         let mut own = GossipMember { profile: Arc::new(profile), ..GossipMember::clone(&self.own) };
-        // Leave a margin, because the load and the version may need more digits later.
+        // Drop servers until the rumor fits. Leave a margin, because the load and the version may need more digits
+        // later.
         while *own.profile != *old
             && own.rumor(true).encoded_len() > MAX_RUMOR_BYTES - 512
             && !own.profile.servers.is_empty()
@@ -198,9 +200,9 @@ impl Gossip {
 /// Whether CPU or memory has moved by 15 points, the jobs have about doubled or halved, or the workers have changed.
 fn is_significant_change(new: LoadReport, old: LoadReport) -> bool {
     let counts = |load: LoadReport| (load.pending.checked_ilog2(), load.running.checked_ilog2(), load.workers);
-    // Treat all CPU use below 15% as idle, and announce a drop to idle after only 5 points. Otherwise a master that
-    // last announced 20% would cross the threshold by chance, minutes later, and each announcement makes other members
-    // pull.
+    // Treat all CPU use below 15% as idle, and announce a drop to idle after only 5 points. With the usual step of 15,
+    // an idle master that last announced 20% would announce again only when its CPU use happened to dip to 5%, minutes
+    // later. Such needless announcements make other members pull the member list.
     let cpu = new.cpu.get().max(150);
     let cpu_before = old.cpu.get().max(150);
     let step = if cpu == 150 { 50 } else { 150 };

@@ -104,8 +104,8 @@ pub struct Gossip {
     /// When a profile from another process with this node's id may next be overridden.
     next_override: Time,
     timing: GossipTiming,
-    /// The clock for timers. It stands still while this process is late, so its own delays never count as a member's
-    /// silence.
+    /// The clock for timers. It stands still while this process is stalled and misses a timer, so the process's own
+    /// delays never count as a member's silence.
     clock: Time,
     /// How far `clock` is behind the time of the node.
     lag: Duration,

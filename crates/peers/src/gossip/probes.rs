@@ -101,7 +101,7 @@ impl Gossip {
     pub(super) fn verify_later(&mut self, rumor: Rumor) {
         let unverified = &mut self.probes.unverified;
         unverified.retain(|known| known.server_id != rumor.server_id);
-        // Insert at a random position, so that the nodes share the work.
+        // Insert at a random position, so that different nodes verify different rumors first.
         let at = self.rng.below(unverified.len() as u64 + 1) as usize;
         unverified.insert(at, Rumor { profile: None, ..rumor });
         unverified.truncate(MAX_UNVERIFIED);

@@ -76,7 +76,8 @@ impl Gossip {
 
     /// Answers a pull with one page of members. `requester` is the address at which the sender can be reached.
     pub(super) fn answer_pull(&mut self, pull: &Pull, requester: Address) -> MemberPage {
-        // A member that is listed as down sees that on the page, and refutes it.
+        // Pull back only from an unknown requester. A known one that is listed as down sees that on the page, and
+        // refutes it.
         if pull.after.is_none()
             && self.members.get(&pull.server_id).is_none()
             && self.members.iter().len() < super::merge::MAX_MEMBERS
@@ -97,7 +98,8 @@ impl Gossip {
     pub(super) fn on_page(&mut self, from: &Address, page: MemberPage) {
         let last = page.members.last().map(|it| it.server_id.clone());
         for rumor in page.members {
-            // Only a newcomer is announced. Other nodes already know the rest, or will pull it.
+            // Spread a rumor only if it is about the page's sender, and that sender is new or was down. Other nodes
+            // already know the other members, or will pull them.
             let is_newcomer = rumor.server_id == page.server_id
                 && self.members.get(&rumor.server_id).is_none_or(|it| !it.state.is_live());
             let live = self.members.live();

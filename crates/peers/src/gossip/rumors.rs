@@ -1,4 +1,5 @@
-//! Spreads updates. Each round sends one packet of them to a few members, so the packet rate has a fixed limit.
+//! Spreads updates about members and shared values through the cluster. Each round sends one packet of updates to a few
+//! members, so the packet rate has a fixed limit.
 //!
 //! The first round is sent at once. It includes the next member in the ring of ids, so without losses everybody is
 //! reached.

@@ -1,5 +1,5 @@
-//! Remembers which master belongs at each address (its *occupant*), because an address proves nothing about who answers
-//! there.
+//! Remembers which master belongs at each address (its *occupant*), so that a master of another cluster that takes over
+//! an address is not mistaken for a member.
 //!
 //! A master that receives another master's heartbeat connects back and joins its cluster. So the first heartbeat on a
 //! new connection to a remembered address is *masked*: it claims the role of a worker, to which no version connects
@@ -62,7 +62,7 @@ impl Registry {
             responder: match &peer.presence {
                 _ if peer.refusal.is_some() => Responder::Master(None),
                 _ if peer.status != Status::Alive => Responder::Nobody,
-                // A third-party voter may be a member of the group.
+                // A third-party program that reports a group may be one of its voters, so it counts as a master below.
                 Some(it) if peer.is_third_party() && it.group_presence.group_id.is_none() => Responder::ThirdParty,
                 Some(it) if it.role == Role::Master => Responder::Master(it.group_presence.group_id.clone()),
                 Some(_) => Responder::Nobody,

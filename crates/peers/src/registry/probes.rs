@@ -194,7 +194,8 @@ impl Registry {
             }
             PlainHeartbeat::Rejected => {}
             _ if peer.heartbeat.has_answered() => {}
-            // The peer has answered on another connection, perhaps only because it was sent a plain heartbeat there.
+            // The peer has answered on another connection, perhaps only because it was sent a plain heartbeat there, so
+            // send one on this connection too.
             _ if peer.status == Status::Alive
                 && peer.has_answered_alive
                 && peer.has_no_presence()

@@ -136,8 +136,8 @@ impl SharedValues {
     /// tests whether a lease exists.
     fn fits_reserve(&self, key: &str, size: usize, is_lease: &dyn Fn(&str) -> bool) -> bool {
         let (prefixes, limit) = match lease_name_of(key) {
-            // Clients can fill their `MAX_KEYS` with keys that have these prefixes, so the reserve comes on top of
-            // that.
+            // Clients can write up to `MAX_KEYS` keys with these prefixes themselves, so add that number to the
+            // reserve.
             Some(lease) if is_lease(lease) => ([SCHEDULE_PREFIX, RUN_PREFIX], MAX_KEYS + MAX_RECORDS),
             _ if is_admin_key(key) => ([SHARE_PREFIX, DRAIN_PREFIX], MAX_RECORDS),
             _ => return false,
@@ -256,7 +256,8 @@ impl SharedValues {
                 _ = self.merge(record, true);
             }
         } else {
-            // Dropped tombstones must not pile up here while the disk is full.
+            // Retry only the replicas that are still in the table, or dropped tombstones would pile up here while the
+            // disk is full.
             replicas.retain(|key, _| self.table.find(&table::hash(key)).is_some());
             replicas.extend(std::mem::take(&mut self.waiting.replicas));
             self.waiting.replicas = replicas;

@@ -1,5 +1,5 @@
-//! The latest record of each key. Merging the same records in any order gives the same table, until tombstones are
-//! dropped.
+//! The table of shared values, which holds the latest record of each key. Merging the same records in any order gives
+//! the same table, until tombstones are dropped.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ impl ValueRecord {
     }
 }
 
-/// The parts of a record that comparisons need, so that they do not have to look it up.
+/// The parts of a record that are needed to compare tables between masters, cached to avoid looking up the record.
 #[derive(Debug)]
 pub(super) struct RecordSummary {
     /// The record's key in `changes`.

@@ -150,7 +150,7 @@ impl SlotBorrower {
         self.lenders.values_mut().flat_map(|lender| &mut lender.give_up_at).for_each(|due| *due = *due + lost);
     }
 
-    /// Limits the wait for the matching lenders to `until`.
+    /// Stops waiting for the matching lenders to reconnect at `until` at the latest.
     pub(super) fn shorten_grace_period(&mut self, matches: &dyn Fn(&ServerId) -> bool, until: Time) {
         for lender in self.lenders.values_mut().filter(|lender| matches(&lender.partner.id)) {
             lender.grace_policy = GracePolicy::Strict;
@@ -498,7 +498,8 @@ impl SlotLoans {
         let Some(borrowed) = self.borrowing.running.get_mut(attempt) else { return };
         let Some((link, order, user, gate)) = borrowed.unsent.take().map(|unsent| *unsent) else { return };
         let session = self.borrowing.lenders.get_mut(&borrowed.lender).and_then(|lender| lender.session.as_mut());
-        // After a reconnect the lender does not list the attempt, so it is requeued.
+        // If the link that carried the offer has closed, drop the RUN. The lender will not list the attempt on the next
+        // link, so the job is requeued.
         let Some(session) = session.filter(|session| session.link == link) else { return };
         super::lender::decrement_want(
             &mut session.sent_wants,
@@ -513,8 +514,8 @@ impl SlotLoans {
             SlotMessage::Run { worker, received: session.stored, is_alone: gate.must_run_alone, needs, user, order },
             now,
         );
-        // Recompute the demand: a WANT sent while this RUN was waiting no longer counted the job, yet the lender
-        // subtracts the RUN from that count.
+        // Recompute the demand. A WANT sent while this RUN was waiting already excluded the job, and the lender now
+        // subtracts it again, so its count may be too low.
         self.shortage.on_queue_changed(true);
         self.needs_flush = true;
     }

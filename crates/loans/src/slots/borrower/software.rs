@@ -1,4 +1,4 @@
-//! The software that lenders report for their workers.
+//! Tracks the software that lenders report for their workers, and explains which lenders lack what a job needs.
 
 use mutirao_conventions::software::TOO_OLD;
 use mutirao_wire::cause::Cause;

@@ -92,7 +92,8 @@ impl SlotLoans {
         now < self.borrowing.search.workers_expected_by
     }
 
-    /// In a lab, stays connected to all masters for a while, because one of them may report a lost attempt.
+    /// After a restart in a lab, stays connected to all masters for a while, because one of them may still report that
+    /// an attempt from before the restart was lost.
     pub fn watch_for_lost_attempts(&mut self, now: Time) {
         if self.grace_policy == GracePolicy::Growing {
             self.borrowing.search.recovery_until = now + MAX_GRACE;
@@ -118,7 +119,8 @@ impl SlotLoans {
         self.shortage.update(all, self.policy.grace, now);
         self.shortage.due = self.shortage.due.into_iter().chain(self.borrowing.times.expire(now)).min();
         if self.expects_own_workers(now) && self.offered_pythons().next().is_some() {
-            // Python commands are not sent to the offered workers until the local workers have had time to reconnect.
+            // Python commands are not sent to the offered workers until the local workers have had time to reconnect,
+            // so check the waiting jobs again then.
             self.shortage.due = self.shortage.due.into_iter().chain([self.borrowing.search.workers_expected_by]).min();
         }
         let jobs: u64 = self.shortage.demand().map(|(_, count)| count).sum();

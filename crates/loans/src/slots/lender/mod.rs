@@ -220,8 +220,8 @@ impl SlotLoans {
         borrower.grace_policy = self.grace_policy;
         let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
         let running = guests.map(|((attempt, worker), _)| (attempt, worker, &borrower.shares[worker].worker_name));
-        // In a lab, the borrower stops a job's rerun when the original attempt is listed here. So a finished attempt is
-        // listed only if it has a result.
+        // In a lab, a borrower that has already restarted a job stops that rerun if the original attempt is listed
+        // here. An attempt that ended without a result must therefore not be listed.
         let is_listed =
             |ending| self.grace_policy == GracePolicy::Strict || matches!(ending, GuestOutcome::Ok | GuestOutcome::Nok);
         let ended = borrower.results.iter().filter(|(ended, _)| is_listed(ended.ending));
@@ -354,7 +354,8 @@ impl SlotLoans {
             QualifiedMethod { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
         let circle = borrower.partner.circle().map(str::to_owned);
         if let Some(sandboxed_method) = borrower.sandboxed_method(&method) {
-            // Only the worker knows for certain whether it trusts a circle.
+            // Only the worker knows for certain whether it trusts a circle, so a circle's job gets a method that leaves
+            // the decision to the worker.
             order.method = if circle.is_some() {
                 ServiceName::new(CIRCLE_METHOD).expect("a name of letters")
             } else {

@@ -118,8 +118,8 @@ impl SlotLoans {
         }
     }
 
-    /// Ends the extended grace period of the matching partners, which were rejected rather than unreachable. Without a
-    /// link, their work ends after the normal timeout.
+    /// Ends the extended grace period of the matching partners, because they were rejected and are not merely
+    /// unreachable. While such a partner is disconnected, its attempts then survive only for the normal timeout.
     pub(in crate::slots) fn shorten_grace_period(&mut self, matches: &dyn Fn(&ServerId) -> bool, now: Time) {
         if self.grace_policy == GracePolicy::Strict {
             return;

@@ -1,5 +1,5 @@
-//! Decides which borrowed workers are still needed. Each must be able to run some waiting job. With fewer than
-//! `release` jobs pending, only those are kept that can run jobs which this master's own workers cannot.
+//! Decides which borrowed workers are still needed. A worker is kept only if it can run some waiting job. With fewer
+//! than `release` jobs pending, that must be a job that this master's own workers cannot run.
 //!
 //! `release` is the queue length below which a master stops being saturated (`--release`).
 

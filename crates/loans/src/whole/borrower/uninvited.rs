@@ -18,8 +18,8 @@ const REPOLL_WINDOW: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct UninvitedWorker {
     sent_home: Time,
-    /// Whether the worker's next ALIVE proves that it has stayed, because its release named no address or it was
-    /// released before. Otherwise its owner may have lent it again.
+    /// Whether the worker's next ALIVE proves that it has stayed, because the command that sent it home named no
+    /// address, or it was recently sent home once already. Otherwise the worker may have left and been lent again.
     is_certain: bool,
 }
 

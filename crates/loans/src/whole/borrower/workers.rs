@@ -261,7 +261,8 @@ impl WorkerLoans {
             borrowed.renew_at = Some(borrowed.since);
         }
         if let Some(terms) = promise.terms.filter(|terms| borrowed.loan_id.as_ref() == Some(&terms.loan_id)) {
-            // A confirmed lease comes from a later renewal, so keep the longer one.
+            // If the lease is already confirmed, a renewal has overtaken this promise, so keep whichever lease ends
+            // later.
             borrowed.lease_end = borrowed.lease_end.filter(|_| borrowed.lease_confirmed).max(Some(terms.lease_end));
             borrowed.lease_confirmed = true;
             borrowed.epoch = borrowed.epoch.max(Some(terms.epoch));

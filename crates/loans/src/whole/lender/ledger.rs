@@ -163,7 +163,8 @@ impl WorkerLoans {
         self.ctx.record_decision(loan.worker.as_str(), text);
         let lent = OutgoingLoan {
             loan_id: loan.loan_id.clone(),
-            // The ledger does not say whether the worker is native. It does not matter for its return.
+            // The ledger does not say whether the worker is native. The worker's return is handled the same way in both
+            // cases.
             native: false,
             services: Vec::new(),
             claimed_id: Some(loan.borrower.clone()),

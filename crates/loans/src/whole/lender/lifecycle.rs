@@ -186,7 +186,8 @@ impl WorkerLoans {
                 LendStage::Moving { .. } if unread && self.ctx.epochs_left() > 1 => {
                     return self.resend_native_move(worker, now);
                 }
-                // The borrower may have claimed that the worker arrived, but it never left.
+                // The worker has not seen its move command, so it never left, even if the borrower has reported its
+                // arrival.
                 _ if unread => {
                     loan.is_at_home = true;
                     let reason = match seen {
@@ -309,9 +310,10 @@ impl WorkerLoans {
         let mut outstanding = SortedSet::new();
         for worker in release.workers {
             match self.lender.lent.get(&worker) {
-                // As far as this master knows, the worker is not lent, so it may come home.
+                // This master has no record of a loan of this worker, so there is no reason to refuse its return.
                 None => accepted.push(worker),
-                // The ledger does not hold the borrower's address, so the sender cannot be checked.
+                // This loan was restored from the ledger, which lacks the borrower's address, so accept the sender
+                // unchecked.
                 Some(loan) if loan.restored => accepted.push(worker),
                 Some(loan) if loan.is_borrower(sender, from) => {
                     let reason = format!("{} is returning the worker", loan.name);

@@ -1,5 +1,6 @@
-//! Loans that the borrower must confirm, as in generation 2026/2. The node persists them and expires the offers, so the
-//! group is not involved. Once committed, they are like any other loan to a third-party master.
+//! Offers workers to borrowers that must confirm each loan, as in generation 2026/2. The node persists these loans and
+//! expires the offers, so the group is not involved. Once committed, they are like any other loan to a third-party
+//! master.
 
 use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;

@@ -60,8 +60,8 @@ impl WorkerLoans {
         let target = borrower_address(&request, from, known.as_ref(), &trusted, self.ctx.own.address.port);
         // Identify an unknown borrower by its address, because anybody can claim a name.
         let known_id = known.as_ref().map(|peer| peer.peer.clone());
-        // A third-party master may use a different id from the one that this node knows it by. Lent workers are given
-        // the id that it uses.
+        // A third-party master may use a different id from the one that this node knows it by. Lent workers are told
+        // the id that the master itself uses.
         let is_third_party = known.as_ref().is_some_and(|peer| !peer.native);
         let claimed_id = request.master.clone().filter(|_| is_third_party).or_else(|| known_id.clone());
         let claimed_id = claimed_id.or_else(|| request.master.clone());
