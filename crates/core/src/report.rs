@@ -1,4 +1,5 @@
-//! Schedules the periodic status reports to the course's supervisor, and tracks whether it is reachable.
+//! Schedules the periodic status reports to the course's supervisor (the server that collects a class's reports), and
+//! tracks whether that server is reachable.
 
 use std::time::Duration;
 

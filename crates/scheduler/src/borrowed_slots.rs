@@ -24,7 +24,8 @@ pub fn queue_info_of(queue: &Queue, class: JobClassId) -> ReadyQueueInfo {
 }
 
 impl Matcher<'_> {
-    /// Whether an offered slot has the resources, time and software for a job, and is not avoided.
+    /// Whether an offered slot has the resources, time and software for a job, and its worker is not being avoided for
+    /// such jobs.
     fn suits_offer(&self, slots: &SlotLoans, offer: &SlotOffer, job: JobNumber, class: JobClassId, now: Time) -> bool {
         let required = self.requirements(class);
         required.admits(offer.worker(), true)

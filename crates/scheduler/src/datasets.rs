@@ -1,5 +1,5 @@
-//! Tracks which workers lack a job's environment or its in-place (not transferred) datasets. The job keeps waiting as
-//! long as another worker may have them.
+//! Tracks which workers lack a job's environment, or datasets that the job expects to find on the worker instead of
+//! having them transferred. The job keeps waiting as long as another worker may have them.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -62,8 +62,8 @@ impl Scheduler {
         now: Time,
     ) -> PlacementDecision {
         self.constraints.prune_reservations(queue, farm);
-        // 1. A starved job goes first. Otherwise fair share and priority choose among the jobs that fit, and large jobs
-        // that are passed over get reservations.
+        // 1. A starved job, which has been passed over too often, goes first. Otherwise fair share and priority choose
+        // among the jobs that fit, and large jobs that are passed over get reservations.
         let starved = self.constraints.starved_turn(queue, farm);
         let Some(turn) = starved.or_else(|| self.constraints.next_turn(queue, farm)) else {
             return self.matcher(queue, farm).use_spare_slots(now);
@@ -104,7 +104,7 @@ impl Scheduler {
         }
         let Some(chosen) = farm.worker(worker) else { return PlacementDecision::Idle };
         let matcher = self.constraints.matcher(queue, farm);
-        // The worker was picked for the memory estimate of `next`.
+        // The worker was picked for the memory estimate of `next`, so a substitute must have the same estimate.
         let fits = |job| matcher.memory_estimate(job) == matcher.memory_estimate(next);
         if let Some(overdue) = matcher.overdue_before(next, chosen, now) {
             return PlacementDecision::TakeOver {

@@ -1,4 +1,5 @@
-//! Carries out the decisions of `decision` on the queue and the farm, until no further job can start.
+//! Starts jobs on a master's workers: carries out the decisions of the module `decision` on the queue and the farm,
+//! until no further job can start.
 
 use std::sync::Arc;
 

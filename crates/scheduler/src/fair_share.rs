@@ -117,7 +117,8 @@ impl FairShare {
     pub(crate) fn overtakes(&self, jobs: &Queue, one: JobNumber, other: JobNumber) -> bool {
         let [(user, queue), (other_user, other_queue)] = [one, other].map(|number| share_key(jobs, number));
         if user != other_user {
-            // Each start advances its user's virtual time, so this ends. For the exception, see `starvation`.
+            // Each start advances its user's virtual time, so `one`'s user cannot overtake `other` for ever. For the
+            // exception, see `starvation`.
             return self.users.get(user) < self.users.get(other_user);
         }
         let urgency = |number| jobs.job(number).map(|job| (job.urgency(), number));

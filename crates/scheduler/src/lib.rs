@@ -85,7 +85,8 @@ impl Scheduler {
             }
             SchedulingEvent::Removed { workload, is_last } => workloads.remove(workload, is_last),
             SchedulingEvent::JobAdded { workload, unfinished, at } => workloads.on_job_added(workload, unfinished, at),
-            // Worker pauses expire only during a review, and a workload without jobs is not reviewed.
+            // Worker pauses expire only during a review, and a workload without jobs is not reviewed. So a reopened
+            // workload needs a review, unless it has had no failures.
             SchedulingEvent::Reopened(workload) if !workloads.get(workload).health.has_failures => {}
             SchedulingEvent::Reopened(workload) | SchedulingEvent::Restricted(workload) => {
                 self.reviews.request(workload)

@@ -22,8 +22,8 @@ use mutirao_wire::{JobId, ServerId};
 use crate::matching::Matcher;
 use crate::prefetch::{PrefetchPromises, has_own_inputs};
 
-/// How many queued jobs of a batch are considered for a free slot, and for how many of those the other free workers are
-/// considered too.
+/// How many queued jobs of a batch are considered for a free slot (`WINDOW`), and for how many of those the other free
+/// workers are also tried (`MAX_SEARCHED_JOBS`).
 const WINDOW: usize = 256;
 const MAX_SEARCHED_JOBS: usize = 16;
 

@@ -95,7 +95,7 @@ impl Scheduler {
         let Some(class) = queue.job(number).map(Job::class) else { return };
         let matcher = self.matcher(queue, farm);
         let is_candidate = |other: &ServerId| other != site.worker && matcher.requirements(class).admits(other, true);
-        // The job must eventually stay where it is, because all lenders may be busy.
+        // Limit how often the job is moved, because all lenders may be busy.
         let count_move = |history: &mut RetryHistory| {
             let may_move = history.recalls < MAX_RECALLS;
             history.recalls += u8::from(may_move);

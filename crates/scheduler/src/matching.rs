@@ -219,7 +219,8 @@ impl<'a> Matcher<'a> {
         self.violations(stage, worker, required).next().is_none()
     }
 
-    /// The workers that only this constraint rules out. They may be busy, unless the constraint is about that.
+    /// The workers that only this constraint rules out. Busy workers are included, unless the constraint itself
+    /// concerns free capacity.
     pub(crate) fn excluded_by(
         &self,
         constraint: Constraint,

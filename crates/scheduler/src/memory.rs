@@ -194,8 +194,8 @@ impl Matcher<'_> {
             Some(bytes) => bytes,
             None => self.memory_estimate(job),
         };
-        // A small job may only have been suspected of running out of memory, so its ceiling must not leave most of the
-        // memory unused.
+        // A small job's failure may have been wrongly attributed to memory. So the ceiling learned from it is at least
+        // a quarter of the worker's memory.
         let ceiling = self.queue.job(job).and_then(|job| self.memory_ceiling(job.class(), worker.id()));
         let ceiling = ceiling.unwrap_or(u64::MAX).clamp(resources.memory / 4, resources.memory);
         let taken = estimated.saturating_add(declared);

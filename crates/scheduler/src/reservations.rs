@@ -23,7 +23,8 @@ pub(crate) struct Reservation {
     pub(crate) job: JobNumber,
     worker: WorkerKey,
     pub(crate) needs: Needs,
-    /// The job is starved, so no other may use the capacity, even while the job's queue is at its limit.
+    /// The job is starved (see `starvation`), so no other job may use the capacity, even while the job's queue is at
+    /// its limit.
     pub(crate) is_firm: bool,
 }
 

@@ -1,5 +1,6 @@
-//! Periodically reviews the workloads that have failures: ends the pauses of avoided workers, and settles the failures
-//! that `attribution` has left undecided. Also reports which workers are failing.
+//! Periodically reviews the workloads that have failures. A review makes workers that were paused for failing eligible
+//! again, and decides whether the job or the worker caused the failures that `attribution` has left undecided. This
+//! module also reports which workers are failing.
 
 use std::time::Duration;
 

@@ -93,7 +93,8 @@ impl Matcher<'_> {
             && stats.health.proven_duration(worker).is_none_or(|local| expected < age + local);
         let required = self.requirements(job.class());
         let local_slots = self.suitable(&required).filter_map(|it| self.farm.slots_of(it.id())).map(u64::from).sum();
-        // Even a proven borrowed worker may be lost at the last moment, and the batch must then still finish in time.
+        // Even a proven borrowed worker may be lost at the last moment, and the batch must then still finish no later
+        // than without borrowing. That holds once guests have done as many jobs as one round on all local slots.
         let has_saved_a_round = stats.done_by_guests * u64::from(required.needs.slots()) >= local_slots;
         let can_wait = has_saved_a_round || age < SPECULATION_DELAY + job.age(now) / 10;
         !(will_be_first && can_wait)

@@ -1,4 +1,4 @@
-//! Bounds how often fair share can pass a job over.
+//! Prevents starvation, by limiting how often fair share can pass a job over.
 //!
 //! A user's turns may all go to younger jobs that fit anywhere, while an older one loses every contest for something
 //! scarce: a GPU, a large worker, or a place in a queue with a limit. After [`MAX_BYPASSES`] such starts, the older job
@@ -65,7 +65,8 @@ impl Starvation {
         self.bypasses.retain(|job, _| queue.is_queued(*job));
         for (class, job) in queue.ready().heads().take_while(|(_, job)| *job != started) {
             let (owner, waits_in) = shares.key(class);
-            // Between queues that both run jobs, the weights decide.
+            // Count only the same user's jobs. If the job waits in another queue that also has running jobs, that queue
+            // is getting its weighted share, so this is no bypass.
             if owner != user || waits_in != started_in && shares.running_in(user, waits_in) > 0 {
                 continue;
             }

@@ -48,7 +48,8 @@ impl Matcher<'_> {
     /// too late.
     #[inline]
     pub(crate) fn overdue_before(&self, next: JobNumber, worker: &FarmWorker, now: Time) -> Option<JobNumber> {
-        // Skip jobs in their setup: it is aborted with the job, so the borrowed worker would never complete it.
+        // Skip jobs whose setup is running: a takeover aborts the setup, so the borrowed worker would never complete
+        // it.
         let mut guests = self.queue.fetches().filter(|(.., fetch)| fetch.is_borrowed && !fetch.is_preparing);
         guests.find_map(|(number, job, _)| {
             let next = self.queue.job(next)?;

@@ -37,7 +37,8 @@ impl RecentDurations {
 }
 
 impl AlternativeWorkers {
-    /// Buries a job that has outlasted its time-limited workers, unless it can wait for one of these.
+    /// Buries a job that has outlasted its time-limited workers, unless a local or borrowed alternative may still run
+    /// it.
     pub fn bury_if_too_long(&self, queue: &mut Queue, attempt: &Attempt, now: Time) {
         if self.local.is_empty() && !self.may_borrow {
             queue.bury_if_too_long(attempt, now);

@@ -25,7 +25,8 @@ pub enum WaitReason<'a> {
     TooLittleTime { is_busy: bool },
     /// The desktop `name`, and `more` others, currently take only their owners' jobs.
     DesktopInUse { name: &'a str, why: &'a str, more: usize, is_busy: bool },
-    /// The job has failed like this, and needs a worker that can show who was at fault.
+    /// The job has failed with this message, and must run on another worker to show whether the job or the worker was
+    /// at fault.
     AwaitsComparison(&'a str),
     /// Workers with slow links would delay the batch.
     SlowLinks,
@@ -56,7 +57,7 @@ pub enum WaitReason<'a> {
 }
 
 impl WaitReason<'_> {
-    /// Why a job class waits whatever its workers do.
+    /// The wait reason if the job class's named queue is at its limit, in which case no worker can help.
     fn of_queue(queue: &Queue, class: JobClassId) -> Option<Self> {
         let name = queue.classes().queue(class);
         queue
@@ -67,7 +68,7 @@ impl WaitReason<'_> {
             .map(Self::QueueLimit)
     }
 
-    /// Why a job class waits if any worker with its service would do.
+    /// The wait reason of a job class that requires nothing of a worker except its service.
     fn of_service(queue: &Queue, farm: &Farm, class: JobClassId) -> Self {
         match farm.worker_counts(queue.classes().service(class), queue.classes().method(class)) {
             counts if counts.offering == 0 => Self::NotOffered,

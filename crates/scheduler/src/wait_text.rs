@@ -1,4 +1,4 @@
-//! Words each [`WaitReason`] for `why`, the progress line and the dashboard, and gives it its cause code.
+//! Turns each [`WaitReason`] into a sentence and a cause code, for `why`, the progress line and the dashboard.
 //!
 //! Earlier releases recognise the cause by the first words of these sentences: see `wire/message_text`.
 

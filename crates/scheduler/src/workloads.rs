@@ -1,5 +1,5 @@
-//! The table in which each policy keeps what it has learned about a workload. It follows the queue's table of
-//! workloads, and is indexed by any job class of a workload.
+//! Stores what the scheduling policies have learned about each workload, such as its memory use and its failures. The
+//! table mirrors the queue's table of workloads, and is indexed by any job class of a workload.
 
 use std::ops::{Index, IndexMut};
 
@@ -62,7 +62,8 @@ impl Workloads {
         }
     }
 
-    /// Forgets what may be outdated if an idle workload gets a job. `unfinished` includes that job.
+    /// Records a new job. If the workload was idle, forgets the statistics that may be outdated by now. `unfinished`
+    /// includes the new job.
     pub(crate) fn on_job_added(&mut self, workload: WorkloadId, unfinished: u64, now: Time) {
         let stats = self.get_mut(workload);
         if stats.health.on_job_added(unfinished, now) {

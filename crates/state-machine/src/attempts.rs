@@ -34,7 +34,8 @@ pub enum AttemptLoss {
     HandedBack,
     /// The worker reached its time limit. The attempt does not count.
     TimeUp { has_outlasted: bool },
-    /// The worker died while also running other jobs. The attempt counts, but is never the job's last.
+    /// The worker died while also running other jobs. The attempt counts, but the job is retried even if it has no
+    /// attempts left, because another job may be to blame.
     WorkerDiedShared,
     /// The worker died while running only this job. The attempt counts.
     WorkerDiedAlone,
@@ -53,7 +54,7 @@ impl AttemptLoss {
     }
 }
 
-/// The history of a worker's process, as the worker reports it on a new link.
+/// Which master a worker's process last worked for, as the worker reports it on a new link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WorkerProcessHistory {
     /// The same process last worked for this master, so any attempt that it does not list was never started.
@@ -71,7 +72,8 @@ pub enum PlacementScope {
     Anywhere,
     /// A worker failed to start the job. Skip workers that have recently been unable to start any job of its class.
     AfterStartFailure,
-    /// The job has failed. It needs a worker on which a rerun can show whether the job itself is at fault.
+    /// The job has failed. It needs a worker on which a rerun can show whether the job or its previous worker is at
+    /// fault.
     AfterFailure,
     /// The job was lost or preempted too often, so it runs only on its own master's workers.
     LocalOnly,

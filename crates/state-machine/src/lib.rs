@@ -47,8 +47,8 @@ pub const FULL_MESH_LIMIT: usize = 8;
 /// Maximum number of workers per master: ten times the size of the largest classroom or office.
 pub const MAX_WORKERS: usize = 20_000;
 
-/// The group name used by the library's `Member`, which never founds the group. Such a node runs no jobs, so requests
-/// are not redirected to it.
+/// The group name used by the library's `Member` nodes, which never found a consensus group. Such a node runs no jobs,
+/// so requests are not redirected to it.
 pub const MEMBERS_GROUP: &str = "members";
 
 /// The workers of a master, as shown to users.

@@ -1,4 +1,5 @@
-//! Views of the peer registry's data about other masters, for the consensus group and the loans.
+//! Read-only views of what the peer registry knows about other masters, for the consensus group and the loans state
+//! machine.
 
 use mutirao_wire::{Address, GroupId, GroupPresence, Presence, ServerId, ServiceName};
 
@@ -50,7 +51,8 @@ impl Participation {
     pub fn from_presence(server_id: &ServerId, presence: &GroupPresence) -> Participation {
         match (&presence.group_id, &presence.founder) {
             (None, None) if presence.sees == 0 => Participation::None,
-            // A master looking for a group proposes the smallest id as founder, which cannot be greater than its own.
+            // A master looking for a group proposes the smallest id that it knows as founder, so a founder greater than
+            // its own id shows that it is not looking for one.
             (None, Some(founder)) if founder > server_id => Participation::Left,
             _ => Participation::Active,
         }

@@ -1,5 +1,5 @@
-//! A map from nearly consecutive numbers to positions. Each access is a look-up in a small map, and entries never
-//! move.
+//! A fast map from nearly consecutive numbers, such as job numbers, to positions in a table. Each access is a look-up
+//! in a small map, and entries never move.
 //!
 //! Numbers are stored in pages of 64. A page is freed when it becomes empty, so one long-lived number retains only one
 //! page.

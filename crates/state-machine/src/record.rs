@@ -179,8 +179,8 @@ pub struct StoredGroup {
     pub term: u64,
     /// The node's vote in `term`.
     pub vote: Option<RaftId>,
-    /// The commit index, at least that of the snapshot. After a crash it may exceed the index of the last entry, which
-    /// then applies instead.
+    /// The commit index, at least that of the snapshot. After a crash it may exceed the index of the last entry, and
+    /// that index is then used instead.
     pub commit: u64,
     /// The latest ledger snapshot. Its text is opaque to everything but the ledger.
     pub snapshot: Option<(SnapshotHead, String)>,

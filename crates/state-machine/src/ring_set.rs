@@ -144,8 +144,8 @@ impl<T: Copy + Ord> RingSet<T> {
         self.ring.iter().filter(is_live).chain(outliers.into_iter().flat_map(|outliers| &outliers.out_of_order))
     }
 
-    /// Entries at or after `from`, in no particular order. They include the smallest `limit`, and at most as many
-    /// others.
+    /// Entries at or after `from`, in no particular order. They include the `limit` smallest such entries, and at most
+    /// as many others.
     pub fn starting_at(&self, from: T, limit: usize) -> impl Iterator<Item = &T> {
         let outliers = self.outliers.as_deref();
         let is_live = move |entry: &&T| outliers.is_none_or(|outliers| !outliers.tombstones.contains(*entry));

@@ -32,7 +32,8 @@ impl GroupHandler<'_> {
                 let is_from_other_group =
                     loan.zip(self.group.as_ref()).is_some_and(|((_, owner), group)| !group.has_member(owner));
                 report.drained = is_from_other_group || self.farm.is_drained(&report.worker);
-                // Anyone who can reach an unauthenticated member could join the group and become its leader.
+                // Anyone who can reach an unauthenticated member could join the group and become its leader, so mark
+                // the report as open.
                 report.open |=
                     !self.own.protected && self.group.as_ref().is_some_and(|group| group.has_remote_member());
                 let elsewhere = self.group.as_ref().map(|group| group.majority_elsewhere(now)).unwrap_or_default();

@@ -18,8 +18,8 @@ use mutirao_wire::{
 
 use super::subjects::Arrivals;
 
-/// How old a worker's registration can be when it gets here, because its session buffers it briefly. The registration
-/// is stale if the worker has sent a message on another link within this time.
+/// The maximum age of a worker's registration when it is handled, because its session buffers it briefly. The
+/// registration is stale if the worker has sent a message on another link within this time.
 const MAX_REGISTRATION_AGE: Duration = REGISTER_WAIT.saturating_mul(4);
 
 /// A worker that is waiting for its answer. The loans state machine knows of it, but the farm may not yet.
@@ -101,8 +101,8 @@ impl Arrivals<'_> {
         }
     }
 
-    /// Whether a third-party worker belongs to this master although it names another owner, because it stayed after
-    /// being released. A worker that names its owner by address always counts as borrowed.
+    /// Whether a third-party worker belongs to this master although it names another owner, because it stayed here
+    /// after this master released it. A worker that names its owner by address always counts as borrowed.
     fn has_stayed_after_release(&self, worker: &ServerId, owner: &str, now: Time) -> bool {
         let is_own = self.farm.is_borrowed(worker) == Some(false);
         self.loans.as_ref().is_some_and(|loans| loans.is_actually_local(worker, is_own, now))

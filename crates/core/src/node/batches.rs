@@ -129,8 +129,8 @@ impl BatchHandler<'_> {
         let live = values.table().live();
         let present = live.get(key.as_str()).and_then(|record| record.value.as_deref());
         let has_capacity = present.is_some() || live.len() < INTERNAL_WRITE_LIMIT;
-        // Skip a key with a pending write: its completion changes the table and triggers this check again, as does the
-        // value's expiry.
+        // Skip a key with a pending write: this check runs again when the write completes or the value expires, because
+        // both change the table.
         if present != wanted.as_deref() && has_capacity && !self.value_clients.internal_writes.contains(&key) {
             let _: Result<(), _> = self.value_clients.write_internal(values, &key, wanted, Some(MAX_DELAY), now);
         }

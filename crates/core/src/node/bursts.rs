@@ -1,4 +1,4 @@
-//! Batched handling of inputs that arrive together: jobs, calls, their results, and LOAD requests.
+//! Saves work on a *burst* of inputs that arrive together: jobs, calls, their results, and LOAD requests.
 //!
 //! The answers are the same as if the inputs arrived one by one, but the node *settles* (assigns jobs and does its
 //! other follow-up work) only once for all of them.
@@ -21,7 +21,8 @@ impl Node {
             Input::Request { link, turn, message: Message { id, body: Body::Load } }
                 if now == self.own.now && !link.is_outbound() && !self.own.stopped =>
             {
-                // A LOAD request with an unchanged timestamp modifies nothing, so it leaves no follow-up work.
+                // A LOAD request that arrives at the same time as the previous input changes nothing, so it leaves no
+                // follow-up work.
                 self.settle(now);
                 return self
                     .outbox

@@ -85,8 +85,8 @@ impl CallHandler<'_> {
                 && self.outbox.can_reach(reply.link, other.address)
         });
         if self.availability().is_retiring() {
-            // Calls of `system` are never redirected: it describes the node that is asked, and peers do not advertise
-            // it.
+            // Calls of `system` are never redirected: that service describes the node that is asked, and peers do not
+            // advertise it.
             let other = others.next()?;
             return Some(self.availability().redirect_to(&other, "CALL", call.hops));
         }
@@ -133,7 +133,8 @@ impl CallHandler<'_> {
         }
         let is_remote = self.outbox.host_for_remote(link).is_some();
         self.registry.third_party_targets().into_iter().find(|other| {
-            // There is no way to know whether a peer with a loopback address also listens on the network.
+            // There is no way to know whether a peer with a loopback address also listens on the network, so never send
+            // a remote client there.
             let is_reachable = !is_remote || !other.address.is_loopback();
             is_reachable && (self.availability().is_retiring() || self.load.should_redirect_to(other.score))
         })
@@ -225,7 +226,7 @@ impl CallHandler<'_> {
                     let body = Body::Withdrawal(Box::new(CallWithdrawal { withdraw: true }));
                     self.outbox.send(link, Message { id: RequestId::new(call.request_id()), body });
                 }
-                // The peer stops the call by itself at the same deadline.
+                // The peer stops the call by itself at the same deadline, so it needs no message.
                 CallRoute::Peer(_) => {}
                 CallRoute::Distant(_) => self.distant_calls.cancel(|key| *key == call),
             },

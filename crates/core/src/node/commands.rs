@@ -45,10 +45,11 @@ impl NodeOutbox {
 }
 
 impl WorkerSide<'_> {
-    /// Handles the welcome of this worker's master.
+    /// Handles the welcome (the answer to ALIVE) from this worker's master.
     pub(super) fn on_welcome(&mut self, link: LinkId, welcome: &WorkerWelcome) {
         let is_remote = self.outbox.links.get(link).is_some_and(|link| !link.remote.ip().to_canonical().is_loopback());
-        // Masters of version 0.1 do not send `open`, so they are judged by the connection's address alone.
+        // Masters of version 0.1 do not send the flag `open` (reachable without authentication), so they are judged by
+        // the connection's address alone.
         let open = (is_remote && !self.own.protected) || welcome.open == Some(true);
         self.exec_policy.master_is_unauthenticated = welcome.open == Some(true);
         let has_changed = std::mem::replace(&mut self.exec_policy.master_is_exposed, open) != open;

@@ -39,8 +39,8 @@ pub(super) struct ShutdownCheck {
 type ControlOutcome = Result<&'static str, &'static str>;
 
 impl ControlHandler<'_> {
-    /// Handles CONTROL. A check of this master itself is returned to the caller, because the handover must advance
-    /// first; pass it to [`ControlHandler::answer_check`] afterwards.
+    /// Handles CONTROL. A query whether this master itself can be switched off is returned to the caller unanswered,
+    /// because the handover must advance first; pass it to [`ControlHandler::answer_check`] afterwards.
     pub(super) fn control(&mut self, reply: &Reply, control: &Control, now: Time) -> Option<ShutdownCheck> {
         if control.action == ControlAction::Resume
             && let Some(answer) =
@@ -183,7 +183,7 @@ impl ControlHandler<'_> {
     /// Whether a drained worker can be switched off, with an explanation worded to follow its name.
     fn check_worker(&self, worker: &ServerId, now: Time) -> (bool, String) {
         let borrower = self.loans.iter().flat_map(|loans| loans.lent()).find(|(id, _)| *id == worker);
-        // After a restart, a worker's running jobs are unknown until it reconnects.
+        // After this master restarts, it does not know a worker's running jobs until that worker reconnects.
         let may_resume = now < self.maintenance.reconnect_deadline;
         let instances = self.group.as_ref().map_or(0, |group| group.instances_of(worker)) as u64;
         let waits = match (self.farm.running_count(worker), borrower) {

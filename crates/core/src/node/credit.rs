@@ -1,7 +1,5 @@
-//! Maintains the lending credit account: adds loans of whole workers, schedules saving, and answers `LOANS` with
-//! `TOTALS`.
-//!
-//! *Lending credit* is the slot time lent to and borrowed from each other master.
+//! Maintains the *lending credit* account: the slot time lent to and borrowed from each other master. Adds loans of
+//! whole workers to it, schedules saving it, and answers `LOANS` with `TOTALS`.
 //!
 //! The account itself belongs to the slot-lending state machine, which counts lent and borrowed slots on its own.
 

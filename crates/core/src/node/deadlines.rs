@@ -39,7 +39,7 @@ pub(super) struct TickMonitor {
     stuck: SortedMap<&'static str, StuckMachine>,
     /// Describes a state machine that was still due after the last tick.
     stall: Option<String>,
-    /// The queue's progress marker after the last tick.
+    /// The value of `Queue::progress_marker` after the last tick, to detect ticks in which the queue makes no progress.
     queue_marker: Option<(Option<JobNumber>, u64)>,
 }
 

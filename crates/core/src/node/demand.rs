@@ -45,13 +45,14 @@ impl DemandReporter<'_> {
     /// Like [`DemandReporter::report_load`], but without delay.
     pub(super) fn report_load_now(&mut self, now: Time) {
         let Some(borrowing) = self.loans.as_ref().map(|loans| loans.is_borrowing()) else { return };
-        // The waiting services matter only for deciding which master to ask, or which borrowed worker to return.
+        // The services with waiting jobs matter only for deciding which master to ask, or which borrowed worker to
+        // return.
         let counts = borrowing || self.load.report().saturated;
         let has_borrowed = borrowing || (self.reported_load.has_borrowed && self.has_open_jobs());
         let mut load = self.saturation(if counts || has_borrowed { self.service_demand() } else { Vec::new() });
         if !counts {
             // Report the leftover jobs that no local worker can run, such as one that was awaiting a retry when the
-            // borrowed workers left. They may never saturate the queue.
+            // borrowed workers left. There may be too few of them to saturate this master.
             load.needs.retain(|need| !need.has_local_worker);
             load.has_stranded_jobs = !load.needs.is_empty();
         }
@@ -98,7 +99,7 @@ impl DemandReporter<'_> {
         }
         let mut stranded: SortedSet<&ServiceName> = waiting.iter().map(|(service, _)| service).collect();
         for service in self.farm.local_services() {
-            // Usually the first few workers offer all services.
+            // Stop early, because the first few workers usually offer all services.
             if stranded.is_empty() {
                 break;
             }

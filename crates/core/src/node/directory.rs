@@ -88,8 +88,8 @@ impl MasterDirectory<'_> {
         for neighbour in &mut known {
             neighbour.expects_release = self.own.config.hints.get(&neighbour.address).is_some_and(|hint| hint.older);
             neighbour.member &= self.is_fellow_member(&neighbour.peer);
-            // Heartbeats leave out `system`, because every node offers it. An empty list already stands for any
-            // service.
+            // Add `system`, which heartbeats leave out because every node offers it. An empty list needs no addition,
+            // because it already stands for any service.
             if !neighbour.services.is_empty() {
                 neighbour.services.extend(ServiceName::new("system"));
             }
@@ -97,8 +97,8 @@ impl MasterDirectory<'_> {
         known
     }
 
-    /// The id of the native node at the other end of a link. A group member's id is accepted only if it was proved on
-    /// that link.
+    /// The id of the native node at the other end of a link. A group member's id is accepted only if the member has
+    /// authenticated on that link.
     pub(super) fn verified_sender(&self, link: LinkId) -> Option<ServerId> {
         let accepted = self.outbox.links.get(link).and_then(|link| link.peer_id.clone());
         let named = accepted.or_else(|| self.registry.peer_of(link).cloned())?;

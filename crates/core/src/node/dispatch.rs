@@ -1,5 +1,5 @@
-//! Runs the scheduler after each input, and gives it what it needs from the rest of the node: which jobs are watched,
-//! and what other masters offer.
+//! Runs the scheduler after each input, and gives it what it needs from the rest of the node: which jobs have clients
+//! watching their output, and which slots other masters offer.
 
 #[cfg(test)]
 mod tests;

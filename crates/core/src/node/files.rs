@@ -1,4 +1,5 @@
-//! The core's state for job files, such as which file sets are in use. The event loop stores and transfers the files.
+//! Tracks the state of jobs' input and output files, such as which file sets are in use. The event loop stores and
+//! transfers the files themselves.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use mutirao_wire::{Address, Attempt, ErrorAnswer, ErrorCode, JobOptions, Service
 
 use super::subjects::JobHandler;
 
-/// How long `doctor` reports a full disk after the last job that ran into it. Such jobs retry more often than this.
+/// How long `doctor` reports a full disk after the last job that had to wait for space. Such jobs retry at shorter
+/// intervals, which keeps the report current.
 const DISK_FULL_TTL: Duration = Duration::from_secs(5);
 
 /// An event concerning an attempt's files, reported by the event loop.

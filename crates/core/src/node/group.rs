@@ -38,7 +38,7 @@ impl GroupHandler<'_> {
     }
 
     /// Whether this master's group is a disposable exercise group: it has never had a secret or user data. Jobs do not
-    /// count, because they survive a change of group.
+    /// count as user data, because they survive a change of group.
     fn is_exercise(&self) -> bool {
         let mut values = self.values.iter().flat_map(|values| values.table().all());
         self.group.as_ref().is_some_and(|group| group.is_exercise())
@@ -117,7 +117,8 @@ impl GroupHandler<'_> {
         match (id, body) {
             (Some(id), _) if is_forwarded(id) => group.on_forwarded_answer(link, id, body.clone(), now),
             (_, Body::Admission(admission)) => group.on_admitted(link, id, (**admission).clone(), now),
-            // Ignore a failed proof, because the group retries the challenge itself.
+            // Ignore an error in answer to this member's authentication proof, because the group retries the challenge
+            // itself.
             (Some(id), Body::Error(_)) if id.as_str() == "proof" => {}
             (_, Body::Error(error))
                 if error.code == ErrorCode::NotAMember && matches!(&*error.task, "ELECT" | "AGREE") =>

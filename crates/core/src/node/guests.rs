@@ -1,5 +1,5 @@
-//! Answers `LOANS` with `GUESTS`: running guests come from the slot-lending state machine, and finished ones from the
-//! history.
+//! Lists the guest jobs that other masters run on this master's slots, to answer `LOANS` with `GUESTS`. Running guests
+//! come from the slot-lending state machine, and finished ones from the history.
 
 use mutirao_loans::slots::{LendingRule, SlotLoans};
 use mutirao_sorted::SliceOrder;
@@ -14,7 +14,7 @@ use super::subjects::Explainer;
 /// The maximum size of the lists in an answer. The rest of the message is reserved for the `ID` and other fields.
 const MAX_LIST_BYTES: usize = MAX_LINE_BYTES - 2048;
 
-/// The share of the list bytes that neighbours may use. It leaves space for several guests.
+/// The part of `MAX_LIST_BYTES` that the list of neighbours may use. The rest has space for several guests.
 const MAX_NEIGHBOUR_BYTES: usize = MAX_LIST_BYTES * 3 / 4;
 
 /// The maximum number of disconnected inbound neighbours in an answer.

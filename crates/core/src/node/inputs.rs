@@ -1,5 +1,5 @@
-//! Implements the inputs and outputs that `CoreInput` and `CoreOutput` add to the library's `Input` and `Output`:
-//! gossip datagrams, app processes, files, and persisted state other than jobs.
+//! Implements the node's less common inputs and outputs: gossip datagrams, app processes, files, and persisted state
+//! other than jobs. `CoreInput` and `CoreOutput` add these to the library's `Input` and `Output`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use super::Node;
 use super::gossip::RequestPurpose;
 
 impl Node {
-    /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing tokens and schedules. It
-    /// may jump.
+    /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing tokens and schedules. The
+    /// wall clock may jump.
     pub fn wall_clock(&mut self, unix: Duration, now: Time) {
         self.course.stamper.wall_clock = (unix, now);
         if let Some(values) = &mut self.values {
@@ -105,8 +105,8 @@ impl Node {
         self.settle(now);
     }
 
-    /// Records the contents cached by an attempt's worker. Lenders' workers are ignored, because this master does not
-    /// choose among them.
+    /// Records which input files an attempt's worker has cached. Lenders' workers are ignored, because this master does
+    /// not choose among them.
     pub(super) fn on_cached(&mut self, attempt: &mutirao_wire::Attempt, contents: &[super::InputContent]) {
         if let Some((.., worker)) = self.queue.job_running(attempt)
             && self.farm.is_native(worker)

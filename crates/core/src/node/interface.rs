@@ -34,7 +34,7 @@ pub enum CoreInput {
     /// Signals that no further input is waiting. The core now does its deferred work: it assigns jobs, and requests the
     /// writes and transfers that it has collected. Pass it before [`Core::deadline`]. Extra ones do no harm.
     Settle,
-    /// The time since 1970. A master needs it for fencing tokens, schedules and versions. It may jump.
+    /// The time since 1970. A master needs it for fencing tokens, schedules and versions. The wall clock may jump.
     WallClock(Duration),
     /// A gossip datagram has arrived.
     Packet(Box<Packet>),
@@ -79,9 +79,10 @@ pub enum CoreInput {
     ReleaseSlots(mutirao_state_machine::RunId),
     /// The cause code of a failed run. Pass it before [`Input::Finished`], which has no field for it.
     FailureCause(mutirao_state_machine::RunId, Cause),
-    /// The machine's lending policy forbids lending this worker or, with `None`, allows it again.
+    /// The machine's lending policy forbids lending this worker. `None` allows lending again.
     RestrictLending(Option<mutirao_worker::LendingBlock>),
-    /// The lending policy applies to the jobs of all users except these or, with `None`, only to other masters' jobs.
+    /// The users whose jobs are exempt from the machine's lending policy. With `None`, the policy applies only to other
+    /// masters' jobs.
     Owners(Option<Vec<String>>),
     /// The owner's programs leave this many cores free for sandboxed guests; `None` means all.
     FreeCores(Option<u32>),
@@ -127,7 +128,8 @@ pub enum CoreOutput {
     StoreCredit(Vec<CreditTotals>),
     /// Make a durable copy of the stored consensus group state, then pass [`CoreInput::GroupArchived`].
     ArchiveGroup,
-    /// The restored master has caught up with its group. Its next start need not wait for the group again.
+    /// This master, restored from a backup, has caught up with its group. Its next start need not wait for the group
+    /// again.
     CaughtUp,
     /// Store in the background which masters have answered at the configured addresses, for
     /// [`Startup::expected_masters`].

@@ -83,7 +83,8 @@ impl JobHandler<'_> {
         }
     }
 
-    /// Refuses changes that another master or a third-party worker would ignore.
+    /// Refuses a retry with changed options if a master that holds the job's replica, or a third-party worker, would
+    /// ignore the changes.
     fn check_retry(&self, number: JobNumber, retry: &RetryRequest, now: Time) -> Result<(), ErrorAnswer> {
         let service = self.queue.report().view(number, now, true).and_then(|job| job.service);
         let detail = if let Some(master) = self.replicator.as_ref().and_then(|it| it.holder_without_revisions(number)) {

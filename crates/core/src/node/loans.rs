@@ -1,5 +1,5 @@
-//! Connects the whole-worker loans state machine to the node, passing it requests from other masters and updates from
-//! the ledger.
+//! Connects the state machine that lends and borrows whole workers to the node, passing it requests from other masters
+//! and updates from the ledger.
 //!
 //! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
 //! be recognised.
@@ -71,8 +71,9 @@ impl Lending<'_> {
             return self.refuse_loan_request(&reply, &body);
         }
         let sender = self.directory().verified_sender(reply.link);
-        // A new member proves its identity shortly after its admission, and then asks again. Until then it would get
-        // the terms for unknown masters, under which neither side can end the loan cleanly.
+        // Refuse a new group member that has not proved its identity yet; it does so shortly after its admission, and
+        // then asks again. Until then it would get the loan terms for unknown masters, under which neither side can end
+        // the loan cleanly.
         if let Body::LoanRequest(request) = &body
             && request.native.is_some()
             && sender.is_none()
@@ -150,8 +151,8 @@ impl Lending<'_> {
         }
     }
 
-    /// Renews the loans of third-party masters that count as ALIVE before they can expire, because not all of them
-    /// answer heartbeats.
+    /// Renews the loans to third-party masters that count as ALIVE, so that they do not expire. Heartbeats cannot be
+    /// relied on for this, because not all such masters answer them.
     pub(super) fn renew_third_party_loans(&mut self, now: Time) {
         let Some(loans) = self.loans.as_mut().filter(|loans| loans.deadline().is_some_and(|due| due <= now)) else {
             return;
@@ -167,7 +168,8 @@ impl Lending<'_> {
         let mut all: Vec<LendCandidate> = self.farm.lending_candidates(&self.outbox.links).collect();
         let Some(slots) = self.slots.as_deref() else { return all };
         let gets_slots = borrower.is_some_and(|borrower| slots.lends_slots_to(borrower));
-        // A worker that is running guests does not count towards the workers that the lender keeps.
+        // A worker that is running guests does not count towards the minimum number of workers that the lender keeps
+        // for itself.
         all.retain(|candidate| !slots.is_shared(&candidate.worker));
         for it in all.iter_mut() {
             it.idle &= self.farm.why_not_lendable(&it.worker).is_none()
@@ -228,7 +230,8 @@ impl Lending<'_> {
         }
     }
 
-    /// Logs that a lender of generation 2025/2 has confirmed the return of workers. Nothing depends on it.
+    /// Logs that a lender of generation 2025/2 has confirmed the return of workers. The confirmation has no other
+    /// effect.
     pub(super) fn log_release_answer(
         &mut self,
         link: LinkId,

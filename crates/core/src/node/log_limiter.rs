@@ -66,8 +66,8 @@ impl WindowCounter {
         WindowCounter { until: Time::ZERO, occurrences: 0, remaining: 0, suppressed: 0, level }
     }
 
-    /// Counts an occurrence, and returns whether to log it. `flood_limit` applies in a second that follows one with
-    /// more than `normal_limit` occurrences.
+    /// Counts an occurrence, and returns whether to log it. The limit is `normal_limit` per second, or `flood_limit` if
+    /// the previous second exceeded `normal_limit`.
     fn allow(&mut self, normal_limit: u64, flood_limit: u64, now: Time) -> bool {
         if self.until <= now {
             let is_flooding = self.occurrences > normal_limit && now < self.until + WINDOW;

@@ -60,8 +60,8 @@ impl LoopbackTranslator {
                 *address = external;
             }
         };
-        // A borrowed worker may have supplied its home address itself, in which case it refers to the worker's own
-        // machine.
+        // A borrowed worker may have supplied its home address itself. A loopback address then refers to the worker's
+        // own machine, so only the addresses of this node's peers are rewritten.
         let is_peer = |home: &&mut Address| self.peers.contains_key(&home.port);
         match body {
             Body::Redirect(redirect) => replace(&mut redirect.target),

@@ -1,5 +1,5 @@
-//! The `node!` macro, which generates the node from a table of state machines, and the loop that carries out their
-//! effects.
+//! Drives the node's state machines. The `node!` macro generates the `Node` type from a table of state machines, and a
+//! loop carries out their effects.
 
 use mutirao_state_machine::{Effect, Output, StateMachine};
 use mutirao_wire::Body;

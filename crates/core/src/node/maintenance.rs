@@ -1,13 +1,14 @@
-//! Graceful handover. A master *retires* when it is drained or asked to stop, and gives up its duties in this order:
-//!
-//! An *orphan* is a worker that serves a master other than its owner without a loan. A *drain mark* is the shared value
-//! that records that an operator has drained a node.
+//! Hands a master's work over gracefully, so that it can be switched off. A master *retires* when it is drained or
+//! asked to stop, and gives up its duties in this order:
 //!
 //! ```text
 //!   immediately                   no new jobs, no new loans; leadership is transferred; lent workers are recalled
 //!   no queued job can run here    borrowed workers are returned, local workers move to other masters of the group
 //!   no job runs                   it can be switched off
 //! ```
+//!
+//! An *orphan* is a worker that serves a master other than its owner without a loan. A *drain mark* is the shared value
+//! that records that an operator has drained a node.
 //!
 //! A worker that is handed over keeps its owner. Its new host treats it as an orphan, and sends it back once the owner
 //! is alive and not drained. Each step is derived from the current state, so the handover resumes after a restart.
@@ -147,7 +148,7 @@ impl ControlHandler<'_> {
         if hosts.is_empty() {
             return;
         }
-        // Return orphaned workers to any live owner. If that is drained too, it passes them on.
+        // Return orphaned workers to any live owner. If the owner is drained too, it passes them on.
         for (worker, owner, epoch) in orphans {
             if let Some((Status::Alive, _, address)) = self.directory().peer_status(&owner) {
                 self.farm.send_to_owner(&worker, &owner, epoch, address, now);

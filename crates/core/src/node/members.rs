@@ -1,5 +1,5 @@
-//! Merges the peers that this node monitors by heartbeat and the members known through gossip into one list, in which
-//! each change produces one event.
+//! Builds the list of known nodes, by merging the peers that this node monitors by heartbeat with the members known
+//! through gossip. Each status change produces one event, even if both sources report it.
 //!
 //! Here, a *member* is a master that takes part in gossip, whether or not it is in this master's consensus group.
 //!
@@ -29,7 +29,8 @@ pub(super) struct MembershipState {
     /// Each member's status as last published in an event.
     published: SortedMap<ServerId, Status>,
     next_heartbeat: Time,
-    /// The last announced values that only heartbeats carry: whether this node leads, and the methods of its services.
+    /// The last announced state that only heartbeats carry, and gossip does not: whether this node leads, and the
+    /// methods of its services.
     announced: (bool, Vec<ServiceOffer>),
 }
 
@@ -170,7 +171,7 @@ impl<'a> ClusterMembers<'a> {
             last_seen: Some(now.since(contact.map_or(member.since, |contact| contact.last_seen))),
             rtt: contact.and_then(|contact| contact.rtt),
             load: Some(profile.load),
-            // Clients are redirected only to masters that this node sends heartbeats to.
+            // Give no score, because clients are redirected only to masters that this node sends heartbeats to.
             score: None,
             learnt: Learnt::Heartbeat,
             reason: self.reason_for(member, now),
@@ -287,7 +288,7 @@ impl Peers<'_> {
         if self.cluster.next_heartbeat <= now {
             self.cluster.next_heartbeat = now + self.own.config.interval;
             self.registry.send_keepalive(now);
-            // Heartbeats renew the loans between groups.
+            // Partners in loans between groups still need heartbeats, because those renew the loans.
             let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.borrowed_workers()));
             for partner in partners.map(|(_, master)| master).collect::<SortedSet<_>>() {
                 self.registry.heartbeat_now(partner, None, now);

@@ -538,8 +538,8 @@ impl Node {
             return;
         }
         self.outbox.event(EventKind::Stopping, None, None, "this node is shutting down".to_owned());
-        // Guests are not kept if the master is drained, because it will be off for longer than their borrowers would
-        // wait.
+        // A drained master evicts its guests instead of keeping them across a restart, because it will be off for
+        // longer than their borrowers would wait.
         let keeps_guests = self.credit_storage.keeps_guests && !self.drains.has_master(&self.own.identity.server_id);
         if let Some(slots) = self.slots.as_mut().filter(|_| !keeps_guests) {
             slots.evict_guests(None, "the worker's own master is shutting down", self.own.now);

@@ -121,8 +121,9 @@ impl Peers<'_> {
         if *group != newcomer.expected_group {
             return NewcomerVerdict::Refuse(format!("its --group is `{group}`, not `{}`", newcomer.expected_group));
         }
-        // A fresh master may have no way into the cluster other than a `--peer` that names it. So it is accepted at
-        // such an address even if its own peers are down, or a client has already published a value on it.
+        // A fresh master may have no way into the cluster other than a `--peer` that names it. So at an address
+        // configured with `--peer`, it is accepted even if its own peers are down, or a client has already published a
+        // value on it.
         if newcomer.is_configured && has_group && group_presence.term <= FIRST_TERM {
             return NewcomerVerdict::Accept;
         }

@@ -1,4 +1,4 @@
-//! Extends the answer to `ELECT` with the live peers that are not members of the consensus group, and the reasons.
+//! Explains which live peers do not vote in the consensus group and why, for the answer to `ELECT`.
 
 use mutirao_peers::peer::RegistryPeer;
 use mutirao_peers::registry::Registry;
@@ -8,8 +8,8 @@ use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause, NonVoters};
 use mutirao_wire::{Body, ElectAnswer, Role, ServerId, Status};
 
-/// Adds `NON_VOTERS` to the answer if there are any. Unless it already has a `REASON`, that describes the first of
-/// them.
+/// Adds `NON_VOTERS` to the answer if there are any. If the answer has no `REASON` yet, it gets one that describes the
+/// first non-voter.
 pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
     let members = answer.voters.iter().chain(&answer.learners);
     let mut listed: SortedSet<&ServerId> = members.map(|member| &member.server_id).collect();

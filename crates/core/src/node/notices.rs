@@ -1,5 +1,6 @@
-//! Handles the notices from state machines that need more than one group of handlers (see `subjects`). The table of
-//! state machines in `mod.rs` names the handlers of all other notices.
+//! Passes on *notices*, the notifications that a state machine sends to the rest of the node. This file handles those
+//! that involve several groups of handlers (see `subjects`). The table of state machines in `mod.rs` names the handlers
+//! of all other notices.
 //!
 //! A *welcome* is a native master's answer to a native worker's ALIVE.
 
@@ -116,7 +117,8 @@ impl Node {
             }
             FarmNotice::AssignmentSent { attempt } => self.queue.on_assignment_sent(&attempt, now),
             FarmNotice::Reconnected { worker, process } => self.on_worker_returned(&worker, process, now),
-            // A third-party worker cannot report whether it was restarted, so nothing counts against its job.
+            // A third-party worker cannot report whether it was restarted, so assume that it was not. The lost attempt
+            // then does not count against its job.
             FarmNotice::ThirdPartyJoined { worker } => {
                 self.on_worker_returned(&worker, WorkerProcessHistory::Same, now)
             }
@@ -158,10 +160,12 @@ impl Node {
             && self.farm.is_borrowed(worker) == Some(false)
         {
             let tag = resources.tag.clone().unwrap_or_default();
-            // A worker's permanent departure is never announced, so publish its tag (a display label) with a TTL.
+            // A worker's permanent departure is never announced, so publish its tag (a display label) with a TTL to
+            // have it expire.
             self.value_requests().publish_tag(worker, &tag, Some(mutirao_wire::shared::MAX_TTL), now);
         }
-        // A borrowed worker that sent a registration first reports its slots only now.
+        // A borrowed worker that began with a registration message reports its slots only now, so the credit must be
+        // recounted.
         self.credit_storage.needs_recount |= self.farm.has_borrowed();
         self.assignments.may_assign |= self.queue.on_worker_returned(worker, process, now);
         if let Some(slots) = &mut self.slots {

@@ -35,7 +35,7 @@ pub(super) struct NodeOutbox {
     pub(super) decisions: DecisionLog,
     /// Heartbeats answered since the start.
     pub(super) heartbeats: u64,
-    /// Whether inputs and outputs carry cause codes. They do not if a program drives the published `Node` itself.
+    /// Whether inputs and outputs carry cause codes. False if a program drives the library's public `Node` itself.
     pub(super) has_causes: bool,
     /// Requests in the course's 2026/2 protocol that are waiting for the farm or the queue to answer.
     suspended: SortedMap<(LinkId, RequestId), PendingCourseRequest>,

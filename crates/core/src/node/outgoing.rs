@@ -1,5 +1,5 @@
-//! Loan requests that this master sends to other masters and to third-party workers. A request uses the native link to
-//! its receiver if there is one, and otherwise a dedicated connection.
+//! Sends this master's loan requests to other masters and to third-party workers. A request uses the native link to its
+//! receiver if there is one, and otherwise a dedicated connection.
 //!
 //! A *move command* tells a worker to go to another master.
 

@@ -125,8 +125,8 @@ impl OutputBuffers {
         (cursor.is_here && reader.link != link).then(|| std::mem::replace(&mut reader.link, link))
     }
 
-    /// Appends output, extending the last chunk unless a reader starts at this point. `is_start` says whether a reader
-    /// without a cursor does.
+    /// Appends output. It extends the last chunk, unless a reader starts reading exactly here. `is_start` says that a
+    /// reader without a cursor starts here.
     pub(super) fn push(&mut self, job: JobNumber, output: &JobOutput, is_start: bool) {
         let buffer = self.jobs.entry(job).or_default();
         let is_start = is_start || buffer.readers.values().any(|reader| reader.next == buffer.end());

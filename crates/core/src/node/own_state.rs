@@ -1,4 +1,5 @@
-//! A node's own identity, configuration and lifecycle state. Every handler may read it, and only the node changes it.
+//! A node's own identity, configuration and lifecycle state. Every handler may read this state, but only the node
+//! changes it.
 
 use mutirao_farm::farm::Farm;
 use mutirao_state_machine::{Config, Identity};

@@ -19,8 +19,8 @@ use super::subjects::Ownership;
 /// The retry delay after the group has refused an adoption.
 const ADOPTION_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The request number of an adoption proposal to the group; only one is pending at a time. Higher numbers identify loan
-/// proposals.
+/// The request number of an adoption proposal to the group; only one is pending at a time. Higher request numbers
+/// identify loan proposals.
 pub(super) const ADOPTION_REQUEST: u64 = 1;
 
 impl Ownership<'_> {

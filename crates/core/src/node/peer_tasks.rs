@@ -1,4 +1,4 @@
-//! Runs tasks that a third-party peer assigns to this master, because it mistakes any sender of heartbeats for a
+//! Runs tasks that a third-party peer assigns to this master, because that peer mistakes any sender of heartbeats for a
 //! worker.
 //!
 //! Few such peers reassign an unanswered task, so the master reports the result of the built-in `query`. It does so

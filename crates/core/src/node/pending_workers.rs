@@ -1,6 +1,6 @@
-//! Pending workers: those that do not exist yet, but that a Slurm login node could start. The master counts the waiting
-//! jobs that they could run, and tells those jobs' users what they are waiting for. Nothing is persisted, because login
-//! nodes keep polling.
+//! Tracks the demand for *pending workers*: workers that do not exist yet, but that a Slurm login node could start. The
+//! master counts the waiting jobs that they could run, and tells those jobs' users what they are waiting for. Nothing
+//! is persisted, because login nodes keep polling.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ pub struct PendingWorker {
     pub services: Option<Vec<String>>,
     /// The worker's lifetime in seconds. `None` if unknown.
     pub seconds: Option<u64>,
-    /// Whether a real worker has confirmed these values. Until then, it is assumed to have any software.
+    /// Whether a real worker has confirmed these values. Until then, the pending worker is assumed to have any
+    /// software.
     pub is_known: bool,
     /// The ids of the latest workers of this kind. No further one is started for a workload that failed on them.
     #[serde(rename = "predecessors")]

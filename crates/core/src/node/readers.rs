@@ -234,7 +234,7 @@ impl JobHandler<'_> {
             if let Some((class, ..)) =
                 self.queue.number(&progress.attempt.job_id).and_then(|job| self.queue.class_of(job))
             {
-                // Never suggest more slots than the worker has, or the jobs could never start.
+                // Never suggest that a job ask for more slots than the worker has, or the jobs could never start.
                 self.scheduler.suggest_slots(self.queue, class, cores.min(self.farm.slots_of(worker).unwrap_or(0)));
             }
             return;

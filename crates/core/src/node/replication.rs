@@ -42,7 +42,7 @@ impl ReplicationHandler<'_> {
             self.refresh_backups(now);
         }
         let why = self.replicator.as_ref()?.next_backup(has_newer_options).err()?;
-        // A client that repeats its SUBMIT after a restart or a failover must find its job.
+        // Do not refuse a known key: a client that repeats its SUBMIT after a restart or a failover must find its job.
         if submit.key.clone().is_some_and(|key| self.queue.find(&JobRef::Key(key)).is_some()) {
             return None;
         }
@@ -50,8 +50,8 @@ impl ReplicationHandler<'_> {
         Some(ErrorAnswer::new("SUBMIT", ErrorCode::StoreFailed, detail))
     }
 
-    /// Runs the replicator. Must be called before jobs are assigned, because it parks those that another master is
-    /// running.
+    /// Runs the replicator. Must be called before jobs are assigned, because it holds back (parks) the jobs that
+    /// another master is running.
     #[inline]
     pub(super) fn step_replication(&mut self, now: Time) {
         if let Some(replicator) = &mut self.replicator {

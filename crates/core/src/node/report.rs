@@ -1,5 +1,5 @@
-//! Reports to the course's supervisor, with the same figures as `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES` at that
-//! moment.
+//! Sends status reports to the course's supervisor, a server that collects them from the masters of a class. A report
+//! has the same figures as `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES` at that moment.
 
 use mutirao_state_machine::Output;
 use mutirao_wire::time::{Seconds, Time};

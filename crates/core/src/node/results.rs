@@ -1,5 +1,6 @@
-//! Passes the reports of workers and lenders to the scheduler and the queue. For a failure, it adds what the scheduler
-//! needs to attribute it: the worker's name and lender, and whether other masters could run the job.
+//! Passes the job results that workers and lenders report to the scheduler and the queue. For a failure, it adds what
+//! the scheduler needs to decide whether the job or the worker is at fault: the worker's name and lender, and whether
+//! other masters could run the job.
 
 use mutirao_farm::farm::FinishedAttempt;
 use mutirao_queue::queue::FinishResult;
@@ -50,7 +51,8 @@ impl JobHandler<'_> {
                 false => self.on_worker_unfit(&attempt, &ack.worker, cause, detail, now),
             }
             self.bury_if_too_long(&attempt, loss, now);
-            // Delay the ACK until the loss is persisted, because a restart could otherwise count the attempt.
+            // Delay the ACK until the loss is persisted, because a restart could otherwise count the attempt towards
+            // the job's limit.
             changed = self.queue.number(&attempt.job_id);
         }
         let raced = self.queue.on_speculation_ended(&attempt, &ack.worker, matches!(outcome, Outcome::Ok(_)), now);

@@ -51,7 +51,7 @@ impl WorkerRoster<'_> {
     /// epoch.
     pub(super) fn orphans(&self) -> Vec<(ServerId, ServerId, Epoch)> {
         let loan = |worker: &ServerId| self.loans.as_deref()?.terms(worker, self.own.now)?.loan_id;
-        // Loans from third-party lenders have no id.
+        // Loans from third-party lenders have no id, so also check whether the worker is borrowed.
         let is_guest = |worker: &ServerId| self.loans.as_deref().is_some_and(|loans| loans.is_borrowed(worker));
         self.farm.active_borrowed().filter(|(worker, ..)| loan(worker).is_none() && !is_guest(worker)).collect()
     }

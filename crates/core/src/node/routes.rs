@@ -167,8 +167,8 @@ impl Node {
         self.worker.as_ref().is_some_and(|worker| worker.is_session(link))
     }
 
-    /// Asks the native worker on this link to report its app instances, if there are apps, including stopped ones whose
-    /// logs it may have.
+    /// Asks the native worker on this link to report its app instances, if there are apps, including stopped apps whose
+    /// logs the worker may have.
     pub(super) fn request_app_reports(&mut self, link: LinkId, now: Time) {
         let has_apps = self.group.as_ref().is_some_and(|group| group.apps().knows_any());
         if has_apps && self.farm.native_on(link).is_some() {

@@ -114,7 +114,7 @@ impl GroupHandler<'_> {
         for (name, number) in &self.settings.agreed {
             options.set(*name, *number);
         }
-        // The agreed capacity may be below this node's own release threshold.
+        // The agreed capacity may be below this node's own release threshold, which must never exceed the capacity.
         options.load.release = options.load.release.min(options.load.capacity);
         if let Err(error) = options.load.check().and_then(|()| options.loans.check()) {
             let what = format!("the group's setting {name} is invalid for this master and is ignored: {error}");

@@ -128,8 +128,8 @@ impl Startup {
     }
 
     /// Declares whether the event loop passes on only authorised messages. If so, other machines may reach this node
-    /// without gaining access to `shell`. The event loop marks a master's welcome as open unless that master has proved
-    /// that it knows the secret. Default `false`.
+    /// without gaining access to `shell`. The event loop marks a master's welcome as open (unauthenticated) unless that
+    /// master has proved that it knows the secret. Default `false`.
     pub fn protected(&mut self, is_protected: bool) {
         self.is_protected = is_protected;
     }
@@ -151,8 +151,8 @@ impl Startup {
         self.instance_session = Some(session);
     }
 
-    /// Sets the resources that a worker reports in addition to its slots. Without this call it gets no jobs with newer
-    /// options.
+    /// Sets the resources that a worker reports in addition to its slots. Without this call it gets no jobs with
+    /// options that version 0.1 would ignore.
     pub fn resources(&mut self, resources: WorkerResources) {
         self.resources = Some(resources);
     }
@@ -233,7 +233,7 @@ impl Startup {
         node.restore_jobs(self.jobs, now);
         node.registry.restore_occupants(self.expected_masters);
         // Dependencies are checked before the shared values are loaded, so until then treat every batch that has a mark
-        // as still being submitted.
+        // (a shared value about it) as still being submitted.
         for name in self.values.iter().flatten().filter_map(|(_, entry)| marked_batch(&entry.key)) {
             let mut marks = Gaps::default();
             marks.open.push(OpenMark::default());

@@ -96,7 +96,7 @@ impl StatusReporter<'_> {
         self.outbox.reply(reply, Body::FailingAnswer(Box::new(FailingAnswer { workers })));
     }
 
-    /// Answers DOCTOR. The event loop fills in the clock, the secrets and, if it has no UDP socket, the reason.
+    /// Answers DOCTOR. The event loop fills in the clock and the secrets. If it has no UDP socket, it also says why.
     pub(super) fn doctor(&mut self, reply: &Reply) {
         let gossip = self.gossip.as_ref().filter(|gossip| gossip.members().live() > 1);
         let answer = DoctorAnswer {

@@ -1,4 +1,5 @@
-//! Sends the registry's probes to peers that may be third-party programs, and passes the answers back to it.
+//! Helps the registry find out whether a peer is a third-party program: sends the registry's probes, and passes the
+//! answers back to it.
 
 use mutirao_peers::registry::LoadError;
 use mutirao_state_machine::LinkId;

@@ -1,4 +1,5 @@
-//! Serves `PUBLISH`, `READ`, `KEYS`, `WATCH` and `REPLICATE`, and connects the shared values with gossip and the disk.
+//! Serves the *shared values*, a key-value store that is replicated among the masters. Handles `PUBLISH`, `READ`,
+//! `KEYS`, `WATCH` and `REPLICATE`, and connects the store with gossip and the disk.
 //!
 //! The node also writes values of its own: *marks*, which record drains and the state of batches, and *tags*, which are
 //! the display labels of nodes.

@@ -359,7 +359,8 @@ impl<'a> CoreView<'a> {
         self.node().loan_views(now)
     }
 
-    /// The lending credit, ordered by partner. It is computed as of the last input, so later totals are never smaller.
+    /// The lending credit, ordered by partner. It is computed as of the last input, so that the totals of a later call
+    /// are never smaller.
     pub fn credit(self) -> Vec<CreditTotals> {
         let node = self.node();
         node.slots.iter().flat_map(|slots| slots.account().totals(None, node.own.now)).collect()
@@ -432,7 +433,7 @@ impl<'a> CoreView<'a> {
         self.node().queue.speculative(attempt).map(|(_, worker)| worker)
     }
 
-    /// The jobs that have attempts exempt from the attempt limit, and how many each has.
+    /// The jobs that have attempts exempt from the attempt limit, and the number of such attempts for each.
     pub fn uncounted_attempts(self) -> impl Iterator<Item = (JobId, u32)> {
         self.node().queue.report().uncounted_attempts()
     }

@@ -1,5 +1,5 @@
-//! Explains why a job is waiting. The reason is the scheduler's. This module adds what only the node knows: why other
-//! masters and Slurm are not helping.
+//! Explains why a job is waiting. The scheduler supplies the basic reason. This module adds what only the node knows:
+//! why other masters and Slurm are not helping.
 
 use mutirao_loans::slots::{LendingRule, ReadyQueueInfo};
 use mutirao_loans::whole::THIRD_PARTY_SERVICE;
@@ -31,7 +31,7 @@ impl<'a> WaitExplainer<'a> {
         let (class, service, _) = self.queue.class_of(number)?;
         let here = matcher.describe(number, reason, self.may_borrow(reason.cause(), service))?;
         let (cause, mut text) = match reason {
-            // More workers would not help.
+            // More workers would not help, so say nothing about borrowing or Slurm.
             WaitReason::QueueLimit(_) => return Some((here.0.into(), here.1 + &self.describe_failing_workers(number))),
             WaitReason::NotOffered => self.with_pending_workers(class, self.why_workers_lent(service).unwrap_or(here)),
             _ => self.with_pending_workers(class, here),

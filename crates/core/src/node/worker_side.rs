@@ -1,4 +1,5 @@
-//! Connects the worker state machine to the node, and handles discovery datagrams.
+//! Runs the worker's side of a node: passes its master's messages to the worker state machine. Also handles discovery
+//! datagrams.
 //!
 //! A *move command* tells a worker to go to another master.
 

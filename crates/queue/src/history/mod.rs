@@ -24,7 +24,7 @@ use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceN
 /// ones.
 pub const RINGS: [(&str, usize); 4] = [("jobs", 10_000), ("events", 10_000), ("attempts", 1000), ("guests", 10_000)];
 
-/// The gap in sequence numbers between restarts. It exceeds the number of records that a crash can lose.
+/// How far the sequence numbers jump at each restart. It exceeds the number of records that a crash can lose.
 const SEQ_GAP: u64 = 1_000_000_000;
 
 /// The maximum length of a record's text, in characters.
@@ -58,7 +58,7 @@ pub enum RecordPayload {
     Event {
         kind: EventKind,
         loan: Option<LoanId>,
-        /// `None` after a restart, because only the sentence is stored.
+        /// The event's structured details. `None` after a restart, because only its text is stored.
         facts: Option<Box<Facts>>,
     },
     Incident {

@@ -1,4 +1,5 @@
-//! History records about neighbours: their finished guest jobs, and when inbound neighbours connected and disconnected.
+//! History records about neighbours: their finished guest jobs, and when *inbound* neighbours (those that connect to
+//! this master) connected and disconnected.
 
 use std::time::Duration;
 

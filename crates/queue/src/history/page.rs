@@ -26,7 +26,7 @@ pub(super) fn limit(query: &HistoryQuery) -> usize {
 }
 
 impl HistoryRecord {
-    /// The facts of an event, with the `name` of its node in place of the id.
+    /// The structured details (facts) of an event, with the `name` of its node in place of the id.
     fn facts(&self, name: Option<&str>) -> Option<Facts> {
         let RecordPayload::Event { facts: Some(facts), .. } = &self.payload else { return None };
         let mut facts = Facts { of: self.seq.to_string(), ..(**facts).clone() };

@@ -77,8 +77,8 @@ impl HistorySearch {
     }
 
     fn merge(&mut self, now: Time) -> HistoryAnswer {
-        // Unreached masters keep their cursor positions. The others temporarily get the largest value, to reserve space
-        // for it in the answer.
+        // Unreached masters keep their cursor positions. The others temporarily get the largest possible position, to
+        // reserve space in the answer for the real one.
         let mut cursor = self.query.before.take().unwrap_or_default();
         for page in &self.pages {
             cursor.set(&page.master, u64::MAX);

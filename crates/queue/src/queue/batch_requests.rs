@@ -1,5 +1,6 @@
-//! Carries out BATCH and BATCHES requests, and stores what they change. Even a listing may write to the job log,
-//! because it reviews the versions of the jobs' inputs.
+//! Carries out BATCH and BATCHES requests, which list and change batches, and persists the changes. Even a listing may
+//! write to the job log, because it checks whether jobs are outdated and may update the version that they have
+//! recorded.
 //!
 //! A *version* identifies the outputs of its dependencies that a job ran with.
 
@@ -177,7 +178,7 @@ impl Queue {
         }
     }
 
-    /// Pops a batch whose part on this master may have changed. Call it after each input until it returns `None`,
+    /// Pops a batch whose jobs on this master may have changed. Call it after each input until it returns `None`,
     /// because it also drops empty records.
     #[inline]
     pub fn next_changed_batch(&mut self, now: Time) -> Option<BatchName> {

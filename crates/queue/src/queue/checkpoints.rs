@@ -1,4 +1,5 @@
-//! Queue support for jobs with `CHECKPOINT` or `STOP_WITHIN_MS`. The event loop stores the checkpoints themselves.
+//! Validates and tracks jobs that save their progress (`CHECKPOINT`) or need time to stop (`STOP_WITHIN_MS`). The event
+//! loop stores the checkpoints themselves.
 
 use std::time::Duration;
 

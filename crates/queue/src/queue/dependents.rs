@@ -1,5 +1,6 @@
-//! The transitions of jobs with `AFTER`. [`super::batches`] decides which jobs are blocked, released, cancelled or
-//! pinned, and which version of their inputs they record. This module carries that out.
+//! Blocks and releases the jobs that depend on other jobs (`AFTER`). [`super::batches`] decides which jobs are blocked,
+//! released, cancelled or pinned, and which version of their inputs they record. This module carries those decisions
+//! out.
 //!
 //! A *gate* is where jobs with the same dependencies wait. A *pinned* job is kept past its expiry, because a dependent
 //! job may still need its outputs.
@@ -54,7 +55,8 @@ impl Queue {
             for number in unpinned {
                 if self.retention.unpin(number) {
                     self.add_to_index(number);
-                    // Unpinned jobs are already overdue, but no deadline may be due directly after a tick.
+                    // Unpinned jobs are already overdue for expiry, but no deadline may be due directly after a tick,
+                    // so pause expiry for a millisecond.
                     self.retention.pause_until(now + Duration::from_millis(1));
                 }
             }

@@ -1,6 +1,7 @@
 //! Tracks the queue's disk writes: those in flight, and those postponed until a failing disk recovers.
 //!
 //! Here, a *batch* of writes is a number of them that are sent together.
+//! Here, a *batch* is a group of writes that are sent together, not a batch of jobs.
 //!
 //! A slow disk does not cause jobs to be refused. They keep waiting, and their clients are told why.
 //!

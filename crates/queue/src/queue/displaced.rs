@@ -1,5 +1,5 @@
-//! Displaced results: successful jobs that an update has removed from their batch, and that are kept so that a later
-//! update can restore them.
+//! Keeps *displaced* results: successful jobs that `--update` has removed from their batch. A later update can restore
+//! them instead of running them again.
 //!
 //! A displaced job keeps its id and its files. Its `BATCH` moves to `DISPLACED_FROM`, so counts, listings, dependents
 //! and earlier releases see a job without a batch. Displaced jobs are evicted first when space is needed.
@@ -27,8 +27,8 @@ impl Job {
         }
     }
 
-    /// Whether the job succeeded in a private directory. Otherwise its replacement may overwrite its files, so it
-    /// cannot be restored.
+    /// Whether the job succeeded in a private directory. Any other job cannot be restored, because its replacement may
+    /// overwrite its files.
     pub(super) fn is_restorable(&self) -> bool {
         self.ok_result().is_some_and(|result| result.member(ATTACHED_FIELD).is_some())
             && self.options().is_some_and(|options| options.identity.is_some())
@@ -52,7 +52,8 @@ impl Queue {
             self.batches.remove(number, job);
             let stored = &mut job.extras.get_or_insert_default().stored;
             stored.options.batch = std::mem::replace(&mut stored.displaced_from, from.cloned());
-            // The update has deleted or overwritten the client's files.
+            // The update has deleted or overwritten the client's copy of the outputs, so they no longer count as
+            // fetched.
             stored.is_fetched = false;
             self.batches.add(number, job);
         });

@@ -34,7 +34,8 @@ impl Queue {
     /// running a setup.
     pub fn on_fetching(&mut self, attempt: &Attempt, is_borrowed: bool, is_preparing: bool) {
         let Some((number, job, _)) = self.job_running(attempt) else { return };
-        // This report and the request to start use different connections, so the report may arrive later.
+        // This report and the worker's request to start the job use different connections, so the report may arrive
+        // after the job has started.
         let has_started = job.retry_history().is_some_and(|it| it.confirmed_attempt == attempt.attempt);
         if !has_started {
             self.fetching.insert(number, FetchState { attempt: attempt.attempt, is_borrowed, is_preparing });

@@ -1,5 +1,5 @@
-//! Holds back jobs that may still be running on a worker after their master has restarted or, in a lab, while that
-//! worker is unresponsive (see `unreachable_attempts`).
+//! Avoids running a job twice, by holding it back while it may still be running on a worker: after its master has
+//! restarted or, in a lab, while that worker is unresponsive (see `unreachable_attempts`).
 //!
 //! The job log records which attempts may have started (see `starts`). An attempt that has run for [`PERSIST_AFTER`] is
 //! written again with its worker's id. After a restart, such jobs are held back, because they are probably still
@@ -112,8 +112,9 @@ impl HeldJobs {
         let attempt = job.attempt;
         job.mark_uncounted(attempt);
         job.is_unconfirmed = true;
-        // Decide whether this master started the attempt. Attempts of the job's replication partner are stored without
-        // a worker. So is attempt 1, but that one is never started from a replica.
+        // Decide whether this master started the attempt. An attempt that the job's replication partner started is
+        // stored without a worker. Attempt 1 may be stored without one too, but it is always started by the master that
+        // accepted the job.
         let is_own = !worker.is_empty() || attempt == 1 && !job.is_replica();
         job.resumable = is_own || !job.has_replicated_files();
         if !self.duration.is_zero() {
@@ -204,9 +205,9 @@ impl Queue {
         let Some(worker) = worker.filter(|_| process != Some(WorkerProcessHistory::Same)) else { return };
         let Some(job) = self.table.get(number) else { return };
         let nth = job.attempt;
-        // A power cut during the first attempt must not bury a job, however few attempts it has. `nth` includes
-        // uncounted attempts, because the log does not record why they were not counted, and a job that crashes its
-        // machine must eventually stop.
+        // A power cut during the first attempt must not bury a job, however few attempts it has. But a job that crashes
+        // its machine must eventually stop. So `nth` includes uncounted attempts, because the log does not record why
+        // they were not counted.
         let tolerated = if process == Some(WorkerProcessHistory::New) {
             1
         } else {

@@ -264,7 +264,7 @@ impl Queue {
     pub fn conflicting_key_owner(&self, submit: &Submit, options: &JobOptions) -> Option<&str> {
         let job = self.table.get(*self.keys.get(submit.key.as_deref()?)?)?;
         let known = job.options()?;
-        // An update looks up the jobs that it keeps by their keys.
+        // Within one batch a key may be shared, because an update looks up the jobs that it keeps by their keys.
         let is_same_batch = known.batch.is_some() && known.batch == options.batch;
         // Jobs with inputs cannot be compared, because a file set's name does not identify its contents.
         let has_inputs = |options: &JobOptions| {

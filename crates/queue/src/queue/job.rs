@@ -26,8 +26,8 @@ use super::starts::StartRecord;
 /// to arrive.
 pub(super) const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
-/// The timeout margin for a job with input files. It is longer because short transfers are not reported, and a
-/// saturated link delays the first report.
+/// The timeout margin for a job with input files. It is longer because workers do not report short transfers, and a
+/// saturated link delays the first report of a long one.
 const MARGIN_WITH_FILES: Duration = Duration::from_secs(10);
 
 /// The longest delay before a failed attempt is retried.
@@ -126,7 +126,8 @@ pub(super) struct JobExtras {
     /// persisted.
     pub(super) progress: Option<(u32, Json)>,
     pub(super) retry_history: Option<Box<RetryHistory>>,
-    /// The job was revised, so its spec must be written along with its state until the revision is durable.
+    /// The job was retried with changes (revised), so its spec must be written along with its state until the revision
+    /// is durable.
     pub(super) is_revision_unstored: bool,
     /// The file set from before an unpersisted revision, which would be needed again after a crash.
     pub(super) replaced_files: Option<Box<ServiceName>>,
@@ -409,8 +410,8 @@ impl Job {
     }
 
     /// Whether the running attempt needs exclusive use of its worker, to determine whether this job crashes workers. A
-    /// single lost worker is not enough while attempts remain, because exclusive use leaves many slots idle. A job may
-    /// also need all the memory after an OOM kill.
+    /// single lost worker does not trigger this while attempts remain, because exclusive use leaves many slots idle. A
+    /// job may also need all the memory after an OOM kill.
     #[inline]
     pub fn is_exclusive(&self) -> bool {
         self.worker_losses > 1
@@ -560,8 +561,8 @@ impl Job {
     /// Encodes the final attempt's worker, duration and other details as the lines of [`JobEnd::worker`].
     fn encode_last_run(&self, end: &FinalState) -> Option<Box<str>> {
         let worker = end.worker.as_ref().map(ServerId::as_str);
-        // Earlier releases misread an empty line before the code as a failure, so the code is omitted if the reason
-        // implies it.
+        // Omit the cause code if the reason implies it. The code may need an empty line before it, which earlier
+        // releases misread as a failed earlier attempt.
         let cause = self.end_cause();
         let is_implied =
             self.failure_reason.as_ref().is_none_or(|why| message_text::end_cause(end.status, why) == cause);

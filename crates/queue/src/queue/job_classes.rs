@@ -1,4 +1,4 @@
-//! Job classes: the attributes that many jobs share are interned under a small id.
+//! Groups jobs into *job classes*, so that the attributes that many jobs share are stored once, under a small id.
 //!
 //! Jobs belong to the same *workload* if they agree in service, method, queue, batch, user, needs and locality. A
 //! workload has one *job class*, and therefore one ready queue, for each [`PlacementScope`].

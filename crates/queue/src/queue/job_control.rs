@@ -1,4 +1,5 @@
-//! The state changes that a user requests for one job: cancelling it, burying it and putting it back in the queue.
+//! The state changes that a user requests for one job: cancelling it, burying it (setting it aside as failed) and
+//! putting it back in the queue.
 //!
 //! A request that does not suit the job's state returns an [`ErrorAnswer`] and changes nothing.
 

@@ -31,7 +31,7 @@ pub enum PastWait {
     Delay = 5,
     Elsewhere = 6,
     After = 7,
-    /// The attempt started earlier, and its worker has reconnected with it.
+    /// The attempt was already running, and was resumed when its worker reconnected.
     Resumed = 8,
 }
 

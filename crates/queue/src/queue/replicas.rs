@@ -54,7 +54,7 @@ pub(crate) enum MergeResult {
     Ahead,
 }
 
-/// Which attempt numbers this master may use for a job, so that two masters never use the same one.
+/// Which attempt numbers this master may use for a job, so that two masters never use the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum AttemptParity {
     All,
@@ -134,7 +134,8 @@ impl Queue {
     pub(crate) fn may_have_lost(&self, id: &JobId) -> bool {
         let RestoreHistory { restored, highest, .. } = self.replicas.restore_history;
         match self.ids.number_of(id) {
-            // A rollback to a snapshot can only be detected from ids that the stored state has never issued.
+            // If the disk was rolled back to a snapshot, the only evidence is a job id that the stored state has never
+            // issued.
             Some(number) => number.boot() < restored || (number.boot() != self.boot() && Some(number) > highest),
             None => restored > 0,
         }

@@ -165,7 +165,8 @@ impl<'q> QueueReport<'q> {
             return (EventKind::JobEnded, format!("job {id} ({task}) has not finished"));
         };
         let buried = end.status == JobStatus::Buried;
-        // People read JOB_BURIED among the events, whereas programs parse JOB_ENDED in the log.
+        // JOB_BURIED uses plain words, because people read it among the events. JOB_ENDED keeps the status code,
+        // because programs parse it in the log.
         let mut detail = match buried {
             true => format!("job {id} ({task}) {}", status_words::word(end.status)),
             false => format!("job {id} ({task}) is {}", end.status.as_str()),

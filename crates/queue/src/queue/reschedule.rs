@@ -118,7 +118,8 @@ impl Queue {
         let needs = Needs::for_job(&submit, Some(&stored.options));
         let time = self.time_requirement(timeout, &submit.params, Some(&stored));
         let known = self.classes.find(&submit.service, &submit.method, Some(&stored.options), &needs, time);
-        // Use only half of `MAX_READY_QUEUES`. Beyond that, per-user quotas apply, and only submissions check them.
+        // Use only half of `MAX_READY_QUEUES`. Above that, per-user quotas apply, and rescheduling would bypass them,
+        // because only submissions check them.
         if self.ready_queues.remaining_capacity(known).is_some_and(|free| free <= MAX_READY_QUEUES / 2) {
             let detail = "cannot update more jobs now: the queue holds too many different resource \
                 requirements; repeat the update";

@@ -33,12 +33,12 @@ const SWEEP_DELAY: Duration = Duration::from_millis(2);
 /// How many times longer buried jobs are kept than others.
 const BURIED_AGE_FACTOR: u32 = 10;
 
-/// Fetched results expire first only while they make up more than one in this many. Otherwise, once unfetched results
-/// have filled the limit, each new result would expire before a repeated request or the next pipeline step could use
-/// it.
+/// Fetched results expire first only while they make up more than 1/`FETCHED_RESERVE` of the retained results.
+/// Otherwise, once unfetched results have filled the limit, each new result would expire before a repeated request or
+/// the next pipeline step could use it.
 const FETCHED_RESERVE: u64 = 100;
 
-/// How long fetched marks are buffered before they are persisted together.
+/// How long the flags that mark results as fetched are buffered before they are persisted together.
 const FETCHED_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a job is removed.

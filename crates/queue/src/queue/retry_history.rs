@@ -1,5 +1,5 @@
-//! A job's record of failures that were not clearly its own fault, and the transitions that follow from them. The
-//! scheduler decides which transition applies. The record is not persisted, and ends with the job.
+//! Records a job's failures that were not clearly its own fault, and implements the state changes that follow from
+//! them. The scheduler decides which change applies. The record is not persisted, and ends with the job.
 //!
 //! A failure is *undecided* until the scheduler has attributed it to the job or to the worker.
 
@@ -84,8 +84,8 @@ impl Queue {
         });
     }
 
-    /// Makes a waiting job's undecided attempt its running one again. Returns the outcome with which the caller must
-    /// finish it.
+    /// Marks a waiting job's undecided attempt as running again, so that the job can finish with that attempt's
+    /// failure. Returns the outcome with which the caller must finish it.
     pub fn resume_undecided(&mut self, number: JobNumber, now: Time) -> Option<Outcome> {
         let UndecidedFailure { attempt, worker, took, detail, retry, .. } = self.job(number)?.undecided()?.clone();
         let result = self.table.change(number, |job| {

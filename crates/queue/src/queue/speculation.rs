@@ -155,7 +155,7 @@ impl Queue {
         self.speculation.guests.remove(&number);
         self.events.push(SchedulingEvent::SpeculationEnded);
         if speculative.is_promoted && !is_ok {
-            // The sandbox may have caused the failure.
+            // The sandbox may have caused the failure, so retry on a local worker without counting the attempt.
             let why = "neither the lender nor a second copy finished the job; the attempt is not counted";
             self.fail(number, nth, AttemptFailure::Preempted, why.to_owned(), now);
             self.set_scope(number, PlacementScope::LocalOnly);

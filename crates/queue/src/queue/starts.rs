@@ -174,8 +174,9 @@ impl Queue {
         })
     }
 
-    /// An attempt number above any that restoring a backup may have erased, or 0 if the job is newer than the last
-    /// restore. The boot count at the restore is large enough, and differs for each restore.
+    /// Restoring a backup may erase the record of some attempts. Returns an attempt number above all of those, or 0 if
+    /// the job is newer than the last restore. The boot count at the restore serves as that number, because it is large
+    /// enough and differs for each restore.
     #[inline]
     pub(super) fn first_unused_attempt(&self, number: JobNumber, job: &Job) -> u32 {
         let restored = self.replicas.restore_history.restored;
@@ -194,10 +195,11 @@ impl Queue {
         let Some(set) = job.options().and_then(|options| options.files.as_ref()) else { return false };
         // Clients are served only the files of the latest attempt.
         let is_superseded = nth < job.attempt;
-        // A master that has lent a slot to the job's other master sees attempts that it did not assign.
+        // The job's other master may have assigned this attempt, and then has its files. This master can still see the
+        // attempt if it lent the slot.
         let may_be_remote = job.is_replicated() && !(nth == job.attempt && job.resumable);
-        // The worker may have uploaded the files after the backup was made. Long console output alone does not justify
-        // a rerun.
+        // The worker may have uploaded the files after the backup was made, so the restore may have erased them. An
+        // optional file set holds only long console output, which does not justify a rerun.
         let may_be_erased = nth < self.first_unused_attempt(number, job) && !is_optional(set.as_str());
         is_superseded || may_be_remote || may_be_erased
     }
@@ -270,7 +272,8 @@ impl Queue {
         if is_first && job.writes == 0 && !job.postponed && self.disk.failure().is_none() {
             return self.send_start(number, now);
         }
-        // A retry is persisted with its worker immediately, so that it counts even if the job crashes this machine.
+        // A retry is persisted with its worker's id immediately, so that it counts towards the attempt limit even if
+        // the job crashes this machine.
         self.table.change_untracked(number, |job| {
             job.start_record = StartRecord::Stored;
             job.is_worker_stored = !is_first;

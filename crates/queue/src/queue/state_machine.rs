@@ -259,7 +259,8 @@ impl Queue {
         let unwanted = (!job.is_run_by(nth, worker)).then_some("another attempt has finished the job");
         let latest_attempt = job.attempt.max(nth);
         if nth < latest_attempt {
-            // An earlier attempt may have received different outputs from its dependencies than the latest one.
+            // An earlier attempt may have received different outputs from its dependencies than the latest one, so
+            // forget the recorded version of the job's inputs.
             self.set_after_seen(number, None, now);
         }
         self.ids.cache(number, attempt.job_id.clone());

@@ -113,8 +113,8 @@ fn max_json_bytes(text: &str) -> usize {
 impl Queue {
     /// Records a job's last attempt before it is superseded. `state` is the attempt's outcome.
     pub(super) fn record_span(&mut self, number: JobNumber, state: AttemptState, now: Time) {
-        // Skip this without a history, as in the model checker, which would treat queues with different pasts as
-        // different states.
+        // Record nothing if the queue has no history. That is the case in the model checker, which would otherwise
+        // treat queues with different pasts as different states.
         let job = self.table.get(number).filter(|_| self.completions.has_history());
         let Some(span) = job.and_then(|job| self.report().span(number, job, state, SignedTime::at(now))) else {
             return;

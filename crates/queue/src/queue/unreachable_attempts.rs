@@ -1,5 +1,5 @@
-//! Grace periods for unreachable attempts. In a lab, an attempt whose worker stops responding is not considered lost,
-//! and may be reinstated.
+//! Gives a grace period to attempts whose workers stop responding, so that a short outage does not lose their work. In
+//! a lab, such an attempt is *unreachable* instead of lost, and is reinstated if it returns.
 //!
 //! ```text
 //!   the worker times out ──> the job is held (longer for an older attempt) ──────> it is restarted
@@ -130,7 +130,7 @@ impl Queue {
         now: SignedTime,
     ) -> Duration {
         let Some(worker) = ServerId::new(worker) else { return Duration::ZERO };
-        // Running attempts in a restored backup are long out of date.
+        // Running attempts in a restored backup are long out of date, so do not wait for them.
         if self.grace_policy == GracePolicy::Strict || job.attempt < self.first_unused_attempt(number, job) {
             return Duration::ZERO;
         }

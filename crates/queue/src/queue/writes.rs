@@ -128,7 +128,8 @@ impl Queue {
     /// Changes and persists options of a job that do not affect its class.
     pub(super) fn change_options(&mut self, number: JobNumber, now: Time, change: impl FnOnce(&mut JobOptions)) {
         self.table.change(number, |job| change(&mut job.extras.get_or_insert_default().stored.options));
-        // Skip a job that is not accepted yet: if its first write failed, this one would resurrect it.
+        // Skip a job that is not accepted yet: if its first write failed, this write would store a job that was
+        // refused.
         if self.table.is_accepted(number) {
             self.rewrite(number, now);
         }

@@ -361,8 +361,8 @@ impl Replicator {
     fn merge(&mut self, from: &ServerId, number: JobNumber, mut replica: JobCopy, queue: &mut Queue) {
         let (Some(job), Some(partner)) = (self.jobs.get_mut(&number), self.partners.get_mut(from)) else { return };
         if partner.ignores_revisions {
-            // The partner must have received the job after its last revision, because a job cannot be revised while
-            // such a partner holds it.
+            // This partner sends no revision, so assume the current one. It must have received the job after its last
+            // revision, because a job cannot be revised while such a partner holds it.
             replica.revision = queue.revision(number);
         }
         job.has_newer_options |= replica.revision.is_some();
@@ -387,7 +387,7 @@ impl Replicator {
             }
             job.is_unclaimed = false;
             partner.jobs.entry(number).and_modify(|job| job.is_running = replica.status == JobStatus::Running);
-            // More reports may follow, so extend the startup wait of the other jobs.
+            // More replicas may follow, so let the other restored jobs wait longer for their backups.
             self.startup_deadline = self.startup_deadline.map(|until| until.max(self.now + self.interval));
         }
         // If two results conflict, the backup's wins, because it may have been reported to clients while the primary

@@ -1,4 +1,5 @@
-//! The majority rule for replicated jobs, in groups of three or more masters.
+//! Keeps a master that is cut off from the majority of its group from starting replicated jobs, which the others may be
+//! running. This applies in groups of three or more masters.
 //!
 //! A job's *primary* is the master that sends its replica, and its *backup* is the master that stores the replica.
 //!

@@ -327,7 +327,7 @@ impl Replicator {
     }
 
     fn live_primary<'j>(&self, job: &'j ReplicatedJob) -> Option<&'j ServerId> {
-        // A primary that was downgraded and restored cannot take back a job with newer options.
+        // A primary that was downgraded and restored cannot take back a job with options that version 0.1 would ignore.
         let can_run = |partner: &ReplicationPartner| !(partner.is_lost || job.has_newer_options && partner.is_legacy);
         job.primary.as_ref().filter(|id| can_run(&self.partners[*id]))
     }

@@ -32,7 +32,7 @@ pub(super) struct SharedJob {
     pub(super) lacks_spec: bool,
     /// The partner is a backup that started an attempt while this master was unavailable.
     pub(super) is_running: bool,
-    /// The partner got its replica from a third master, and would remove it at that master's request.
+    /// The partner got its replica from a third master, and would remove that replica at the third master's request.
     pub(super) is_indirect: bool,
 }
 

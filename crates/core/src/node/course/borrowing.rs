@@ -1,4 +1,4 @@
-//! The borrower's side of a loan in generation 2026/2.
+//! Borrows workers under the course protocol (generation 2026/2): the borrower's side of a loan.
 //!
 //! ```text
 //!   response_accepted ──> offered ── loan_committed ──> waiting_worker ── it registers ──> active ── command_release ──> returning
@@ -62,7 +62,8 @@ impl DialectHandler<'_> {
                 if let Some(known) = self.course.settings.master_at(address).cloned() {
                     self.warn_of_mismatch(&loan.home_master, &known, now);
                 }
-                // The address that the lender advertises may work only on its own machine.
+                // The address that the lender advertises may work only on its own machine, so use the one at which it
+                // was reached.
                 loan.home_master = loan.home_master.party.at(address);
                 let loan_id = loan.loan_id;
                 let stored = self.course.state();

@@ -1,4 +1,5 @@
-//! This node's identity in generation 2026/2, and the message envelopes that it sends under that identity.
+//! Builds the envelopes (messages) that this node sends in the course protocol (generation 2026/2), and the identity
+//! that they carry.
 
 use mutirao_loans::course::{CourseRequestPurpose, REQUEST_TIMEOUT};
 use mutirao_state_machine::LinkId;

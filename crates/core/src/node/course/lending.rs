@@ -1,4 +1,4 @@
-//! The lender's side of a loan whose borrower or worker speaks generation 2026/2.
+//! Lends workers when the borrower or the worker speaks the course protocol (generation 2026/2).
 //!
 //! ```text
 //!   request_help ──> offered ── confirm_loan ──> committed ── the worker is home ──> closed: notify_worker_returned

@@ -99,7 +99,8 @@ impl Node {
             }
             Payload::Result(result) => {
                 let verdict = self.dialects().on_task_result(&requester.party.server_id(), &result, now);
-                // The queue must learn of an uncounted attempt first, or the answer would not wait for its write.
+                // Carry out the farm's effects first, so that the queue learns of an uncounted attempt. Otherwise the
+                // answer would not wait until that attempt is on disk.
                 self.carry_out_farm(now);
                 return self.dialects().answer_result(requester, result, verdict, now);
             }

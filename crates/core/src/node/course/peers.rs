@@ -23,7 +23,7 @@ impl DialectHandler<'_> {
     pub(in crate::node) fn send_course_heartbeat(&mut self, link: LinkId, sequence: u64, now: Time) -> bool {
         let Some(row) = self.registry.row_on(link) else { return false };
         if row.status != Status::Alive {
-            // A different program may now be listening at this address.
+            // A different program may now be listening at this address, so forget the peer's protocol.
             self.course.peers.remove(&row.address);
         } else {
             self.course.dialect_probes.remove(&row.address);

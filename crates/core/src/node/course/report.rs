@@ -48,7 +48,7 @@ impl DialectHandler<'_> {
         let registered = stored.workers.iter().filter(|entry| !entry.is_native).map(|entry| entry.party.server_id());
         let lost = registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64;
         let lent = lent.len() as u64;
-        // A collector may refuse a report in which the borrower lists an offer, so only the lender does.
+        // A collector may refuse a report in which the borrower lists an offer, so only the lender lists offers.
         let borrowed = stored.borrowed.iter().filter(|it| it.state != LoanState::Offered);
         let loans = stored.lent.iter().chain(borrowed).filter(is_open).take(MAX_LISTED).map(|CourseLoanRecord { loan, state, .. }| {
             json!({"loan_id": loan.loan_id, "loan_label": loan.loan_label, "worker": loan.worker, "home_master": loan.home_master,
@@ -71,8 +71,8 @@ impl DialectHandler<'_> {
             "workers_unavailable": here.away + lost,
             "thresholds": {
                 "saturation_threshold": saturation,
-                // Subtract one: the course protocol releases workers at its threshold, but this node only below
-                // `--release`.
+                // Subtract one: in the course protocol, workers are released when the queue length equals the
+                // threshold, but this node releases them only below `--release`.
                 "release_threshold": config.release.min(saturation).saturating_sub(1),
                 "stable_samples": config.hold.as_secs() + 1,
                 "monitor_interval_ms": 1000,

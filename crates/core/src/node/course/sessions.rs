@@ -60,7 +60,8 @@ impl DialectHandler<'_> {
         }
         let at_home = epoch.saturating_add(u64::from(proof.is_some()));
         match open.map(|record| (record.state, record.loan)) {
-            // The worker has not read its redirect. Any loan id that it sends must be left over from the previous loan.
+            // The worker has not read the redirect that sends it to its borrower. Any loan id that it sends must be
+            // left over from the previous loan.
             Some((LoanState::Committed, loan))
                 if proof.is_none() || (at_home == known && proof != Some(loan.loan_id)) =>
             {

@@ -181,7 +181,8 @@ impl DialectHandler<'_> {
                 )
             }
         };
-        // The course's masters do not check the sum of a submitted task.
+        // The course's masters do not check the sum of a task submitted through their protocol, so only other jobs are
+        // requeued for a wrong sum.
         let is_uncounted = sum != expected_sum && self.requeue_uncounted(link, &attempt, &why, now);
         if !is_uncounted {
             self.end_attempt(link, sum.ok_or(why));

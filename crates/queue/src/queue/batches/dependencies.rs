@@ -47,8 +47,8 @@ pub(super) fn gate_key(after: &After) -> GateKey {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct DependencyGate {
-    /// A unique tag: the id of the gate's first job, plus the next job number at that time, because a retry may create
-    /// a second gate for the same job.
+    /// A unique tag: the id of the gate's first job, plus the next job number at that time. The id alone is not unique,
+    /// because a retry may create a second gate for the same job.
     tag: String,
     /// The jobs behind this gate that may still run.
     jobs: BTreeSet<JobNumber>,
@@ -81,7 +81,7 @@ pub(super) struct DependencyGates {
     invalidated: SortedSet<ServiceName>,
     /// Lazily computed digests of the outputs of finished dependencies.
     pub(super) digests: BTreeMap<ServiceName, Arc<OutputDigests>>,
-    /// The dependent jobs whose last attempt has fetched the same version of its inputs that it started with.
+    /// The dependent jobs whose inputs did not change between the start of their last attempt and its fetching them.
     pub(super) inputs_fetched: BTreeSet<JobNumber>,
     /// The batches whose jobs have run with different versions of their dependencies' outputs, for
     /// `Queue::open_gates` to review.
@@ -250,7 +250,7 @@ impl<'q> BatchReader<'q> {
         }
         after.jobs = self.dependency_progress(&gate_key(after)).jobs;
         after.seen = None;
-        // A dependent job gets its own directory, so it needs a file set for its outputs.
+        // A dependent job runs in its own directory, so it needs a file set for its outputs.
         options.files =
             options.files.take().or_else(|| ServiceName::new(format!("_{}", self.ids.id(self.next_number))));
         Ok(())
@@ -305,7 +305,8 @@ impl<'q> BatchReader<'q> {
         } else if progress.jobs == 0 {
             format!("this master has no job or batch `{text}`; cancel this job if that dependency is lost")
         } else if self.named_job(name).is_some() {
-            // Clients find the end of an unquoted `--after $(mutirao submit ...)` by the word "ended", here and below.
+            // End with the word "ended", here and below. Clients use it to find the end of the text that an unquoted
+            // `--after $(mutirao submit ...)` leaves on their command line.
             format!("job {name} has not finished")
         } else {
             let state = if *may_fail { "have finished" } else { "have succeeded" };
@@ -340,8 +341,7 @@ impl<'q> BatchReader<'q> {
         reasons.min_by_key(|(cause, _)| *cause != Cause::AwaitsRetry)
     }
 
-    /// A cache key: two jobs have the same tag only if their dependency jobs are the same for both. `None` if the job
-    /// has no `AFTER`.
+    /// A cache key that is equal for two jobs only if they depend on the same jobs. `None` if the job has no `AFTER`.
     pub fn dependencies_tag(&self, number: JobNumber) -> Option<String> {
         let after = self.table.get(number)?.after()?;
         let key = gate_key(after);
@@ -464,7 +464,8 @@ impl BatchEditor<'_> {
         }
     }
 
-    /// Lets a job pass its gate with any number of dependency jobs. Returns whether its `AFTER` must change too.
+    /// Lets a job start even if its dependencies have fewer jobs than at its submission. Returns whether its `AFTER`
+    /// must change too.
     pub(crate) fn waive_job_count(&mut self, number: JobNumber) -> bool {
         let Some(after) = self.table.get(number).and_then(Job::after).filter(|it| it.jobs > 0) else { return false };
         if let Some(gate) = self.gates.gates.get_mut(&gate_key(after))
@@ -528,7 +529,7 @@ impl Batches {
         self.gates.invalidated.pop_first()
     }
 
-    /// Pops a batch whose versions must be reviewed.
+    /// Pops a batch whose jobs ran with different versions of their dependencies' outputs, and must be reviewed.
     #[inline]
     pub(crate) fn pop_mixed(&mut self) -> Option<BatchName> {
         self.gates.mixed.pop_first()

@@ -45,7 +45,7 @@ impl BatchReader<'_> {
             let row = self.table.subtotals.batches.get(name).unwrap_or(&empty);
             let counts = row.listed();
             let (timed, work) = row.durations;
-            // On average, a running job is half done.
+            // On average, a running job is half done, so count the remaining work in half jobs.
             let halves = 2 * (counts.queued + counts.delayed) + counts.running;
             let remaining =
                 work.saturating_mul(halves).checked_div(2 * timed * counts.running).map(Duration::from_millis);

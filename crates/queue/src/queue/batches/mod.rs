@@ -1,4 +1,4 @@
-//! Batches, and the dependencies between jobs and batches.
+//! Tracks a master's batches, and the dependencies between jobs and batches.
 //!
 //! [`Batches`] holds the state, which is private to this module. [`BatchReader`] and [`BatchEditor`] pair it with a
 //! read-only borrow of the job table, so nothing here can change a job or write to the disk. Methods return decisions

@@ -1,4 +1,5 @@
-//! Detects outdated jobs: those that did not run with their dependencies' current outputs.
+//! Detects *outdated* jobs, which did not run with their dependencies' current outputs, so that an update can rerun
+//! them.
 //!
 //! Each time a batch job with `AFTER` starts, it stores `AFTER_SEEN`: the id of a [`OutputVersion`] and the two digests
 //! of [`OutputVersion::visible_digests`], separated by `-`. Release 0.3.0 stored only the id. If the outputs change
@@ -72,7 +73,8 @@ impl BatchEditor<'_> {
         if self.gates.inputs_fetched.contains(&number) { None } else { self.unknown_stamp(number) }
     }
 
-    /// The stamp for a job that may have received either of two versions. `None` if it has recorded no version.
+    /// The `AFTER_SEEN` to store for a job that may have received either of two versions of its inputs. `None` if it
+    /// has recorded no version.
     fn unknown_stamp(&self, number: JobNumber) -> Option<VersionStamp> {
         self.table.get(number)?.version()?;
         let seen = ServiceName::new(format!("{:016x}", digest([self.ids.id(number).as_str()])));

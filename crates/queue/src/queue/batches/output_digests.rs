@@ -1,4 +1,5 @@
-//! Digests of the outputs that dependencies pass to their dependents, and of the subset that one job uses.
+//! Detects whether a job's inputs have changed since it ran. To that end, it computes digests of the outputs that
+//! dependencies pass to their dependents, and of the subset that one job uses.
 //!
 //! The digests are computed from job results alone, without reading the file store. If a result does not list its files
 //! individually, a job depends on everything that it might have selected. Ids and times are excluded.
@@ -50,8 +51,8 @@ pub(super) struct OutputVersion {
 }
 
 impl OutputVersion {
-    /// Two digests for a job with the patterns `take`: of everything that it can see, and of what it sees without
-    /// opening a file in `after`.
+    /// Two digests for a job whose `--take` patterns are `take`. The first covers everything that the job can see. The
+    /// second covers only what it sees without opening a file in its `after` directory.
     pub(super) fn visible_digests(&self, take: &[String]) -> [u64; 2] {
         let of_name = |outputs: &Arc<OutputDigests>| {
             // If no files are requested, the dependencies may have written to a shared disk, so their commands are

@@ -1,4 +1,5 @@
-//! Determines who owns each batch, from its jobs and from the marks set by submitting clients and other masters.
+//! Determines who owns each batch, from its jobs on this master and from what submitting clients and other masters have
+//! published about it.
 //!
 //! A *mark* is a shared value that says that a batch is still being submitted, or has jobs on some master. A
 //! *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be restored.

@@ -1,4 +1,5 @@
-//! Per-batch records: a batch's jobs, and which of them are missing or have lost their outputs.
+//! Keeps a record of each batch, so that a master can tell whether it is complete: the batch's jobs, and which of them
+//! are missing or have lost their outputs.
 //!
 //! A *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be
 //! restored.
@@ -34,7 +35,7 @@ pub(super) struct BatchRecord {
     replicas: usize,
     /// How many of `jobs` are not replicated.
     unreplicated: usize,
-    /// The missing parts of the batch. The fields `cut` and `is_mixed` are tracked in the module `subtotals` instead.
+    /// The missing parts of the batch. Its fields `cut` and `is_mixed` are tracked in the module `subtotals` instead.
     pub(super) gaps: Gaps,
     /// The placeholder job in the job log that stores the batch's counts of expired jobs.
     expiry_counter: Option<JobNumber>,
@@ -153,7 +154,7 @@ impl Batches {
     pub(crate) fn pop_changed(&mut self) -> Option<(BatchName, Option<JobNumber>)> {
         let name = self.records.changed.first()?.clone();
         let batch = self.records.edit(&name);
-        // Two masters that only have expired jobs must not keep each other's record alive.
+        // If two masters have only expired jobs of the batch, they must not keep each other's records alive.
         let is_needed_elsewhere = batch.gaps.elsewhere.iter().any(|part| !part.is_empty);
         let is_unused = batch.jobs.is_empty() && batch.gaps.open.is_empty() && !is_needed_elsewhere;
         let placeholder = if is_unused { self.clear_expired_counts(&name) } else { None };
@@ -240,7 +241,7 @@ impl<'q> BatchReader<'q> {
 }
 
 impl BatchEditor<'_> {
-    /// Records which submissions to a batch are still open, and which of its parts are on other masters.
+    /// Records whether clients are still submitting to a batch, and which other masters have jobs of it.
     pub fn set_marks(&mut self, name: &BatchName, marks: Gaps) {
         let gaps = &mut self.records.edit(name).gaps;
         gaps.open = marks.open;

@@ -1,7 +1,8 @@
-//! Determines whether a batch's results were all computed from one version of its dependencies' outputs, and whether
-//! that is the current version.
+//! Determines whether a batch's results are consistent and up to date: whether all its jobs ran with the same outputs
+//! of their dependencies, and whether those outputs are still current.
 //!
-//! A *stamp* is a new value for the version that a job has recorded.
+//! A *version* is one state of the dependencies' outputs, identified by a digest. Each job records the version that it
+//! ran with, and a *stamp* is a new value for that record.
 //!
 //! A batch is *mixed* if successful jobs with the same dependencies ran with different versions. A job whose inputs are
 //! the same in the current version is moved to that version, so changes that it cannot see do not make the batch mixed.
@@ -112,15 +113,16 @@ impl BatchEditor<'_> {
         (is_outdated, stamps)
     }
 
-    /// The stamps that clear the input version of a mixed batch's outdated jobs, so that the batch no longer mixes
-    /// versions and the next update reruns them.
+    /// Returns stamps that clear the recorded version of a mixed batch's outdated jobs. The batch then no longer mixes
+    /// versions, and the next update reruns those jobs.
     pub(crate) fn unmix(&mut self, name: &BatchName) -> Vec<VersionStamp> {
         let jobs = if self.reader().is_mixed(name) { self.reader().versioned_jobs(name) } else { Vec::new() };
         let outdated = jobs.into_iter().filter(|number| self.has_current_outputs(*number) != Some(true));
         outdated.map(|number| VersionStamp { number, seen: None }).collect()
     }
 
-    /// Saves a batch's current output version in its dependent batches, because an update of it is starting.
+    /// Before a batch is updated, saves the current version of its outputs in its dependent batches, so that they can
+    /// later report which file changed.
     pub(crate) fn snapshot_version(&mut self, updated: &BatchName) {
         let mut dependents = Vec::new();
         for (name, row) in &self.table.subtotals.batches {
