@@ -56,7 +56,11 @@ impl LoadMonitor {
             self.out.event(EventKind::Hot, None, format!("CPU above {} %", threshold / 10));
         } else if self.hot && cpu <= threshold.saturating_sub(CPU_HYSTERESIS) {
             self.hot = false;
-            self.out.event(EventKind::Cool, None, format!("CPU ten points below {} %", threshold / 10));
+            self.out.event(
+                EventKind::Cool,
+                None,
+                format!("CPU use is back to at least ten percentage points below the limit of {} %", threshold / 10),
+            );
         }
     }
 

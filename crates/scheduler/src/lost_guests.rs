@@ -60,8 +60,8 @@ impl Scheduler {
         let recalls = if loss == AttemptLoss::Recalled && loses_work { count(|it| &mut it.recalls) } else { 0 };
         if lost_lenders >= MAX_LOST_LENDERS && !can_run_locally {
             let why = format!(
-                "{lost_lenders} lenders were lost while running the job, and no worker of this master can run it; \
-                 the last time: {reason}"
+                "{lost_lenders} lenders were lost while running the job, and no worker of this master \
+                 can run it; the last loss: {reason}"
             );
             return queue.bury_lost(number, attempt.attempt, why, now);
         }

@@ -53,7 +53,7 @@ impl Matcher<'_> {
             TooLittleTime { is_busy: false } => &format!("no worker has enough time left for {}", time_text(time)),
             DesktopInUse { name, why, more, is_busy } => {
                 let start = if is_busy { "the workers on which it may run are busy, and" } else { "the desktop" };
-                let others = if more > 0 { format!(", like {more} more") } else { String::new() };
+                let others = if more > 0 { format!(", and the same goes for {more} more") } else { String::new() };
                 &format!("{start} {name} takes only its owner's jobs now ({why}){others}")
             }
             AwaitsComparison(failure) => &format!("another worker is to try it, because it has failed {failure}"),
@@ -68,10 +68,13 @@ impl Matcher<'_> {
                 bytes_text(estimate)
             ),
             ReservedForOthers => "the free slots are kept for a larger job that is ahead in the queue",
-            TooOld { is_busy: true } => "the free workers are too old for its options, and the others are busy",
-            TooOld { is_busy: false } => {
-                &format!("{no_worker} can run it, because those that offer `{service}` are too old for its options")
+            TooOld { is_busy: true } => {
+                "the free workers run a version that is too old for its options, and the others are busy"
             }
+            TooOld { is_busy: false } => &format!(
+                "{no_worker} can run it, because those that offer `{service}` run a version that is too \
+                 old for its options"
+            ),
             NeedsUnmet => {
                 let (exact, pythons) = why_unmet(self.farm, needs);
                 cause = exact;
@@ -112,7 +115,8 @@ impl Matcher<'_> {
             let own = shares.count_in(queue, JobStatus::Running);
             let all = self.queue.running();
             let name = queue_name(queue);
-            text += &format!("; its queue `{name}` has weight {weight} and {own} of the {all} running jobs");
+            text +=
+                &format!("; its queue `{name}` has weight {weight}, and accounts for {own} of the {all} running jobs");
         }
         text
     }

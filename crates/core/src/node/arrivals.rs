@@ -690,8 +690,8 @@ mod tests {
         let mut fixture = ArrivalsFixture::new();
         assert!(!borrowing_status_with(&mut fixture, 0).contains("--capacity"));
         let asks = borrowing_status_with(&mut fixture, 10);
-        let reason = "SERVER_2, a third-party master, is asked for workers only above the capacity of 100 waiting \
-            jobs; --capacity N lowers it";
+        let reason = "SERVER_2, a third-party master, is asked for workers only when more than 100 jobs are \
+             waiting; use --capacity to lower that number";
         assert!(asks.ends_with(reason), "{asks}");
     }
 

@@ -66,7 +66,7 @@ impl CallHandler<'_> {
                     None => match distant {
                         Some(_) if self.directory().must_not_forward_to_distant(&call) => Err(NOT_FORWARDED_REASON),
                         Some(profile) => Ok(CallRoute::Distant(Box::new(profile.address.clone()))),
-                        None => Err("not called: this master and its workers cannot be reached"),
+                        None => Err("not called: that master is unreachable, and so are its workers"),
                     },
                 };
                 targets.push((server_id, route));

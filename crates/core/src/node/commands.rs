@@ -76,9 +76,9 @@ impl WorkerSide<'_> {
         };
         let master = worker.master().map(|(address, _)| address.to_string()).unwrap_or_default();
         let detail = format!(
-            "this worker runs no commands for its master {master}, which is reachable from other machines: \
-             anybody on them could run anything as \
-             the user of the worker; {ALLOW_EXEC_HINT}"
+            "this worker runs no commands for its master {master}, which is reachable from other \
+             machines: anybody on those machines could run any command under the worker's user \
+             account; {ALLOW_EXEC_HINT}"
         );
         let outcome = Outcome::Failed { detail: detail.clone(), result: None, retry: false };
         worker.finished(run.run, outcome, now);

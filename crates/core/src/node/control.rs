@@ -164,8 +164,11 @@ impl ControlHandler<'_> {
             None => self.recall_worker(id, why, now),
         };
         match is_returning {
-            Some(true) => "is drained: it is being recalled, and gets no new jobs",
-            Some(false) => "is drained once it returns: its borrower does not support recalls",
+            Some(true) => "is drained: it gets no new jobs, and is being called back from the master that borrowed it",
+            Some(false) => {
+                "will be drained when its loan ends: the master that borrowed it cannot be asked to \
+                 return it early"
+            }
             None => "is drained: it finishes its jobs, and gets no new ones",
         }
     }

@@ -35,7 +35,11 @@ pub(super) const LEDGER_CHECK_DELAY: Duration = Duration::from_secs(1);
 pub(super) fn explain_borrowing(loans: &WorkerLoans, slots: Option<&SlotLoans>, now: Time) -> String {
     match slots.filter(|slots| slots.policy().rule == LendingRule::Slots) {
         Some(slots) if loans.is_asking() => {
-            format!("{}; as for whole workers, it {}", slots.describe_borrowing(), loans.describe_borrowing(now))
+            format!(
+                "{}; as for borrowing entire workers instead of slots, it {}",
+                slots.describe_borrowing(),
+                loans.describe_borrowing(now)
+            )
         }
         Some(slots) => slots.describe_borrowing(),
         None => loans.describe_borrowing(now),
@@ -53,7 +57,7 @@ pub(super) fn why_no_third_party(registry: &Registry, load: &LoadMonitor) -> Opt
     let capacity = load.config().capacity;
     let rule = match report.pending > capacity {
         true => format!("when more than {capacity} jobs have waited for {} s (--hold)", Seconds(load.config().hold)),
-        false => format!("only above the capacity of {capacity} waiting jobs; --capacity N lowers it"),
+        false => format!("only when more than {capacity} jobs are waiting; use --capacity to lower that number"),
     };
     Some(format!("{}, a third-party master, is asked for workers {rule}", quote(&third_party.name, MAX_NAME_BYTES)))
 }

@@ -169,8 +169,10 @@ impl ControlHandler<'_> {
             let Some(host) = in_turn.find(|(_, at)| link.is_none_or(|link| self.outbox.can_reach(link, at))).cloned()
             else {
                 let why = super::loopback::loopback_only_hint("the other master");
-                self.outbox
-                    .log(LogLevel::Warn, format!("worker {} is not handed over: {why}", self.farm.name_of(&worker)));
+                self.outbox.log(
+                    LogLevel::Warn,
+                    format!("cannot move worker {} to another master: {why}", self.farm.name_of(&worker)),
+                );
                 self.maintenance.handovers.insert(worker, (MAX_HANDOVER_TRIES, now));
                 continue;
             };
@@ -285,13 +287,16 @@ impl RemainingDuties<'_> {
         }
         let mut text = "can be switched off".to_owned();
         if let left @ 1.. = self.stranded_jobs() {
-            text += &format!("; it keeps {} on its disk, delayed or without a worker", counted(left, "job"));
+            text += &format!(
+                "; it keeps {} on its disk that cannot run now (delayed, or without a worker)",
+                counted(left, "job")
+            );
         }
         if let staying @ 1.. = self.farm.worker_count() {
             text += &format!("; it keeps {} that cannot move to another master", counted(staying, "worker"));
         }
         if self.absent_voters().is_some() {
-            text += "; its group of two has no majority while it is off";
+            text += "; its group has only two masters, so the other one cannot elect a leader while this one is off";
         }
         (true, text)
     }

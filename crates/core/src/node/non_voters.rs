@@ -43,8 +43,8 @@ fn why_not_voting(peer: &RegistryPeer, own: &ElectAnswer) -> Option<(NonVoterCau
     let third_party = |reason: &str| Some((NonVoterCause::ThirdParty, reason.to_owned()));
     let Some(presence) = &peer.presence else {
         if peer.serves_only_heartbeats() {
-            let reason = "it answers only heartbeats from other machines, until it has --host 0.0.0.0 with \
-                          --insecure or a secret";
+            let reason = "it answers nothing but heartbeats from other machines; start it with --host 0.0.0.0, \
+                 and with --insecure or a secret";
             return Some((NonVoterCause::HeartbeatsOnly, reason.to_owned()));
         }
         return match &peer.last_error {
@@ -56,12 +56,17 @@ fn why_not_voting(peer: &RegistryPeer, own: &ElectAnswer) -> Option<(NonVoterCau
         return Some((NonVoterCause::Worker, "it is a worker".to_owned()));
     }
     if presence.group != own.group {
-        let reason = format!("its group is named `{}`, and this one `{}`", presence.group, own.group);
+        let reason = format!(
+            "its group is named `{}`, but this master's is `{}`; give both the same --group",
+            presence.group, own.group
+        );
         return Some((NonVoterCause::OtherGroup, reason));
     }
     let group_id = presence.group_presence.group_id.as_ref();
     match Participation::from_presence(&presence.server_id, &presence.group_presence) {
-        Participation::None => third_party("its heartbeats have neither FOUNDER nor GROUP_ID"),
+        Participation::None => {
+            third_party("its heartbeats have neither FOUNDER nor GROUP_ID, so it probably does not support elections")
+        }
         _ if peer.is_third_party() => third_party("it is a third-party program that has not joined the group"),
         Participation::Active if own.voters.is_empty() => None,
         _ if group_id.is_none() || group_id == own.group_id.as_ref() => {

@@ -323,8 +323,8 @@ impl Node {
             }
             GossipNotice::UnknownNode { at, node, member } if self.registry.rows().all(|row| row.address != at) => {
                 let text = format!(
-                    "refused {} at {at}: the member {member} had that address, but the new node is not of this cluster. \
-                     It joins only through a --peer",
+                    "refused {} at {at}: the member {member} had that address, but the new node is not of \
+                     this cluster. To let it join, name its address with --peer",
                     node.tag()
                 );
                 self.outbox.log(LogLevel::Warn, text);

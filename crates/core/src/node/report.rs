@@ -33,13 +33,19 @@ impl StatusReporter<'_> {
         match reports.record_result(outcome) {
             None => {}
             Some(ReachabilityChange::Reached) => {
-                let detail = format!("reports reach the supervisor, one every {} s", Seconds(REPORT_INTERVAL));
+                let detail = format!(
+                    "reports reach the class supervisor (--supervisor), one every {} s",
+                    Seconds(REPORT_INTERVAL)
+                );
                 self.outbox.event(EventKind::SupervisorReached, None, address, detail);
             }
             Some(ReachabilityChange::Unreachable(reason)) => {
                 let reason = quote(&reason, MAX_REASON_CHARS);
                 let every = Seconds(REPORT_INTERVAL);
-                let detail = format!("reports do not reach the supervisor: {reason}; retrying every {every} s");
+                let detail = format!(
+                    "reports do not reach the class supervisor (--supervisor): {reason}; retrying every \
+                     {every} s"
+                );
                 self.outbox.event(EventKind::SupervisorUnreachable, None, address, detail);
             }
         }
@@ -392,7 +398,8 @@ mod tests {
         assert_eq!(kinds, [reached, lost, reached]);
         let event = &harness.events[1];
         assert_eq!(event.address, Some("lab:8000".parse().unwrap()));
-        let reported = "reports do not reach the supervisor: connection refused; retrying every 10.0 s";
+        let reported = "reports do not reach the class supervisor (--supervisor): connection refused; retrying \
+             every 10.0 s";
         assert_eq!(event.detail, reported);
     }
 

@@ -31,7 +31,13 @@ impl JobHandler<'_> {
             SlotNotice::Start { worker, order, needs, is_alone, sender } => {
                 let attempt = order.attempt.clone();
                 if !self.farm.start_guest(&worker, order, &needs, is_alone, sender, now) {
-                    slots.guest_lost(&worker, attempt, "the slot is not free any more", AttemptLoss::Preempted, now);
+                    slots.guest_lost(
+                        &worker,
+                        attempt,
+                        "the offered slot was taken before the job could start",
+                        AttemptLoss::Preempted,
+                        now,
+                    );
                 }
             }
             SlotNotice::Stop { worker, attempt, reason } => self.farm.stop_guest(&worker, &attempt, reason, now),

@@ -93,7 +93,10 @@ impl<'a> WaitExplainer<'a> {
             && let Some((_, name)) = others.first()
         {
             let capacity = self.load.config().capacity;
-            let rule = format!("its workers are borrowed only when more than {capacity} jobs wait (threshold rule)");
+            let rule = format!(
+                "its workers are borrowed only when more than {capacity} jobs wait here, a number that \
+                 --capacity sets (threshold rule)"
+            );
             clauses.push((Cause::StaysHere, format!("{name} offers it, but {rule}")));
         }
         if self.loans.is_some() && [THIRD_PARTY_SERVICE, SUM_RANGE].contains(&service.as_str()) {

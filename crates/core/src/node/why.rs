@@ -273,7 +273,11 @@ impl Explainer<'_> {
         // workers that a lender keeps (`keep`), do not apply to slots.
         let has_third_party = self.registry.loan_peers().into_iter().any(|peer| !peer.native);
         let whole = self.why_whole_loan(worker, now)?;
-        let whole = if has_third_party { format!("; the whole worker is {whole}") } else { String::new() };
+        let whole = if has_third_party {
+            format!("; for third-party masters, which borrow entire workers, it is {whole}")
+        } else {
+            String::new()
+        };
         Some(format!("no other master needs its slots{whole}"))
     }
 

@@ -67,7 +67,7 @@ impl Queue {
             return Err(invalid(&format!("may have at most {MAX_PARAMS_BYTES} bytes of `PARAMS`")));
         }
         if options.checkpoint.is_some() && CommandSummary::of(&submit.params).specifies_dir {
-            let detail = "a job with `CHECKPOINT` runs in a directory of its own; expected no `dir` in `PARAMS`";
+            let detail = "a job with `CHECKPOINT` runs in a directory of its own; remove `dir` from `PARAMS`";
             return Err(refusal(JobTask::Submit, ErrorCode::BadField, detail));
         }
         options.needs =

@@ -254,7 +254,8 @@ impl Queue {
         {
             let kinds = if needs.is_large() { "methods or different needs" } else { "methods" };
             return full(format!(
-                "the queue is full: jobs of {MAX_READY_QUEUES} {kinds} are waiting or running, which is the limit"
+                "the queue is full: jobs of {MAX_READY_QUEUES} {kinds} are waiting or running, which is \
+                 the limit; submit again when some have finished"
             ));
         }
         Ok(())

@@ -89,13 +89,15 @@ impl Queue {
         let full = |detail: String| Err(refusal(JobTask::Kick, ErrorCode::QueueFull, detail));
         if self.table.unfinished() >= self.config.max_jobs {
             return full(format!(
-                "the queue is full: {} jobs are waiting or running, as many as --max-jobs allows",
+                "the queue is full: {} jobs are waiting or running, as many as --max-jobs allows; retry \
+                 when some have finished",
                 self.config.max_jobs
             ));
         }
         if !self.ready_queues.has_capacity(class) {
             return full(format!(
-                "the queue is full: jobs of {MAX_READY_QUEUES} methods are waiting or running, which is the limit"
+                "the queue is full: jobs of {MAX_READY_QUEUES} methods are waiting or running, which is \
+                 the limit; retry when some have finished"
             ));
         }
         Ok(())

@@ -108,7 +108,8 @@ impl super::QueueReport<'_> {
             PastWait::Busy => format!(", as all workers that offer `{service}` were busy"),
             PastWait::NoWorker => format!(", as no worker offered `{service}`"),
             PastWait::Unavailable => format!(
-                ", as the workers that offer `{service}` were down, draining, quarantined or promised to others"
+                ", as the workers that offer `{service}` were down, draining, quarantined or promised \
+                 to other masters"
             ),
             PastWait::Elsewhere => format!(", as only workers at other masters offered `{service}`"),
             PastWait::Limit => ", as its queue was at its limit".to_owned(),

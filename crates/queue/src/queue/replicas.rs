@@ -356,7 +356,7 @@ impl Queue {
         let running = job.running().map(|(attempt, worker)| (attempt, worker.clone()));
         if let Some((attempt, worker)) = running {
             let attempt = Attempt { job_id: self.id(number), attempt };
-            let reason = "it has ended at another master";
+            let reason = "the job has already finished on another master";
             self.out.notice(QueueNotice::Unwanted { attempt, worker, reason: reason.to_owned() });
         }
         self.end_speculation(number);
@@ -433,8 +433,8 @@ impl QueueReport<'_> {
                  running the job; the job resumes when the majority is back, or after `mutirao member recover`"
                     .into()
             }
-            None => "waits: the backup master has not reported yet, and may have run it while this master was \
-                 restarted or cut off"
+            None => "waits: the master that has the job's copy has not answered yet, and may have run the \
+                 job while this master was restarting or disconnected"
                 .into(),
         };
         Some((if runner.is_some() { Cause::Standby } else { Cause::Other }, reason))

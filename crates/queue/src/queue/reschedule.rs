@@ -121,8 +121,8 @@ impl Queue {
         // Use only half of `MAX_READY_QUEUES`. Above that, per-user quotas apply, and rescheduling would bypass them,
         // because only submissions check them.
         if self.ready_queues.remaining_capacity(known).is_some_and(|free| free <= MAX_READY_QUEUES / 2) {
-            let detail = "cannot update more jobs now: the queue holds too many different resource \
-                requirements; repeat the update";
+            let detail = "cannot update more jobs now: the queue holds too many different resource requirements; \
+                 repeat the update when some jobs have finished";
             return Err(ErrorAnswer::new("BATCH", ErrorCode::QueueFull, detail));
         }
         let old = job.class;

@@ -138,7 +138,7 @@ impl Queue {
 fn check_files(set: &str, submit: &Submit) -> Result<(), ErrorAnswer> {
     let has_dir = CommandSummary::of(&submit.params).specifies_dir;
     let detail = if is_optional(set) {
-        "`FILES` begins with _; expected the name of an input file set"
+        "`FILES` begins with _, which marks a file set without inputs; name a set that has input files"
     } else if has_dir && is_shell(&submit.service, &submit.method) {
         "this job takes no new inputs, because it reads its files directly from a directory of its worker"
     } else {

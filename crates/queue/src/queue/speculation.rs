@@ -105,7 +105,8 @@ impl Queue {
             SpeculativeAttempt { attempt, worker: worker.clone(), started_at: SignedTime::at(now), is_promoted: false };
         self.speculation.running.insert(number, speculative);
         let job_id = self.id(number);
-        let text = format!("runs a second copy of job {job_id}, which a lender has not finished yet");
+        let text =
+            format!("runs a second copy of job {job_id}, because the first has not finished on its borrowed slot yet");
         self.out.log(LogLevel::Debug, format!("worker {worker} {text}"));
         self.out.decision(worker, text);
         Some(JobOrder {
@@ -156,7 +157,8 @@ impl Queue {
         self.events.push(SchedulingEvent::SpeculationEnded);
         if speculative.is_promoted && !is_ok {
             // The sandbox may have caused the failure, so retry on a local worker without counting the attempt.
-            let why = "neither the lender nor a second copy finished the job; the attempt is not counted";
+            let why = "the job finished neither on its borrowed slot nor as a second copy on this master's \
+                 worker; the attempt is not counted";
             self.fail(number, nth, AttemptFailure::Preempted, why.to_owned(), now);
             self.set_scope(number, PlacementScope::LocalOnly);
         }
@@ -179,7 +181,8 @@ impl Queue {
         let SpeculativeAttempt { worker, started_at, .. } = speculative.clone();
         let Some((nth, guest_worker)) = self.running_attempt(number) else { return false };
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
-        let reason = "a worker of its own master has taken the job over".to_owned();
+        let reason =
+            "a second copy of the job, on a worker of the job's own master, has replaced this attempt".to_owned();
         self.out.notice(QueueNotice::Unwanted { attempt, worker: guest_worker.clone(), reason });
         self.fetching.remove(&number);
         self.remove_from_index(number);

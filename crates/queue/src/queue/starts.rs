@@ -347,7 +347,9 @@ impl Queue {
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
         let worker = worker.clone();
         if !job.may_use_attempt(nth) {
-            let reason = "the master with its copy may use the same attempt number".to_owned();
+            let reason = "the attempt was withdrawn, because the master that has the job's copy may start one \
+                 with the same number"
+                .to_owned();
             self.out.notice(QueueNotice::Unwanted { attempt, worker, reason: reason.clone() });
             return self.fail(number, nth, AttemptFailure::Preempted, reason, now);
         }

@@ -424,7 +424,7 @@ impl Queue {
             _ => format!("retrying in {} s", Seconds(delay)),
         };
         let text = format!(
-            "attempt {nth} of {limit} at job {} ({}) failed on worker {}: {}; {next}",
+            "attempt {nth} of {limit} for job {} ({}) failed on worker {}: {}; {next}",
             self.id(number),
             self.classes.task_name(job.class),
             worker.as_ref().map_or("unknown", ServerId::as_str),

@@ -176,7 +176,8 @@ impl Queue {
             // A speculative attempt shares the number of the guest attempt that it duplicates, and is stopped below.
             if job.attempt != unreachable.attempt {
                 let attempt = Attempt { job_id: self.id(number), attempt: job.attempt };
-                let reason = "an older attempt is back, and goes on".to_owned();
+                let reason =
+                    "an earlier attempt of the job is reachable again, and continues instead of this one".to_owned();
                 self.out.notice(QueueNotice::Unwanted { attempt, worker: run.worker.clone(), reason });
             }
             self.record_span(number, AttemptState::Cancelled, now);

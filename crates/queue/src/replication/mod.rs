@@ -465,8 +465,8 @@ impl StateMachine for Replicator {
                     )
                 } else {
                     format!(
-                        "this master continues with {taken} of that master's jobs, and looks for another \
-                         backup for {own} jobs"
+                        "this master takes over {taken} of that master's jobs, and looks for another master to \
+                         store the copies of {own} jobs of its own"
                     )
                 };
                 let text = format!("master {id} has not responded for {silence} s: {consequence}");

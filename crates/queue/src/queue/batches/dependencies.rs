@@ -307,9 +307,9 @@ impl<'q> BatchReader<'q> {
         } else if self.named_job(name).is_some() {
             // End with the word "ended", here and below. Clients use it to find the end of the text that an unquoted
             // `--after $(mutirao submit ...)` leaves on their command line.
-            format!("job {name} has not finished")
+            format!("job {name} has not ended")
         } else {
-            let state = if *may_fail { "have finished" } else { "have succeeded" };
+            let state = if *may_fail { "have ended" } else { "have successfully ended" };
             format!("{} of the {} jobs of batch `{text}` {state}", progress.ok, progress.jobs)
         };
         Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")))

@@ -147,7 +147,7 @@ fn after_any_waits_for_all_jobs_to_finish_and_survives_a_cancelled_dependency() 
     let strict = harness.add(None, &["b"]);
     let any = harness.dependent(After::with_any([], [name("b")]));
     harness.run_to(failed, failed_permanently("exit code 1"));
-    assert_eq!(harness.reason(any), "waits for other jobs: 1 of the 2 jobs of batch `b` have finished");
+    assert_eq!(harness.reason(any), "waits for other jobs: 1 of the 2 jobs of batch `b` have ended");
     harness.queue.cancel(cancelled, harness.now).unwrap();
     harness.settle_all();
     assert_eq!([strict, any].map(|number| harness.status(number)), [JobStatus::Cancelled, JobStatus::Queued]);

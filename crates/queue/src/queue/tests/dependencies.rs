@@ -50,10 +50,10 @@ fn a_job_is_blocked_until_the_results_of_all_its_dependencies_are_stored() {
     let sweep = [(); 2].map(|()| harness.add(Some("sweep"), &[]));
     let id = harness.queue.id(single);
     let merge = harness.add(None, &["sweep", id.as_str()]);
-    assert_eq!(harness.reason(merge), format!("waits for other jobs: job {id} has not finished"));
+    assert_eq!(harness.reason(merge), format!("waits for other jobs: job {id} has not ended"));
     harness.run_to(single, done());
     harness.run_to(sweep[1], done());
-    assert_eq!(harness.reason(merge), "waits for other jobs: 1 of the 2 jobs of batch `sweep` have succeeded");
+    assert_eq!(harness.reason(merge), "waits for other jobs: 1 of the 2 jobs of batch `sweep` have successfully ended");
     let assignment = harness.start_and_persist(sweep[0], "W1");
     harness.finish(&assignment.attempt, "W1", done());
     harness.queue.batches_mut().set_marks(&name("sweep"), open());
