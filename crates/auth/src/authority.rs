@@ -24,7 +24,9 @@ impl TokenAuthority {
 
     /// The secret, or an error on a worker that has none.
     pub fn secret(&self) -> Result<&Secret, ErrorAnswer> {
-        self.secret.as_ref().ok_or_else(|| unauthorized(format!("{NO_SECRET} to check tokens; ask its master")))
+        self.secret
+            .as_ref()
+            .ok_or_else(|| unauthorized(format!("{NO_SECRET} to check tokens; send the request to its master")))
     }
 
     /// Verifies a token, and returns the rights that it grants.

@@ -80,7 +80,7 @@ impl Rights {
             _ if self.has(permission) => return Ok(()),
             (Rights::Unencrypted, _) => unauthorized(format!("{TLS_ONLY}; connect with TLS, or use https://")),
             (Rights::Anonymous, Permission::Node) => {
-                unauthorized("this node is protected; other nodes need its secret")
+                unauthorized("this node is protected; other nodes need its secret, given with --secret-file")
             }
             (Rights::Anonymous, _) => unauthorized(
                 "this node is protected; send a token from `mutirao admin token` as TOKEN in HELLO, or as a bearer token over HTTP",
@@ -91,7 +91,7 @@ impl Rights {
             (Rights::User(_), _) => {
                 forbidden("a token with the role user allows only its own jobs, files, values, locks and schedules")
             }
-            (_, Permission::Node) => forbidden("only nodes that have the secret may send this"),
+            (_, Permission::Node) => forbidden("only nodes that have the cluster's secret may send this request"),
             (_, Permission::Admin) => forbidden("this needs a token with the role admin"),
             (_, Permission::Work) => forbidden("this needs a token with the role worker or admin"),
             _ => forbidden("this needs a token with the role client or admin"),

@@ -61,8 +61,10 @@ impl Secret {
         let before = std::mem::replace(&mut *self.keys(), keys.into());
         // Each step has different wording, because the log suppresses lines that differ only in numbers.
         match (keys[0].fingerprint.0, keys.len() - 1) {
-            (used, 0) => log::info!("secret: accepts only {used:016x}"),
-            (used, others) if before[0] == keys[0] => log::info!("secret: uses {used:016x}, and accepts {others} more"),
+            (used, 0) => log::info!("secret: only the secret with fingerprint {used:016x} is accepted now"),
+            (used, others) if before[0] == keys[0] => {
+                log::info!("secret: still using the secret with fingerprint {used:016x}, and accepting {others} more")
+            }
             (used, others) => log::info!("secret: switched to {used:016x}, and accepts {others} more"),
         }
         Ok(())

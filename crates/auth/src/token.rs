@@ -151,7 +151,7 @@ impl Claims {
         } else if (is_unlimited && !self.methods.is_empty()) || !wanted.methods.iter().all(|it| covers(self, it)) {
             "the new token would allow methods that this one does not"
         } else if self.parents.len() >= MAX_EXCHANGES {
-            "this token was derived through too many exchanges; use the original token"
+            "too many tokens were issued in a chain, each from the previous one; use the original token"
         } else {
             let parents = self.parents.iter().chain([&self.id]).cloned().collect();
             // Keep the same signer. Otherwise the holder of an old secret could obtain tokens that outlive that secret.
@@ -183,7 +183,9 @@ pub struct TokenError(pub(super) String);
 
 fn token_error(error: jsonwebtoken::errors::Error) -> TokenError {
     let text = match error.kind() {
-        ErrorKind::InvalidSignature => "the token was not signed with the secret of this node",
+        ErrorKind::InvalidSignature => {
+            "the token was not signed with the secret of this node, so it may be for another cluster"
+        }
         ErrorKind::InvalidAudience => "the token has the claim `aud`, so it is meant for another service",
         _ => return malformed(),
     };
@@ -191,7 +193,11 @@ fn token_error(error: jsonwebtoken::errors::Error) -> TokenError {
 }
 
 pub(super) fn malformed() -> TokenError {
-    TokenError("the token is not a JWT with the algorithm HS256 and the claims `role` and `exp`".to_owned())
+    TokenError(
+        "the token is incomplete or was not made by mutirao (it is not a JWT with the algorithm HS256 and the \
+         claims `role` and `exp`); get one with `mutirao admin token`"
+            .to_owned(),
+    )
 }
 
 fn date(seconds: u64) -> Iso8601 {

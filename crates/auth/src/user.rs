@@ -42,7 +42,8 @@ impl UserClaims {
     pub(super) fn new(common: Claims, mut prefixes: Vec<String>) -> Result<UserClaims, TokenError> {
         let Some(name) = common.subject.clone().filter(|name| is_user_name(name)) else {
             return Err(TokenError(format!(
-                "a user needs a subject of 1 to {MAX_USER_BYTES} lower-case letters, digits, `-` and single `_` inside"
+                "a user needs a subject (user name) of 1 to {MAX_USER_BYTES} lower-case letters, digits, `-` and \
+                 single `_` inside"
             )));
         };
         let is_reserved = |prefix: &str| prefix.starts_with(RESERVED) || RESERVED.starts_with(prefix);

@@ -132,7 +132,10 @@ fn explain(end: &TreeExit, missing: &str) -> (Cause, String) {
         return (Cause::Other, "killed".to_owned());
     }
     let Some(status) = end.status else {
-        return (Cause::Other, "the instance's supervisor process was killed".to_owned());
+        return (
+            Cause::Other,
+            "the mutirao helper that monitored the instance (its supervisor process) was killed".to_owned(),
+        );
     };
     let exit = os::exit_of(status);
     match end.left_behind.first() {

@@ -151,7 +151,11 @@ impl HomeAssistantDevices {
     pub(super) fn switch(&self, level: &str, message: &BrokerMessage) -> Result<Control, ErrorAnswer> {
         let bad = |detail: &str| Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
         let action = match message.payload.trim_ascii() {
-            _ if !self.switches => return Err(forbidden("switches are disabled; enable them with --mqtt-switches")),
+            _ if !self.switches => {
+                return Err(forbidden(
+                    "switches for turning workers on and off are disabled; enable them with --mqtt-switches",
+                ));
+            }
             _ if message.retained => {
                 return bad("a retained message cannot change a switch; publish it without the retain flag");
             }

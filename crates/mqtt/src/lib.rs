@@ -85,7 +85,7 @@ pub fn start(
     ];
     let broker = options.broker.clone();
     if broker.password.is_some() && broker.tls.is_none() && !broker.address.is_loopback() {
-        log::warn!("mqtt: the password reaches {} unencrypted; mqtts:// uses TLS", broker.address);
+        log::warn!("mqtt: the password reaches {} unencrypted; use mqtts:// to encrypt it", broker.address);
     }
     let link_events =
         link::start(broker, MqttSession { id: slug(&base), persistent: is_persistent, base: base.clone(), filters })?;

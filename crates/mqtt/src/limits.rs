@@ -47,10 +47,14 @@ impl BrokerLimits {
             warnings.push("retains no messages, so a new subscriber sees no status until the next change".to_owned());
         }
         if self.qos == 0 {
-            warnings.push("has only QoS 0, so jobs and results can be lost".to_owned());
+            warnings.push("has only QoS 0 (no delivery guarantee), so jobs and results can be lost".to_owned());
         }
         if !self.has_wildcards {
-            warnings.push("does not support wildcards, so worker devices from earlier runs are not removed".to_owned());
+            warnings.push(
+                "does not support wildcards, so Home Assistant devices for the workers of earlier runs are not \
+                 removed"
+                    .to_owned(),
+            );
         }
         if let Some(expiry) = self.expiry.filter(|expiry| *expiry < wanted) {
             warnings.push(format!("keeps jobs for only {} s while this master is disconnected", expiry.as_secs()));

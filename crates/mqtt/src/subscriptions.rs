@@ -51,7 +51,9 @@ impl Subscriptions {
             if *code >= 0x80 {
                 log::warn!("mqtt: the broker refuses a subscription to {topic}; check its access list");
             } else if *code < qos {
-                log::warn!("mqtt: the broker grants only QoS 0 for {topic}, so jobs can be lost");
+                log::warn!(
+                    "mqtt: the broker grants only QoS 0 (no delivery guarantee) for {topic}, so jobs can be lost"
+                );
             }
         }
     }

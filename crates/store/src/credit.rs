@@ -53,7 +53,8 @@ impl CreditStore {
         match load(dir) {
             Ok(stored) => Some((CreditStore { dir: dir.clone(), writer: None }, stored)),
             Err(error) => {
-                let outcome = "the file is left unchanged; lending credit starts at zero and will not be saved";
+                let outcome = "the file is left unchanged; lending credit starts at zero and will not be saved \
+                               (it counts the time lent to and borrowed from other masters)";
                 log::warn!("{}: {error}; {outcome}", dir.join(FILE).display());
                 None
             }
@@ -82,7 +83,12 @@ pub(super) fn load(dir: &DataDir) -> io::Result<Vec<CreditTotals>> {
     let file = dir.join(FILE);
     let aside = dir.join(&format!("{FILE}.damaged"));
     fs::rename(&file, &aside).map_err(|error| io::Error::other(format!("{damage}; cannot rename it: {error}")))?;
-    log::warn!("{}: {damage}; renamed to {}; lending credit starts at zero", file.display(), aside.display());
+    log::warn!(
+        "{}: {damage}; renamed to {}; lending credit starts at zero (it counts the time lent to and borrowed \
+         from other masters)",
+        file.display(),
+        aside.display()
+    );
     Ok(Vec::new())
 }
 

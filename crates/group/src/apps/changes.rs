@@ -37,7 +37,12 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
         }
         AppChange::Update(request) => (request, Some(existing(running)?)),
         AppChange::Run(request) | AppChange::Apply(request) => (request, None),
-        other => return Err((ErrorCode::BadField, format!("this version does not know the action {}", other.word()))),
+        other => {
+            return Err((
+                ErrorCode::BadField,
+                format!("the leader's version of mutirao does not support the app action {}", other.word()),
+            ));
+        }
     };
     let spec = build_spec(request, base.as_ref().map(|record| &record.current.spec));
     let spec = spec.and_then(|spec| validate_spec(name, &spec).map(|()| spec));
@@ -58,7 +63,7 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
         None if stored.is_none() && apps.records.len() >= MAX_APPS => {
             return Err((
                 ErrorCode::WrongState,
-                format!("the group has {MAX_APPS} apps; remove one first with `mutirao app rm`"),
+                format!("the group has {MAX_APPS} apps, which is the limit; remove one first with `mutirao app rm`"),
             ));
         }
         None => None,

@@ -159,7 +159,7 @@ impl IncidentTracker {
         let why = quote(report.reason.as_deref().unwrap_or("the reason is not known"), MAX_QUOTE);
         let mut text = format!("failed on {worker}: {why}");
         if let count @ 2.. = std::mem::take(&mut tracked.unreported) {
-            text += &format!("; the app has had {count} failures since its last such event");
+            text += &format!("; the app has had {count} failures since the last one was reported");
         }
         if paused_until > now + CRASH_REPORT_INTERVAL * (CRASH_BURST - 1) {
             text += &format!("; further failures are reported every {} minutes", CRASH_REPORT_INTERVAL.as_secs() / 60);

@@ -335,7 +335,9 @@ impl InstanceRunner {
                 // Delay the stop, because a proxy that was partitioned along with this worker has not read the new
                 // ready list yet.
                 Some(surplus) => surplus.deadlines.term_at = surplus.deadlines.term_at.min(now + UNLIST_DELAY),
-                None => self.stop_instance(*fence, "the instance's lease ended", now),
+                None => {
+                    self.stop_instance(*fence, "the leading master no longer assigns the instance to this worker", now)
+                }
             }
         }
         self.instances.retain(|fence, instance| instance.process.is_some() || !unwanted.contains(fence));
@@ -479,7 +481,7 @@ impl InstanceRunner {
                 let why = if it.keeps_running() {
                     "the app has more instances than it needs"
                 } else {
-                    "the instance's lease could not be renewed"
+                    "the leading master did not confirm in time that the instance may keep running"
                 };
                 self.stop_instance(fence, why, now);
                 continue;
@@ -518,7 +520,7 @@ impl InstanceRunner {
                         grant,
                     });
                     self.processes.push_back((self.last_number, ProcessCommand::Start(launch)));
-                    let why = format!("revision {revision}, fencing number {fence}");
+                    let why = format!("revision {revision}, fencing token {fence}");
                     it.process = Some(self.last_number);
                     it.failed_checks = 0;
                     self.set_state(fence, Starting, &why, now);

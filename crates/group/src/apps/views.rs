@@ -74,10 +74,13 @@ impl AppScheduler {
             true => {
                 "the instance may still be running, and will be replaced when another worker is available".to_owned()
             }
-            false => format!("the instance is moved after {} s without contact", Seconds(instance.ttl)),
+            false => format!("the instance will be moved after {} s without contact", Seconds(instance.ttl)),
         };
         match worker {
-            None => (report.state, report.reason) = (InstanceState::Unknown, Some(format!("no report yet; {moves}"))),
+            None => {
+                (report.state, report.reason) =
+                    (InstanceState::Unknown, Some(format!("its worker has not reported on it yet; {moves}")))
+            }
             Some(worker) if worker.silent_at <= now => {
                 let reason = format!("no contact with its worker; {moves}");
                 report.state = InstanceState::Unknown;

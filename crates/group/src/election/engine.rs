@@ -366,7 +366,7 @@ impl RaftEngine {
             return Ok(());
         }
         if !self.current_members().voters.contains(&to) {
-            return Err(RaftRefusal::Invalid(format!("{to} is not a voter")));
+            return Err(RaftRefusal::Invalid(format!("member {to} has no vote, so it cannot become the leader")));
         }
         if self.raw.raft.lead_transferee.is_some() {
             return Err(RaftRefusal::TryLater("leadership is being handed over"));

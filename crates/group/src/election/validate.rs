@@ -158,7 +158,7 @@ impl RaftValidator<'_> {
                 if term >= self.term && prev_index >= self.committed {
                     let agreed = self.log.term_at(self.committed).unwrap_or_default();
                     if prev_term < agreed || (prev_index == self.committed && prev_term != agreed) {
-                        return invalid("PREV_LOG_TERM contradicts a committed entry");
+                        return invalid("invalid update from the leader: PREV_LOG_TERM contradicts a committed entry");
                     }
                 }
                 Ok(MessageVerdict::Accept)
@@ -193,7 +193,9 @@ impl RaftValidator<'_> {
                 }
                 if *last_index <= self.committed && self.log.term_at(*last_index).is_some_and(|mine| mine != *last_term)
                 {
-                    return invalid("LAST_INCLUDED_TERM contradicts a committed entry");
+                    return invalid(
+                        "the leader sent invalid cluster state: LAST_INCLUDED_TERM contradicts a committed entry",
+                    );
                 }
                 Ok(MessageVerdict::Accept)
             }
@@ -296,21 +298,21 @@ pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId
     let votes = |id: &RaftId| sets.voters.contains(id);
     let learns = |id: &RaftId| sets.learners.contains(id);
     if let Some(id) = add_voters.iter().find(|id| votes(id)) {
-        return invalid(format!("{id} is already a voter"));
+        return invalid(format!("master {id} is already a voter"));
     }
     if let Some(id) = add_learners.iter().find(|id| learns(id)) {
-        return invalid(format!("{id} is already a learner"));
+        return invalid(format!("master {id} is already a non-voting member"));
     }
     if let Some(id) = remove.iter().find(|id| !votes(id) && !learns(id)) {
-        return invalid(format!("{id} is not a member"));
+        return invalid(format!("master {id} is not a member of the group"));
     }
     let voters = sets.voters.iter().filter(|id| !named.contains(id)).count() + add_voters.len();
     let learners = sets.learners.iter().filter(|id| !named.contains(id)).count() + add_learners.len();
     if voters > MAX_VOTERS && voters > sets.voters.len() {
-        return invalid(format!("more than {MAX_VOTERS} voters"));
+        return invalid(format!("a group cannot have more than {MAX_VOTERS} voters"));
     }
     if voters + learners > MAX_MEMBERS && voters + learners > sets.voters.len() + sets.learners.len() {
-        return invalid(format!("more than {MAX_MEMBERS} members"));
+        return invalid(format!("a group cannot have more than {MAX_MEMBERS} members"));
     }
     Ok(())
 }

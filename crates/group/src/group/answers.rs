@@ -112,9 +112,10 @@ impl ConsensusGroup {
             LedgerRefusal::GrantEnded { lease: None } => {
                 (ErrorCode::Over, "the lock expired or was released, and nobody holds it now".to_owned())
             }
-            LedgerRefusal::Claimed { tick } => {
-                (ErrorCode::Claimed, format!("the scheduled run at tick {tick} was already claimed"))
-            }
+            LedgerRefusal::Claimed { tick } => (
+                ErrorCode::Claimed,
+                format!("the scheduled run with TICK {tick} was already claimed, so it must not start again"),
+            ),
             LedgerRefusal::Full(why) => (ErrorCode::Busy, why.clone()),
             LedgerRefusal::Contradicts(why) => (ErrorCode::BadField, why.clone()),
         }

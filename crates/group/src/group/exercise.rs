@@ -179,7 +179,7 @@ impl ConsensusGroup {
                 self.out.notice(GroupNotice::Archive);
             }
             (Some(why), ArchiveState::Stored) => {
-                self.leave_group(&format!("the group was only used for an exercise, and {why}"), now);
+                self.leave_group(&format!("the group was only used for a classroom exercise, and {why}"), now);
                 // Invite the partners, because the registry would refuse a master with its own group at a former
                 // member's address.
                 return partners.iter().for_each(|it| self.out.notice(GroupNotice::Invite(it.address.clone())));

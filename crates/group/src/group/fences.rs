@@ -144,8 +144,8 @@ impl ConsensusGroup {
         if self.wall.is_far_ahead(tick) {
             let hours = Duration::from_secs(tick).saturating_sub(unix).as_secs() / 3600;
             return TickClaim::TooFarAhead(format!(
-                "TICK {tick} is {hours} hours ahead of the clock of the leader `{}`, which shows {}; correct the \
-                 wrong clock before this run can start",
+                "the time of this scheduled run (TICK {tick}) is {hours} hours ahead of the clock of the leader \
+                 `{}`, which shows {}; correct the wrong clock before this run can start",
                 self.own.name,
                 unix.as_secs()
             ));

@@ -134,7 +134,8 @@ impl ConsensusGroup {
     pub fn on_admission_refused(&mut self, id: Option<&RequestId>, error: &ErrorAnswer) -> bool {
         let ours = id.is_some_and(|id| id.as_str() == ADMIT_ID);
         if ours && self.active.is_none() {
-            self.wait_reason = format!("the request to join was refused: {}", mutirao_wire::quote(&error.detail, 200));
+            self.wait_reason =
+                format!("the request to join the group was refused: {}", mutirao_wire::quote(&error.detail, 200));
         }
         ours
     }

@@ -46,7 +46,8 @@ impl ConsensusGroup {
         let here = format!(" --to {}", self.own.address.for_this_machine());
         let advice = if can_admit {
             format!(
-                "To give up this node's settings and locks for those of {name}: `mutirao member join {address}{here}`"
+                "To give up this node's settings and locks for those of {name}, run \
+                 `mutirao member join {address}{here}`"
             )
         } else if active.raft_status.leader.is_some() {
             format!("That group has no leader, so {name} must join this one; the log of {name} has the command")
@@ -57,7 +58,8 @@ impl ConsensusGroup {
             )
         };
         let detail = format!(
-            "{name} at {address} is in another group `{}`: {}, this one is {}; they stay separate. {advice}",
+            "{name} at {address} is in another group `{}`: its id is {}, and this node's group is {}; they stay \
+             separate. {advice}",
             self.own.group,
             other.short(),
             own.short()

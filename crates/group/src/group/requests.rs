@@ -53,7 +53,7 @@ impl ConsensusGroup {
             return self.refuse(
                 &pending,
                 ErrorCode::BadField,
-                "NAME is reserved for apps; the task FLEET changes them",
+                "this name is reserved for apps, so choose another; only the task FLEET changes apps",
             );
         }
         if self.requests.len() >= max_pending(&pending) {
@@ -302,7 +302,7 @@ impl ConsensusGroup {
             return Err((ErrorCode::WrongState, detail));
         }
         if active.ledger.members().count() == 1 {
-            let detail = "the only member cannot be removed; --fresh discards its state";
+            let detail = "the only member cannot be removed; to discard all its state, restart it once with --fresh";
             return Err((ErrorCode::WrongState, detail.to_owned()));
         }
         // A change in progress may make this member the last voter.
@@ -355,7 +355,8 @@ impl ConsensusGroup {
                     return self.refuse(&pending, ErrorCode::NoGroup, &detail);
                 };
                 if active.ledger.members().count() <= 1 {
-                    let detail = "this node is the only member; --fresh discards its state";
+                    let detail = "this node is the only member, so it cannot leave its group; to discard \
+                                  all its state, restart it once with --fresh";
                     return self.refuse(&pending, ErrorCode::WrongState, detail);
                 }
                 // Let the group remove this node first, so that nobody waits for it. The node leaves when it learns of
@@ -373,8 +374,7 @@ impl ConsensusGroup {
                     return self.refuse(&pending, ErrorCode::NoGroup, "this node has no group to recover");
                 };
                 if active.membership.group_id != *confirm {
-                    let detail =
-                        format!("CONFIRM must be the GROUP_ID of the group to abandon: {}", active.membership.group_id);
+                    let detail = format!("CONFIRM must be the GROUP_ID to abandon: {}", active.membership.group_id);
                     return self.refuse(&pending, ErrorCode::BadField, &detail);
                 }
                 if self.missing_voters(now).is_none() {
@@ -383,7 +383,8 @@ impl ConsensusGroup {
                         // be retried.
                         return self.requests.hold(pending);
                     }
-                    let detail = "a majority is reachable, or was a moment ago: there is nothing to recover";
+                    let detail =
+                        "a majority of the group is reachable, or was a moment ago: there is nothing to recover";
                     return self.refuse(&pending, ErrorCode::WrongState, detail);
                 }
                 let index = self.ledger().index();
@@ -468,15 +469,18 @@ impl ConsensusGroup {
             let who =
                 if silent.is_empty() { String::new() } else { format!("; no response from {}", silent.join(", ")) };
             let (code, detail) = match wanted {
-                WaitingFor::Leader | WaitingFor::Transfer(_) => {
-                    (ErrorCode::NoLeader, format!("no leader was elected in time, so nothing was done{who}{disk}"))
-                }
+                WaitingFor::Leader | WaitingFor::Transfer(_) => (
+                    ErrorCode::NoLeader,
+                    format!("the masters elected no leader in time, so nothing was done{who}{disk}"),
+                ),
                 WaitingFor::Confirmation => (
                     ErrorCode::NoLeader,
                     format!("no majority confirmed in time that this node is the leader{who}{disk}"),
                 ),
                 WaitingFor::Agreement { .. } => {
-                    let detail = format!("no majority agreed in time; the request may still take effect{who}{disk}");
+                    let detail = format!(
+                        "no majority of the masters agreed in time; the request may still take effect{who}{disk}"
+                    );
                     (ErrorCode::TimedOut, detail)
                 }
                 WaitingFor::Answer(_) => (

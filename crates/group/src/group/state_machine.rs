@@ -667,7 +667,10 @@ impl ConsensusGroup {
         let server_id = active.ledger.member(leader).map(|member| member.server_id.clone());
         let detail = match voters {
             // A new member knows its leader before it has the ledger.
-            0 => format!("{who} leads at term {}; cluster state is not synchronised yet", status.term),
+            0 => format!(
+                "{who} leads at term {}; cluster state is being fetched; the ledger has not arrived yet",
+                status.term
+            ),
             _ => format!("{who} leads at term {}; {voters} of {members} vote, {spare} spare", status.term),
         };
         let name = Some(self.member_name(leader));
@@ -717,9 +720,9 @@ impl ConsensusGroup {
         let two = if voters == 2 { "; a group of two needs both members for a majority" } else { "" };
         let here = self.own.address.for_this_machine();
         format!(
-            "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, and \
-             the group continues. If they never come back: `mutirao member recover --to {here}` lets this node continue \
-             without them, with its settings, locks and jobs{exercise}",
+            "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, \
+             and the group continues. If they never come back, `mutirao member recover --to {here}` lets this \
+             node continue without them, with its settings, locks and jobs{exercise}",
             missing.len(),
             who.join(", "),
             needed.saturating_sub(reachable),

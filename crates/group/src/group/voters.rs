@@ -116,7 +116,11 @@ impl ConsensusGroup {
                 self.out.event(EventKind::QuorumLost, None, facts.with_text(text));
                 self.dispatch_held(now);
             }
-            None if was => self.out.event(EventKind::QuorumBack, None, "a majority is available again".to_owned()),
+            None if was => self.out.event(
+                EventKind::QuorumBack,
+                None,
+                "a majority of the voting masters is available again".to_owned(),
+            ),
             _ => {}
         }
     }

@@ -88,13 +88,13 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
             match ledger.lease(&name).filter(|lease| lease.holder.as_deref() == Some(holder.as_str())) {
                 Some(lease) if lease.fence == index => {
                     format!(
-                        "lease `{name}` is granted to `{holder}` with fence {} for {term}",
+                        "lease `{name}` is granted to `{holder}` with fencing token {} for {term}",
                         index.saturating_add(*ahead)
                     )
                 }
                 Some(lease) if lease.fence < index => {
                     let fence = lease.fence.saturating_add(ledger.fence_offset_of(&name));
-                    format!("lease `{name}` is extended for `{holder}` with fence {fence} for {term}")
+                    format!("lease `{name}` is extended for `{holder}` with fencing token {fence} for {term}")
                 }
                 _ => format!("`{holder}` asks for the lease `{name}` for {term}"),
             }

@@ -234,7 +234,7 @@ impl LeaseTable {
                 return wrong("expected `FENCE` <= `HEARD` <= `INDEX` of the cluster state");
             }
             if state.fence_offset > ahead {
-                return wrong("expected at most the `AHEAD` of the cluster state");
+                return wrong("expected a fencing token offset of at most the `AHEAD` of the cluster state");
             }
             if !(LEASE_TTL.0..=LEASE_TTL.1).contains(&state.ttl) {
                 return wrong("expected a valid `TTL_MS`");

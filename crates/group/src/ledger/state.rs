@@ -289,7 +289,7 @@ impl Ledger {
         match (setting, self.agreed(SettingName::Capacity), self.agreed(SettingName::Release)) {
             (SettingName::Release, Some(capacity), _) if number > capacity => {
                 let expected = format!("at most the agreed capacity of {capacity} jobs");
-                Err(contradicts(format!("`VALUE`: expected {expected} for release")))
+                Err(contradicts(format!("`VALUE`: expected {expected} for the setting `release`")))
             }
             (SettingName::Capacity, _, Some(release)) if number < release => {
                 let expected = format!("at least the agreed release of {release} jobs");

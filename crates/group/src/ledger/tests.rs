@@ -450,11 +450,11 @@ fn entries_have_readable_descriptions() {
     assert_eq!(description_of(Command::Admit(member(3, 3))), "member 2 `lab-3` at 10.0.0.3:9101 is admitted");
     assert_eq!(
         description_of(acquire("backup", "lab-3/1", 10)),
-        "lease `backup` is granted to `lab-3/1` with fence 3 for 10 s"
+        "lease `backup` is granted to `lab-3/1` with fencing token 3 for 10 s"
     );
     assert_eq!(
         description_of(acquire("backup", "lab-3/1", 10)),
-        "lease `backup` is extended for `lab-3/1` with fence 3 for 10 s"
+        "lease `backup` is extended for `lab-3/1` with fencing token 3 for 10 s"
     );
     assert_eq!(description_of(acquire("backup", "lab-1/1", 10)), "`lab-1/1` asks for the lease `backup` for 10 s");
     assert_eq!(description_of(set("capacity", "200")), "capacity is 200 jobs everywhere");

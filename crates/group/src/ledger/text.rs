@@ -41,7 +41,10 @@ impl Ledger {
     pub(crate) fn restored(text: &str) -> Result<Ledger, String> {
         let object = JsonReader::read(text)?;
         if object.positive("FORMAT")? > FORMAT {
-            return Err(format!("`FORMAT`: expected at most {FORMAT}; a newer version wrote this cluster state"));
+            return Err(format!(
+                "`FORMAT`: expected at most {FORMAT}; a newer version wrote this cluster state, so upgrade \
+                 mutirao on this master"
+            ));
         }
         let group = match object.value("GROUP_ID") {
             Some(_) => Some((group_id(&object, "GROUP_ID")?, object.text("GROUP")?)),
@@ -56,8 +59,11 @@ impl Ledger {
             leaving: raft_ids(&object, "LEAVING")?.into_iter().collect::<SortedSet<RaftId>>(),
             next_raft_id: object.positive("NEXT_RAFT_ID")?,
             settings: read_unique(&object, "SETTINGS", |setting| {
-                let name =
-                    setting.parsed("NAME", "a setting that this version knows", |name| SettingName::parse(&name))?;
+                let name = setting
+                    .parsed("NAME", "a setting that this version knows", |name| SettingName::parse(&name))
+                    .map_err(|error| {
+                        format!("{error}; it probably comes from a newer version, so upgrade this master")
+                    })?;
                 Ok((name, (name.read(&setting.json("VALUE"))?, setting.positive("INDEX")?)))
             })?,
             leases: LeaseTable::read("LEASES", &object)?,

@@ -341,7 +341,7 @@ impl LockCandidate {
         if let Some(planner) = &mut held.planner {
             planner.on_claimed(tick, now.unix.as_secs());
         }
-        self.print(format!("skipping the run at tick {tick}, which another process already claimed"));
+        self.print(format!("skipping the run due at Unix time {tick}, because another process has already taken it"));
     }
 
     fn start(&mut self, tick: Option<u64>, now: ClockPair) {
@@ -511,7 +511,7 @@ impl LockCandidate {
 
     fn hold(&mut self, held: HeldLease, lease: &Lease, now: ClockPair) {
         if self.last_message.take().is_some() {
-            self.print(format!("holds `{}` with fence {}", self.config.name, lease.fence));
+            self.print(format!("obtained the lock `{}` (fencing token {})", self.config.name, lease.fence));
         }
         let unix = now.unix.as_secs();
         self.limit = None;
@@ -647,7 +647,9 @@ impl LockCandidate {
             }
             (CommandEnd::Exited(how), None) => self.release(fence, how.code(), now),
             (CommandEnd::WatchdogLost, _) => {
-                self.print(format!("{what} was stopped because its supervisor process died"));
+                self.print(format!(
+                    "{what} was stopped because the mutirao helper that monitored it (its supervisor process) died"
+                ));
                 if tick.is_some() { self.release_if_exiting(fence, now) } else { self.restart(Some(fence), now) }
             }
             (CommandEnd::NotStarted(why), _) => {
@@ -712,7 +714,7 @@ impl LockCandidate {
 /// Message about a command that must stop but cannot be stopped.
 fn unstoppable_message(processes: &str) -> String {
     format!(
-        "process {processes} runs as another user and cannot be stopped, so it KEEPS RUNNING: another holder may start its command at the same time; \
-         this process starts nothing until it has ended"
+        "process {processes} runs as another user and cannot be stopped, so it KEEPS RUNNING: another holder may \
+         start its command at the same time; no new command starts here until that process has ended"
     )
 }

@@ -124,7 +124,10 @@ fn open_log<F: LogFormat>(dir: &DataDir, first: usize) -> io::Result<Vec<(String
         }
         return Ok(files);
     }
-    Err(io::Error::new(ErrorKind::ResourceBusy, format!("the files in {} keep changing; try again", F::NAME)))
+    Err(io::Error::new(
+        ErrorKind::ResourceBusy,
+        format!("the files in {} keep changing during the backup; try again", F::NAME),
+    ))
 }
 
 /// Returns the end offset of the last complete frame in a growing file, or `None` if a frame is corrupt.

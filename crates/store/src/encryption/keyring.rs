@@ -83,8 +83,9 @@ pub enum SealError {
     },
     /// The data is encrypted with another key. Nothing was changed.
     #[error(
-        "wrong key: {} is encrypted with key {needed}, and --seal-key-file has key {given}; give the right one, or put it \
-         into the directory FILE.accepted to change to the new one. Nothing was changed", file.display()
+        "wrong key: {} is encrypted with key {needed}, and --seal-key-file has key {given}; give the right key \
+         file. To change keys instead, put the old key into the directory FILE.accepted, where FILE is the new \
+         key file. Nothing was changed", file.display()
     )]
     WrongKey {
         /// The path of the keyring.

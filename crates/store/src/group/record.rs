@@ -114,7 +114,7 @@ pub(super) fn read(text: &str) -> Result<GroupRecord, String> {
     let outer = JsonReader::read(text)?;
     let mut keys = outer.keys();
     let (Some(word), None) = (keys.next(), keys.next()) else {
-        return Err("expected an object with one key".to_owned());
+        return Err("a line is invalid: expected an object with one key".to_owned());
     };
     if word == "ENTRY" {
         let entry = LedgerEntry::from_json(outer.required(word)?).map_err(|error| format!("`ENTRY`: {error}"))?;
@@ -156,7 +156,9 @@ pub(super) fn read(text: &str) -> Result<GroupRecord, String> {
                 let head = SnapshotHead { index: object.number("INDEX")?, term: object.number("TERM")?, members };
                 GroupRecord::Write(GroupWrite::Snapshot { head, text: object.text("LEDGER")? })
             }
-            _ => return Err("expected FILE, BELONG, VOTE, ENTRY or SNAPSHOT".to_owned()),
+            _ => {
+                return Err("a line has an unknown type: expected FILE, BELONG, VOTE, ENTRY or SNAPSHOT".to_owned());
+            }
         })
     })
 }

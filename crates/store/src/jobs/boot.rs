@@ -70,7 +70,7 @@ pub(super) fn read(dir: &DataDir) -> Result<Option<BootRecord>, StateError> {
     let Some(text) = dir.read(BOOT).map_err(unreadable(&file))? else { return Ok(None) };
     let what = match serde_json::from_slice::<BootRecord>(&text) {
         Ok(BootRecord { format: FORMAT | NEWER_FORMAT, boot: 0, .. }) => {
-            "the restart counter `boot` is 0; expected 1 or more".to_owned()
+            "`boot`, which numbers this master's starts, is 0; expected 1 or more".to_owned()
         }
         Ok(content @ BootRecord { format: FORMAT | NEWER_FORMAT, .. }) => return Ok(Some(content)),
         Ok(content) => format!("format is {}; this version reads up to format {NEWER_FORMAT}", content.format),
@@ -93,7 +93,7 @@ pub(super) fn advance(
     if boot >= BOOT_LIMIT {
         return Err(StateError::Damaged {
             file: dir.join(BOOT),
-            what: "the restart counter has reached its limit".to_owned(),
+            what: "this file numbers the master's starts, and the number has reached its limit".to_owned(),
         });
     }
     let create = |path: &Path| File::create(path).map(drop).map_err(io_error("write", path));

@@ -170,9 +170,10 @@ impl JobStore {
         let highest = scan.highest.map_or(0, |number| number.boot());
         let before = last.as_ref().map(|start| start.boot);
         if highest > before.unwrap_or(0) {
-            let counted = before.map_or("the master's restart counter is missing".to_owned(), |before| {
-                format!("the master's restart counter is {before}")
-            });
+            let counted =
+                before.map_or("this file, which numbers the master's starts, is missing".to_owned(), |before| {
+                    format!("this file is out of date: it gives {before} as the number of the master's last start")
+                });
             let what = format!("{counted}, but {} has jobs from start {highest}", dir.join(JOBS).display());
             return Err(StateError::Damaged { file: dir.join(BOOT), what });
         }

@@ -75,7 +75,10 @@ pub(crate) fn read_frames<F: LogFormat>(
     while let Some(frame) = F::parse(&bytes[at..]) {
         let expected = batch.wrapping_add(1);
         if frame.batch != expected {
-            let what = format!("records are out of sequence: found batch {}; expected batch {expected}", frame.batch);
+            let what = format!(
+                "saved records are missing or out of sequence: found batch {}; expected batch {expected}",
+                frame.batch
+            );
             return Err(damaged::<F>(disk, file, at, &what));
         }
         let read = frame

@@ -160,7 +160,7 @@ fn a_boot_number_is_never_reused() {
     fs::remove_file(dir.path().join(BOOT)).unwrap();
     let error = JobStore::open(dir.path(), Durability::Fsync, &master()).unwrap_err().to_string();
     assert!(
-        error.contains(BOOT) && error.contains("restart counter is missing") && error.contains("start 1"),
+        error.contains(BOOT) && error.contains("master's starts, is missing") && error.contains("start 1"),
         "{error}"
     );
     assert!(!dir.path().join(BOOT).exists());
@@ -170,7 +170,7 @@ fn a_boot_number_is_never_reused() {
     assert!(open_store(dir.path(), Durability::Fsync).1.boot > 9);
     fs::write(dir.path().join(BOOT), format!("{{\"format\":1,\"boot\":{}}}", u32::MAX)).unwrap();
     let error = JobStore::open(dir.path(), Durability::Memory, &master()).unwrap_err().to_string();
-    assert!(error.contains("the restart counter has reached its limit"), "{error}");
+    assert!(error.contains("the number has reached its limit"), "{error}");
 }
 
 #[test]
