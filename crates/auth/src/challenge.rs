@@ -48,7 +48,7 @@ pub fn unsigned(token: &Token) -> &str {
     token.expose().rsplit_once('.').map_or("", |(unsigned, _)| unsigned)
 }
 
-/// The number of random digits in a caller's nonce. The other 8 are a mark derived from the key.
+/// The number of random digits in a caller's nonce. The other 8 digits identify the key; see `marked_nonce`.
 const RANDOM_DIGITS: usize = 24;
 
 /// Generates a nonce with a mark that lets a callee with several secrets identify the caller's key. The mark does not
@@ -67,7 +67,7 @@ fn with_mark(key: &Token, random: &str) -> String {
 }
 
 impl SecretKey {
-    /// Adds the signature to a token that lacks it. The result must not leave this node.
+    /// Adds the signature to a token that lacks it. The result is a valid token, so it must not leave this node.
     pub fn append_signature(&self, unsigned: &str) -> Token {
         let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.bytes), unsigned.as_bytes());
         Token::new(format!("{unsigned}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature)))

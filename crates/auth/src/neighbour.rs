@@ -72,7 +72,7 @@ impl AnyClaims {
         self.common().expires
     }
 
-    /// The token's validity period, with an empty holder.
+    /// The token's validity period, with the `holder` field left empty.
     pub fn lifetime(&self) -> CredentialLifetime {
         self.common().lifetime()
     }

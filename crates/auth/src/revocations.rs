@@ -1,7 +1,7 @@
 //! The token revocation list.
 //!
-//! An entry is removed only after its token has expired, so nodes can merge their lists in any order and need no
-//! majority.
+//! An entry is removed only after its token has expired. Nodes can therefore merge their lists in any order, without a
+//! majority having to agree.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{ErrorAnswer, ErrorCode};

@@ -30,7 +30,8 @@ pub enum Rights {
 }
 
 impl Rights {
-    /// The claims of the caller's token. `None` for neighbours and users, so that they cannot exchange their tokens.
+    /// The claims of the caller's token. `None` for neighbours and users, so that they cannot use their tokens to
+    /// obtain new ones.
     pub fn claims(&self) -> Option<&Claims> {
         if let Rights::Token(claims) = self { Some(claims) } else { None }
     }
@@ -45,7 +46,7 @@ impl Rights {
         if let Rights::Neighbour(Some(claims)) = self { Some(claims.common()) } else { self.client_claims() }
     }
 
-    /// The validity period of the caller's token, with an empty holder.
+    /// The validity period of the caller's token, with the `holder` field left empty.
     pub fn lifetime(&self) -> Option<CredentialLifetime> {
         self.any_claims().map(Claims::lifetime)
     }

@@ -25,7 +25,7 @@ impl Secret {
     /// secret remains.
     pub fn watch(path: impl AsRef<Path>) -> Result<Secret, SecretError> {
         let path = path.as_ref();
-        // A pipe can be read only once.
+        // Do not watch anything but a regular file: a pipe can be read only once.
         if !path.is_file() {
             return Secret::read(path);
         }
@@ -59,7 +59,8 @@ impl Secret {
             return Err("replacing all secrets at once needs a restart (see `mutirao help admin secret`)".to_owned());
         }
         let before = std::mem::replace(&mut *self.keys(), keys.into());
-        // Each step has different wording, because the log suppresses lines that differ only in numbers.
+        // Each step of a rotation is logged with different wording, because the log suppresses lines that differ only
+        // in numbers.
         match (keys[0].fingerprint.0, keys.len() - 1) {
             (used, 0) => log::info!("secret: only the secret with fingerprint {used:016x} is accepted now"),
             (used, others) if before[0] == keys[0] => {

@@ -18,7 +18,8 @@ use super::{AnyClaims, Secret, SecretKey, hs256};
 /// request.
 const MAX_PATTERNS: usize = 32;
 
-/// The maximum length of a chain of token exchanges. Each exchange adds a parent id to the token.
+/// The maximum length of a chain of exchanges, in each of which one token is used to obtain another. Each exchange adds
+/// a parent id to the new token.
 const MAX_EXCHANGES: usize = 8;
 
 const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
@@ -135,7 +136,7 @@ pub struct Claims {
     pub(super) signer: Option<Bits>,
 }
 
-/// RFC 7519 allows fractions of a second.
+/// Reads a time in whole seconds, although RFC 7519 allows a token to contain fractions.
 fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     f64::deserialize(from).map(|seconds| seconds as u64)
 }

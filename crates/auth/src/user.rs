@@ -14,7 +14,8 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, forbidden};
 
 pub(super) const ROLE: &str = "user";
 
-/// The maximum length of a user name. It leaves the 33 bytes that the command line needs for the name of a file set.
+/// The maximum length of a user name. The user name is part of each stored file set name, of which the command line
+/// needs 33 bytes for itself.
 const MAX_USER_BYTES: usize = 24;
 
 const MAX_PREFIXES: usize = 16;
@@ -102,7 +103,7 @@ impl UserClaims {
         self.qualified_name("", name)
     }
 
-    /// The name of a file set as the master stores it. An optional set stays optional.
+    /// The name of a file set as the master stores it. An optional set keeps its leading `_`.
     pub fn stored_set(&self, set: &str) -> Result<ServiceName, ErrorAnswer> {
         if is_optional(set) { self.qualified_name("_", &set[1..]) } else { self.qualified_name("", set) }
     }

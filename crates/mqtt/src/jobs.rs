@@ -35,8 +35,8 @@ const MAX_OPEN: usize = 10_000;
 const MAX_SUBMITTING: usize = 256;
 
 /// The size limit for messages waiting to be submitted, counting `OVERHEAD` extra bytes each. Further messages stay at
-/// the broker. Above three quarters of the limit, no job waits for space in the queue; that is fewer jobs than the
-/// broker may send at once.
+/// the broker. Above three quarters of the limit, a job that finds the node's queue full is refused instead of waiting.
+/// That point is reached with fewer jobs than the broker may send at once.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 const OVERHEAD: usize = 1024;
 
@@ -45,8 +45,8 @@ const OVERHEAD: usize = 1024;
 const FULL_QUEUE_TIMEOUT: Duration = Duration::from_secs(300);
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A redelivered message without a key is recognised until the broker has read its acknowledgement, and for this many
-/// more messages in case the broker lost its latest state.
+/// A message without a key is remembered, so that its redelivery does not create a second job, until the broker has
+/// read its acknowledgement, and for this many more messages in case the broker lost its latest state.
 const DEDUP_WINDOW: u64 = 1024;
 
 /// The `REQUEST_ID` of the query for jobs from before this start. `SUBMIT` requests use their sequence number as the

@@ -49,9 +49,9 @@ const SWITCH_REQUEST_ID: &str = "switch";
 const MAX_PENDING_SWITCHES: usize = 64;
 
 /// Mosquitto drops a client's packets once 1,000 are queued for its socket, and only redelivers those jobs on the next
-/// connection. The bridge therefore reconnects after a burst of this many messages. It waits for a tick with fewer than
-/// `QUIET_THRESHOLD` messages in which either all jobs are acknowledged or the broker's acknowledgements seem to have
-/// been dropped too.
+/// connection. The bridge therefore reconnects after a burst of this many messages. Before it does, it waits until a
+/// tick brings fewer than `QUIET_THRESHOLD` messages, and until it has acknowledged all jobs, unless the broker seems
+/// to have dropped its own acknowledgements too.
 const BURST_THRESHOLD: usize = 1000;
 const QUIET_THRESHOLD: usize = 10;
 
@@ -76,7 +76,8 @@ pub fn start(
     let is_persistent = has_stable_name || options.topic.is_some();
     let base = options.topic.clone().unwrap_or_else(|| format!("mutirao/{}", slug(&master.name)));
     let birth_topic = format!("{}/status", options.discovery);
-    // Only jobs use QoS 1, so the broker keeps only them for an offline master. A switch must not act hours later.
+    // Only jobs use QoS 1, so the broker keeps only them for an offline master. A Home Assistant switch must not take
+    // effect hours later.
     let filters = vec![
         (format!("{base}/jobs"), 1),
         (format!("{base}/workers/+/set"), 0),

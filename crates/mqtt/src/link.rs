@@ -192,8 +192,8 @@ impl BrokerLink {
                 );
                 failures =
                     if started_at.elapsed() > 2 * RECONNECT_BACKOFF.longest { 0 } else { failures.saturating_add(1) };
-                // Back off slowly once connected: the outbox needs several connections to find the messages that make a
-                // broker disconnect.
+                // If the connection had been accepted, let the delay grow more slowly: the outbox needs several
+                // connections to find the messages that make a broker disconnect.
                 thread::sleep(RECONNECT_BACKOFF.delay(if self.connection.is_up { failures / 8 } else { failures }));
             }
         }
@@ -310,8 +310,8 @@ impl BrokerLink {
             let warnings = limits.warnings(Duration::from_secs(self.session.expiry_seconds().into()));
             warnings.iter().for_each(|warning| log::warn!("mqtt: the broker {warning}"));
         }
-        // The will was sent before the broker's limits were known. Never change it twice in a row, because several
-        // brokers with different limits may share one address.
+        // The last will was sent before the broker's limits were known, so reconnect if they call for another. Never do
+        // so twice in a row, because several brokers with different limits may share one address.
         let is_outdated =
             limits.will() != before.will() && self.connection.will.is_some_and(|will| will != limits.will());
         self.is_changing_will = is_outdated && !self.is_changing_will;
@@ -369,7 +369,8 @@ impl BrokerLink {
                 if std::mem::replace(&mut self.connection.is_subscribed, true) {
                     BrokerEvent::ReadUpTo(ping.sent)
                 } else {
-                    // Mosquitto may drop the SUBACK while it redelivers a burst of jobs.
+                    // Mosquitto may drop the SUBACK while it redelivers a burst of jobs, so warn only if no messages
+                    // have arrived.
                     if !self.connection.has_messages {
                         log::warn!("mqtt: the broker does not answer {}", self.describe_subscription());
                     }

@@ -2,7 +2,7 @@
 //!
 //! A broker may refuse a single message, all large ones, or a whole topic, and may disconnect each time. After several
 //! consecutive refusals for one kind of topic, new messages are therefore held without being sent, unless they are
-//! smaller.
+//! smaller than all refused ones.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,7 +1,8 @@
-//! The files of jobs on a node's disk: the plain files of sets, and the files in which the crate `files` keeps its
-//! objects. Only [`FileStore`] knows where they are, and encrypts them. Its methods block.
+//! Stores the input and output files of jobs on a node's disk. Only [`FileStore`] knows where they are, and encrypts
+//! them. Its methods block.
 //!
-//! A *set* is a file set. Its *plain* files are stored under their names, whereas *objects* are named by their content.
+//! A *set* is a file set. Its *plain* files are stored under their names. The crate `files` also keeps its *objects*
+//! here, which are named by their content.
 //!
 //! A file is named `files/SET/FOLDER.NAME.part` while it is being written, and ends in `.file` once it is complete and
 //! durable. Callers validate the names. Set and folder names contain no dots.
@@ -43,7 +44,7 @@ pub const SETUPS: &str = "setups";
 /// The directory for the files of datasets. A worker with encrypted state has none.
 pub const DATASETS: &str = "datasets";
 
-/// An upload is synced every this many bytes, because syncing the job log may have to wait for unsynced data.
+/// An upload is synced after this many bytes, because much unsynced data on the disk can delay syncs of the job log.
 const SYNC_EVERY: u64 = 1 << 20;
 
 /// A set with more files than this gets an index, so that a request for one job does not visit the files of all others.

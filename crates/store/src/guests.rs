@@ -1,5 +1,5 @@
-//! `guests.json`: the jobs of other masters that were running on a master's workers when it shut down cleanly or, in a
-//! lab, shortly before it crashed.
+//! Lets guests (other masters' jobs on this master's workers) keep running across a restart of the master.
+//! `guests.json` lists those that were running when it shut down cleanly or, in a lab, shortly before it crashed.
 //!
 //! The next start reads and deletes the file. If it is lost or unreadable, these jobs run again.
 

@@ -1,10 +1,10 @@
 //! Persists a master's history of finished jobs and events in `history/`. This is best effort: nothing is synced, and
 //! failures never stop the node.
 //!
-//! Each ring buffer of the history is appended to `NAME.v1.log`. When that holds a whole ring, it replaces
-//! `NAME.v1.old`. A line is a checksum and a JSON array. Lines with a wrong checksum are skipped. The checksum covers
-//! the id of the master, so files of another master are skipped too. With a key, each line is encrypted, bound to its
-//! ring, and stored in base64.
+//! In memory, the history consists of ring buffers. The records of each are appended to `NAME.v1.log`. When that file
+//! holds as many as the ring does, it replaces `NAME.v1.old`. A line is a checksum and a JSON array. Lines with a wrong
+//! checksum are skipped. The checksum covers the id of the master, so files of another master are skipped too. With a
+//! key, each line is encrypted, bound to its ring, and stored in base64.
 
 use std::borrow::Cow;
 use std::fs::{self, File};
@@ -27,7 +27,7 @@ use super::{Cipher, DataDir};
 
 pub(super) const HISTORY: &str = "history";
 
-/// Marks the line of a guest job, in the state field. The line's loan field then holds the guest as JSON.
+/// The value of the state field that marks a line as a guest job's. The line's loan field then holds the guest as JSON.
 const GUEST: &str = "GUEST";
 
 /// The fields of a stored line: sequence number, milliseconds since 1970, state, node id, node name, text, the loan or

@@ -1,5 +1,5 @@
-//! `lending-MACHINE/`, beside the state directories: the files through which `node loan pause` communicates with a
-//! user's workers.
+//! The files through which `node loan pause` tells a user's workers on this machine to stop lending. They are in
+//! `lending-MACHINE/`, beside the state directories.
 //!
 //! The command writes `pause.json`, and each worker acknowledges it in its own file. This needs neither a master nor a
 //! token, and a pause survives a restart. The directory name includes the machine, because several machines may share a

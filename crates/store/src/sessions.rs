@@ -1,5 +1,5 @@
-//! Worker session numbers. Each start of a worker gets a new *session*, under which it holds the leases of its app
-//! instances.
+//! Lets a restarted worker get its app instances back without waiting for their leases to expire. Each start of a
+//! worker gets a new *session*, under which it holds the leases of its app instances.
 //!
 //! A worker that holds the lock on its state directory knows that all earlier sessions in that directory have ended. It
 //! reports them to the leader, which then need not wait for their leases to expire.

@@ -41,7 +41,8 @@ pub struct StateDir {
     path: PathBuf,
     moved_from: Option<PathBuf>,
     unused: Vec<PathBuf>,
-    /// `None` unless the directory is encrypted and unlocked. Declared before the lock, because the keyring may write.
+    /// `None` unless the directory is encrypted and unlocked. Declared before the lock, so that the keyring stops
+    /// writing before the lock is released.
     pub(super) keyring: Option<Keyring>,
     /// Declared before the lock, so that the mark says `stopped` before the lock is released.
     mark: InUseMark,
@@ -115,7 +116,8 @@ impl StateDir {
             [only] => return StateDir::lock(only, LOCK_TIMEOUT).map(|dir| dir.renamed(own)),
             _ => return Err(StateError::Several { dirs: free }),
         }
-        // A node on this machine with the same port number listens on another address and has its own state.
+        // Only use by another machine is an error. A node on this machine with the same port number must listen on
+        // another address, so it is a different node with its own state.
         if let Some(dir) = used.iter().find(|path| !dir_names::belongs_to_machine(path, machine)) {
             return Err(StateError::InUseElsewhere { dir: dir.clone(), machine: in_use_mark::machine(dir) });
         }

@@ -194,7 +194,8 @@ impl<T: Fn(Result<(), String>, bool)> LogBackend<(), ValuesWrite> for (ValueStor
         None
     }
 
-    // Only the core has the table, so compaction is part of a write.
+    // This thread cannot compact on its own, because only the core has the whole table. A write that includes the table
+    // compacts the log instead.
     fn wants_compaction(&self) -> bool {
         false
     }

@@ -1,8 +1,8 @@
 //! Detects and counts app incidents: crashes, moves and rollbacks.
 //!
 //! Moves and rollbacks are changes to the ledger. Every member tracks them, but only the leader reports them, and only
-//! those from its own term. Crashes arrive in workers' reports, which state how many a leader has already received. No
-//! incident is therefore reported twice, and the counts of all masters can be summed.
+//! those from its own term. Crashes arrive in workers' reports, which also state how many of the crashes a leader has
+//! already received. No incident is therefore reported twice, and the counts of all masters can be summed.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use crate::ledger::{InstanceLease, Ledger};
 /// The minimum time between two scans of the instances.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The burst size of an app's crash reports. After that, one crash is reported per interval, but all are counted.
+/// How many crashes of an app are reported in quick succession. After that, one crash is reported per interval, but all
+/// are counted.
 const CRASH_BURST: u32 = 5;
 const CRASH_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -101,7 +102,8 @@ impl IncidentTracker {
         }
     }
 
-    /// Detects rollbacks. Call it after every change to a record, because the next change may hide a rollback.
+    /// Detects rollbacks. Call it after every change to a record, because a later update could raise the revision again
+    /// and hide the rollback.
     pub(crate) fn check_records(&mut self, ledger: &Ledger, leader_term: Option<u64>) {
         let records = &ledger.apps().records;
         let is_reporting = self.reporting.is_some_and(|(term, _)| leader_term == Some(term));
@@ -122,8 +124,8 @@ impl IncidentTracker {
         }
     }
 
-    /// Detects the crashes in a worker's report. Removes `told` from each instance in the report: it counts the crashes
-    /// that a leader has already received, and no other code needs it.
+    /// Detects the crashes in a worker's report. Each instance's `told` field counts the crashes that a leader has
+    /// already received, so only further ones are new. The field is cleared here, because no other code needs it.
     pub(crate) fn on_report(&mut self, sync: &mut AppSync, ledger: &Ledger, now: Time) {
         if self.names.len() > MAX_NAMES {
             self.names.clear();
@@ -137,7 +139,8 @@ impl IncidentTracker {
             let is_own = |instance: &InstanceLease| instance.worker() == sync.worker.as_str();
             let instances = instances.get_or_insert_with(|| ledger.instances().filter(is_own).collect());
             let Some(instance) = instances.iter().find(|instance| instance.fence == report.fence) else { continue };
-            // An older worker does not say how many crashes earlier leaders have received.
+            // An older worker does not say how many crashes earlier leaders have received. Assume all of them, unless
+            // the instance was started under this leader.
             let known = counted.max(reported).unwrap_or(if instance.grant > began { 0 } else { report.restarts });
             self.restarts.insert(report.fence, report.restarts);
             if report.restarts > known {

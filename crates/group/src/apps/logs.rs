@@ -32,7 +32,7 @@ const LOG_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(crate) struct LeaderLogs {
     apps: SortedMap<AppName, AppLogBuffer>,
-    /// The progress of each worker, by session.
+    /// The last line received from each worker, by session.
     sources: SortedMap<u64, LogSource>,
     /// When this member became leader.
     leader_since: Option<Time>,

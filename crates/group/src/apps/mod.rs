@@ -81,8 +81,8 @@ pub enum ProcessCommand {
     Extend(KillDeadlines),
     /// Send TERM now, and KILL at this time or at the kill deadline, which can still be extended.
     Stop(Time),
-    /// Make sure that no other program listens at a fixed port, and request this path unless it is empty.
-    /// [`ProcessEvent::Checked`] follows.
+    /// Check the process's health: make sure that no other program listens at its fixed port, if it has one, and
+    /// request this HTTP path unless it is empty. [`ProcessEvent::Checked`] follows.
     Check(SocketAddr, String),
 }
 

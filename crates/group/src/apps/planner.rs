@@ -12,7 +12,8 @@
 //!   nothing else to do          one instance moves to a less crowded machine or worker
 //! ```
 //!
-//! Rebalancing is not requested by a user, so it runs two instances of one index at once only if the app allows that.
+//! The last rule is *rebalancing*. No user has asked for it, so it starts the new instance beside the old one only if
+//! the app allows that.
 
 use std::time::Duration;
 
@@ -270,7 +271,7 @@ impl<'a, 'p> AppPlanner<'a, 'p> {
         candidate.worker.failed_revisions.get(self.name) == Some(&self.record.current.number)
     }
 
-    /// Retires the worse of two instances of one index when that is safe.
+    /// Retires the worse of two instances of one index, once that is safe for the app.
     fn retire_duplicate(&mut self, one: &InstanceLease, other: &InstanceLease) {
         let is_moving = |instance: &InstanceLease| self.scheduler.moving.contains(&instance.fence);
         let rank = |instance: &InstanceLease| {

@@ -69,7 +69,8 @@ pub fn is_report(id: &RequestId) -> bool {
     id.as_str().starts_with(REPORT_ID_PREFIX)
 }
 
-/// Runs a worker's app instances. Its only notice means that a stopping worker no longer needs to wait for them.
+/// Runs a worker's app instances. It emits only one notice, which tells a stopping worker that it no longer needs to
+/// wait for them.
 #[derive(Debug)]
 pub struct InstanceRunner {
     /// The fields about this worker that every report contains.
@@ -240,7 +241,7 @@ impl InstanceRunner {
         self.waits_until.is_some()
     }
 
-    /// How long the handover and the stop of all instances may take, if one of them has `--stop-within`.
+    /// How long the handover and the stop of all instances may take, if any instance has `--stop-within`.
     pub fn handover_time(&self) -> Option<Duration> {
         let longest = self.instances.values().filter_map(|it| it.order.spec.as_ref()?.stop_within).max();
         longest.map(|longest| HANDOVER_TIMEOUT.saturating_add(longest))

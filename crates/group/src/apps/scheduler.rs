@@ -36,7 +36,7 @@ const WORKER_EXPIRY: Duration = Duration::from_secs(60);
 /// How long an instance must be ready before it replaces another.
 const MIN_READY_TIME: Duration = Duration::from_secs(1);
 
-/// Watchdogs stop their instances within a second of their worker's death. The rest is a margin.
+/// How long instances may outlive their worker. Their watchdogs stop them within a second, and the rest is a margin.
 const ORPHAN_EXIT_TIME: Duration = Duration::from_millis(1500);
 
 /// How long workers get to reconnect. They are back within 3 s of a master becoming reachable.
@@ -60,8 +60,8 @@ pub(crate) struct AppScheduler {
     pub(super) reserved_for: SortedMap<(AppName, u32), String>,
     /// When placement may start. All workers need time to report first, or the first one would get every instance.
     pub(super) place_after: Option<Time>,
-    /// Lapsed instances are not replaced before this time. If all workers were unreachable, the fault was probably on
-    /// the leader's side.
+    /// The instances in `lapsed` are not replaced before this time. If all workers were unreachable, the fault was
+    /// probably on the leader's side, so they get time to reconnect.
     pub(super) replace_after: Time,
     next_rebalance: Time,
     /// When to plan next. `None` without apps.
@@ -88,8 +88,8 @@ impl AppScheduler {
         let instances: Vec<InstanceLease> = ledger.instances().filter(|instance| instance.holder == holder).collect();
         let next =
             (instances.iter().map(|instance| instance.ttl).fold(shortest, Duration::min) / 8).min(MAX_REPORT_INTERVAL);
-        // A worker's reports may arrive while the answers are lost. It must not keep leases that it was never told
-        // about.
+        // A worker's reports may arrive while the answers are lost, and it must not keep leases that it was never told
+        // about. So its silence counts from the last answer that it received, not from this report.
         let silent_at = sync.answered.map_or(now, |ago| now + (next * MAX_MISSED_REPORTS).saturating_sub(ago));
         let mut orders = Vec::new();
         let mut specs = 0;

@@ -1,4 +1,4 @@
-//! The clock of an engine: converts time into ticks of the `raft` crate.
+//! Converts elapsed time into the ticks that drive the election timeout of the `raft` crate.
 //!
 //! An election timeout should only measure silence that this process was able to observe, so time in which its event
 //! loop did not run produces no ticks:

@@ -63,7 +63,7 @@ pub(crate) struct RaftEngine {
     pub(super) timeout_drawn_for: (u64, StateRole, u64),
     /// When this leader sends its next heartbeats.
     pub(super) next_heartbeat: Time,
-    /// The number of heartbeat rounds so far, which selects the learners whose turn it is.
+    /// The number of heartbeat rounds so far, which selects the learners that get a heartbeat in this round.
     pub(super) heartbeats_sent: usize,
     pub(super) leader_last_seen: Time,
     pub(super) last_ticket: LogTicket,
@@ -409,7 +409,8 @@ impl RaftEngine {
     pub(crate) fn report_unreachable(&mut self, id: RaftId) {
         self.flush_outbox();
         self.raw.report_unreachable(id.0);
-        // The member may be restarting, so it must get heartbeats without waiting for its turn.
+        // The member may be restarting, so it must get every heartbeat, even if it is a learner that otherwise gets
+        // them in rotation.
         if self.rotation_period(id).is_some() {
             self.last_seen.remove(&id);
         }
@@ -635,7 +636,7 @@ fn load(stored: &StoredGroup) -> Result<RaftLog, String> {
         }
         before = (entry.index, entry.term);
     }
-    // A crash may have come between writing the last entries and writing the current term.
+    // A crash may have come between writing the last entries and writing the current term, so use the higher term.
     let term = stored.term.max(before.1);
     let vote = if term == stored.term { stored.vote.map_or(0, |id| id.0) } else { 0 };
     let commit = stored.commit.clamp(head.index, before.0);

@@ -1,5 +1,6 @@
-//! Pending reads. Each waits for a round of heartbeats that proves that this leader still leads, and then until all
-//! earlier commits are applied. There is one round at a time; reads that come meanwhile share the next one.
+//! Holds back reads of the ledger so that they never return stale data. Each waits for a round of heartbeats that
+//! proves that this leader still leads, and then until all earlier commits are applied. There is one round at a time;
+//! reads that come meanwhile share the next one.
 
 use std::collections::VecDeque;
 

@@ -139,8 +139,8 @@ impl RaftEngine {
             self.raw.advance_apply_to(self.applied);
             let raft = &mut self.raw.raft;
             if raft.raft_log.last_index() > last {
-                // `raft` would send the entry that ends a joint change only after the next heartbeat. Until then, a
-                // majority of the old voters, possibly just the founder, is still required.
+                // Send the entry that ends a joint change now; `raft` would wait for the next heartbeat. Until it is
+                // committed, a majority of the old voters, possibly just the founder, is still required.
                 raft.bcast_append();
             }
         }

@@ -1,4 +1,5 @@
-//! Transfers snapshots: the ledger text goes in chunks, one at a time, and the receiver asks for each.
+//! Transfers a snapshot of the ledger to a member that is too far behind to catch up from the log. The text goes in
+//! chunks, one at a time, and the receiver asks for each.
 //!
 //! ```text
 //!   leader                                   member
@@ -214,7 +215,7 @@ impl RaftEngine {
             SnapshotSendStep::Done => SnapshotStatus::Finish,
             SnapshotSendStep::GaveUp => SnapshotStatus::Failure,
         };
-        // Without this report, the `raft` crate would send nothing more to the member.
+        // Report the end of the transfer, or the `raft` crate would send nothing more to the member.
         self.snapshot_senders.remove(&to);
         self.raw.report_snapshot(to.0, status);
     }

@@ -92,7 +92,8 @@ impl RaftValidator<'_> {
                 }
                 Ok(MessageVerdict::Accept)
             }
-            // A leader sends this only to a member that has stored the whole log. Otherwise the message is outdated.
+            // A leader sends this order to take over only to a member that has stored the whole log. Otherwise the
+            // message is outdated.
             ElectKind::Now if term == self.term && self.leader == elect.envelope.from && self.persisted => {
                 Ok(MessageVerdict::Accept)
             }

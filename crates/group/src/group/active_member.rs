@@ -58,8 +58,8 @@ pub(super) struct ActiveMember {
     pub(super) lacked_quorum: bool,
     /// When this member next checks that it still belongs to the group, if it receives no messages.
     pub(super) recheck_at: Time,
-    /// Other groups with the same name, each with the time it was first seen and whether it could admit members when
-    /// last reported.
+    /// Other groups with the same name, each with the time it was first seen, and whether it could admit members when
+    /// this node last warned about it.
     pub(super) other_groups: SortedMap<mutirao_wire::GroupId, (Time, Option<bool>)>,
     /// The first leader that this member has known since its start.
     pub(super) first_leader: Option<RaftId>,

@@ -37,8 +37,8 @@ impl ConsensusGroup {
                 self.answer(reply, Body::SettingsAnswer(Box::new(answer)));
             }
             (Body::Lease(_), ApplyResult::Granted(lease)) => {
-                // A repeated request gets the earlier grant of the lease again, and the holder may already rely on that
-                // grant.
+                // A repeated request gets the earlier grant of the lease again. The holder may already rely on that
+                // grant, so only a new one may be revoked if the client disconnects.
                 let is_new = lease.fence == index;
                 if is_new && is_forwarded {
                     self.requests.record_grant(&lease.name, &reply, index);

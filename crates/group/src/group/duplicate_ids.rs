@@ -77,7 +77,7 @@ impl DuplicateIds {
             .filter(|it| it.run != run && it.last_proof <= challenged_at && it.last_proof + timeout > now);
         let between = others.clone().any(|other| before.is_some_and(|before| before < other.last_proof));
         let was = known.duplicate_until.is_some();
-        // Once a duplicate is known, it is enough that the other process was seen recently.
+        // Once an id is known to be duplicated, it stays so as long as the other process was seen recently.
         if between || (was && others.count() > 0) {
             known.duplicate_until = Some(now + timeout);
         }
@@ -157,8 +157,8 @@ impl ConsensusGroup {
         is_accepted
     }
 
-    /// Challenges the nodes that answer with this node's own id again, because a proof only shows that they were alive
-    /// at that time.
+    /// Sends a new challenge to the nodes that use this node's own id, because an earlier proof shows only that they
+    /// were alive then.
     fn challenge_own_duplicates(&mut self, now: Time) {
         let Some(active) = &mut self.active else { return };
         let me = OwnIdentity { membership: &active.membership, server_id: &self.own.server_id, run: &self.run };

@@ -140,7 +140,8 @@ impl ConsensusGroup {
         let Some(active) = &self.active else {
             return self.view.masters.iter().any(|master| is_leaderless(&self.view, master));
         };
-        // The last voter of an old local experiment has a quorum by itself, but would never join another group.
+        // The last remaining voter of an old group on this machine counts as stuck too: it has a quorum by itself, but
+        // would never join another group.
         let is_left_over = active.last_seen.is_empty() && active.ledger.next_raft_id() > RaftId(2) && self.is_local();
         let is_in_other =
             |it: &MasterView| it.presence.group_id.as_ref().is_some_and(|id| *id != active.membership.group_id);

@@ -75,7 +75,8 @@ pub(super) enum TickClaim {
 }
 
 impl ActiveMember {
-    /// A member that does not support `AHEAD` and `BACK`. Members whose version is unknown do not count.
+    /// A member that supports neither fencing token offsets (`AHEAD`) nor claims of an earlier tick (`BACK`). Members
+    /// whose version is unknown do not count.
     fn older_member(&self) -> Option<RaftId> {
         let own = self.membership.raft_id;
         self.ledger.members().map(|(raft_id, _)| raft_id).find(|id| *id != own && !self.supports_fence_offset(*id))
@@ -117,7 +118,8 @@ impl ConsensusGroup {
         if before == 0 && active.older_member().is_some() {
             return 0;
         }
-        // Entries that are proposed but not yet applied have no larger offset than this.
+        // `before` also covers the offsets of entries that are proposed but not yet applied, so the offset never
+        // decreases.
         active.fence_offset = before.max(unix.saturating_sub(active.ledger.index()));
         active.fence_offset
     }

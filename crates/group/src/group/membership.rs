@@ -175,7 +175,7 @@ impl ConsensusGroup {
 
     /// Leaves the current group, and tries to join the group of the master at `target`.
     pub(super) fn join(&mut self, target: &Address, now: Time) {
-        // If the command is repeated before the admission, this node must not forget which group it has left.
+        // If `member join` is repeated before the admission, this node must not forget which group it has left.
         if self.active.is_none() && self.watched.contains(target) {
             return;
         }

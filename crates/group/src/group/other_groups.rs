@@ -58,7 +58,7 @@ impl ConsensusGroup {
             )
         };
         let detail = format!(
-            "{name} at {address} is in another group `{}`: its id is {}, and this node's group is {}; they stay \
+            "{name} at {address} is in another group `{}` (id {}; this node's is {}); they stay \
              separate. {advice}",
             self.own.group,
             other.short(),

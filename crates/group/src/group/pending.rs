@@ -54,8 +54,8 @@ impl PendingRequest {
 pub(super) struct ClosedLinkRequests {
     /// Requests that were forwarded over this link and not answered.
     pub(super) unanswered: Vec<PendingRequest>,
-    /// The forwarded lease requests whose client used this link, each with the link to the leader and the `ID` it was
-    /// forwarded under.
+    /// The lease requests whose client used the closed link and that were already forwarded, each with the link to the
+    /// leader and the `ID` it was forwarded under.
     pub(super) abandoned: Vec<(LinkId, RequestId, PendingRequest)>,
 }
 

@@ -106,8 +106,8 @@ impl VoterPolicy {
             .or_else(|| self.forget(members, sets, own, timeouts, now))
     }
 
-    /// Removes voters and learners that are not in the ledger any more. A newer member of the same server votes
-    /// instead.
+    /// Removes voters and learners that are not in the ledger any more. If the same server has rejoined as a newer
+    /// member, that member votes instead.
     fn drop_removed(
         &self,
         known: &SortedMap<RaftId, &MemberHealth>,

@@ -13,7 +13,7 @@ use crate::ledger::is_reserved;
 /// Maximum number of leases that clients may hold. The rest are for app instances.
 pub(super) const MAX_CLIENT_LEASES: usize = MAX_LEASES - 2000;
 
-/// The number of pending requests at which this request is refused.
+/// How many requests may already be pending before this one is refused. More important kinds have higher limits.
 pub(super) fn max_pending(request: &PendingRequest) -> usize {
     match (&request.body, request.lease()) {
         (_, Some((_, LeaseAction::Acquire { .. }))) | (Body::LeaseQuestion { .. } | Body::Fleet(_), _) => MAX_WAITING,
@@ -30,7 +30,8 @@ impl ConsensusGroup {
         self.ledger().lease(name).is_some()
     }
 
-    /// Whether `name` would be a new lease for a user who already has at least as many leases as are still free.
+    /// Whether a user must be refused the new lease `name`, so that one user cannot take them all. That is the case
+    /// once the user has at least as many leases as are still free.
     pub fn exceeds_user_share(&self, name: &str, is_own: impl Fn(&str) -> bool) -> bool {
         let all = self.ledger().lease_count();
         let own = || self.ledger().leases().filter(|lease| is_own(&lease.name)).count();

@@ -183,7 +183,7 @@ impl ConsensusGroup {
                 };
             }
             Body::Lease(request) => {
-                // Fencing tokens depend on all committed entries.
+                // Fencing tokens depend on all committed entries, so a new leader must apply those first.
                 if !confirmed && !active.engine.is_current() {
                     return self.confirm_leadership(pending, now);
                 }

@@ -6,7 +6,8 @@
 //! their log in their pre-votes, so when a whole group is restored, the newest backup wins regardless of the start
 //! order.
 //!
-//! A voter is not waited for if it has lost its state, or after the time in which the group would remove it.
+//! The restored member stops waiting for a voter's report if that voter has lost its state, or has been silent for so
+//! long that the group would remove it.
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LogLevel;

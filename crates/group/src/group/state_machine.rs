@@ -349,8 +349,8 @@ impl ConsensusGroup {
         let current = self.current_presence();
         let has_changed = current.group_id != self.presence.group_id
             || current.founder != self.presence.founder
-            // Ignore changes above this count: no master waits for them, and each new member would trigger heartbeats
-            // between all pairs.
+            // Ignore changes in the number of visible masters above this limit: no master waits for them, and each new
+            // member would trigger heartbeats between all pairs.
 || current.sees.min(FULL_MESH_LIMIT as u64) != self.presence.sees.min(FULL_MESH_LIMIT as u64);
         if has_changed {
             self.out.notice(GroupNotice::SendHeartbeat);

@@ -45,7 +45,8 @@ impl ConsensusGroup {
             let status = active.status(raft_id, &self.view, &self.own.server_id);
             let server_id = member.server_id.clone();
             let name = member.name.clone();
-            // A loopback address in the ledger may refer to an earlier leader's machine.
+            // A loopback address in the ledger may refer to an earlier leader's machine, so prefer the registry's
+            // address.
             let address = match self.view.master(&server_id) {
                 Some(master) if member.address.is_loopback() && !master.address.is_loopback() => master.address.clone(),
                 _ => member.address.clone(),

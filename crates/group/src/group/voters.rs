@@ -150,8 +150,8 @@ impl ConsensusGroup {
     /// If this node is the leader, makes the next change towards the desired set of voters.
     fn update_voters(&mut self, now: Time) {
         let fast_promote = self.settings.heartbeat * 10;
-        // Promote the only peer as quickly as if both had started together. Only then can either of them continue alone
-        // later.
+        // Promote the only peer as quickly as if both masters had started together. Only a voter may later abandon an
+        // unused pair and continue alone; see `unused_pair`.
         let promote = if self.peer_count == Some(1) && self.is_unused_pair() { fast_promote } else { self.timeout * 3 };
         let Some(active) = self.active.as_mut().filter(|active| active.is_leader()) else { return };
         let known = active.member_states(&self.view);

@@ -1,4 +1,5 @@
-//! The leader's clock for leases. It is not part of the ledger, because every member has its own clock.
+//! Decides, on the leader, when each lease expires. This clock is not part of the ledger, because every member has its
+//! own clock.
 //!
 //! A *grant* is one acquisition of a lease. It is *repeated* when its holder requests the lease again.
 //!
@@ -94,8 +95,8 @@ impl LeaseClock {
         match applied {
             ApplyResult::Granted(lease) => {
                 let whole = now + lease.ttl;
-                // An earlier renewal may have promised a later end, so a repeated grant never shortens the lease. A
-                // pending EXPIRE will be refused, because it names an older index.
+                // An earlier renewal may have promised a later end, so a repeated grant never shortens the lease. An
+                // EXPIRE that is already proposed will be refused, because it names an older index.
                 let before = self.take(&lease.name).filter(|timer| timer.fence == lease.fence);
                 let expires_at = before.map_or(whole, |timer| timer.expires_at.max(whole));
                 let timer = LeaseTimer {

@@ -96,7 +96,8 @@ impl WorkerRecords {
             )));
         }
         match self.loans.get(&loan.loan_id) {
-            // The owner has issued a newer epoch, and does not know yet that the loan was recorded.
+            // The same loan again: the owner does not know yet that it was recorded, and may have issued a newer epoch
+            // since.
             Some(known) if LentWorker { epoch: known.epoch, ..loan.clone() } == *known => Ok(()),
             Some(_) => Err(contradicts(format!("`LOAN_ID`: {} is already used by another loan", loan.loan_id))),
             None if self.ended.contains(&loan.loan_id) => {

@@ -15,7 +15,7 @@ use super::{ClockPair, os};
 
 /// The current time on both clocks.
 pub(super) fn now() -> ClockPair {
-    // With a clock before 1970, no tick is due.
+    // A clock before 1970 reads as zero, so no scheduled run is due.
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     ClockPair { at: mutirao_os::now(), unix }
 }

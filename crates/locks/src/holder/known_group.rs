@@ -1,4 +1,4 @@
-//! Checks that an address discovered from a member list still belongs to the same consensus group.
+//! Checks that a master's address that was discovered from a member list still belongs to the same consensus group.
 //!
 //! A master of another cluster may have taken over a dead member's address, and would grant the same lease a second
 //! time.

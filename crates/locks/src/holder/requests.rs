@@ -1,5 +1,6 @@
-//! Hedged requests for a lock candidate. Each goal, such as renewing the lease, is sent to one node after another until
-//! one gives a final answer.
+//! Chooses which masters a lock holder asks, so that one silent master does not cost it the lease. The request for each
+//! *goal*, such as renewing the lease, is *hedged*: it is sent to one node after another until one gives a final
+//! answer.
 //!
 //! ```text
 //!   start_goal ────> ask the last node that answered ──(no answer in time, or a failure)──> also ask the next node

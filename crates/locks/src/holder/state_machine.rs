@@ -1,4 +1,5 @@
-//! The state machine of `node lock run`. `(input, now) -> outputs`, without clock, socket or process.
+//! Decides when `node lock run` acquires, renews and releases its lease, and when it starts and stops the command. It
+//! is a state machine, `(input, now) -> outputs`, without clock, socket or process.
 //!
 //! ```text
 //!                granted, and confirmed if that took long        command ends
@@ -7,8 +8,9 @@
 //!      └── new name ──── Stopping (until all are gone) <─┘
 //! ```
 //!
-//! A candidate with a time limit lets the master end its wait at that limit. The answer is then either a grant or a
-//! refusal, and no grant is left behind. Only if no answer comes does it exit on its own, which withdraws the request.
+//! A candidate that may wait only for a limited time passes that limit to the master, which answers by then with a
+//! grant or a refusal. The lease is thus not granted to a process that has already left. The candidate gives up on its
+//! own only if no answer comes; its exit then withdraws the request.
 //!
 //! A *candidate* is a process that competes for the lease, and a *grant* is one acquisition of it. A *run* is one
 //! execution of the command, and a *tick* is a time at which a schedule is due.
@@ -228,8 +230,8 @@ impl LockCandidate {
         }
     }
 
-    /// Name for the next request. It changes after each grant, because a delayed request with an old name could still
-    /// be granted.
+    /// The holder name for the next request. It changes after each grant, because a delayed request with an old name
+    /// could still be granted.
     fn holder(&self) -> String {
         format!("{}-{}", self.config.holder, self.generation)
     }
@@ -275,7 +277,7 @@ impl LockCandidate {
 
     fn acquire(&mut self, wait: Duration, now: Time) {
         let wait = self.limit.as_ref().map_or(wait, |limit| wait.min(limit.until.since(now)));
-        // With a time limit, a silent master must leave time for the others.
+        // With a time limit, ask the next master sooner, so that a silent one does not use up the time.
         let silence = if self.limit.is_some() { HEDGE_AFTER / 4 } else { HEDGE_AFTER };
         self.wait = wait;
         let action = LeaseAction::Acquire { holder: self.holder(), ttl: self.config.ttl, wait };
@@ -349,7 +351,7 @@ impl LockCandidate {
         let CandidatePhase::Holding(held) = &mut self.phase else { return };
         let limits = StopDeadlines::of(&held.lease, self.config.grace);
         if now.at >= limits.term_at {
-            // The remaining time is too short. The lease is about to be given up.
+            // Too little of the lease remains to start the command. The lease is about to be given up.
             return;
         }
         self.runs += 1;
@@ -683,7 +685,7 @@ impl LockCandidate {
         }
         let Some(code) = code else { return };
         match (&self.phase, fence) {
-            // A second signal does not wait for the release.
+            // After a second signal, exit without waiting for the release.
             (CandidatePhase::Releasing { code, .. }, _) => self.exit(*code),
             (_, Some(fence)) => self.release(fence, code, now),
             (_, None) => self.exit(code),

@@ -75,8 +75,8 @@ impl TickPlanner {
         self.last.checked_sub(unix).filter(|ahead| *ahead > self.schedule.tolerance())
     }
 
-    /// Processes the last claimed tick that a renewal reports. A lower value than before means that the leader has
-    /// dropped a claim far in the future, and a higher value that such a claim counts again.
+    /// Processes the last claimed tick that a renewal reports. The value falls when the leader starts to ignore a claim
+    /// that is far in the future, and rises when the leader honours that claim again.
     pub(super) fn on_renewed(&mut self, last: u64, unix: u64) {
         if last > self.last || (last < self.last && self.ahead(unix).is_some()) {
             self.last = last;

@@ -140,6 +140,6 @@ pub(crate) fn import_revocations(dir: &DataDir, key: Option<&SealKey>) {
             log::warn!("state: tokens that were revoked after the backup may work again: {error}");
         }
     }
-    // This deliberately fails while the directory is not empty.
+    // This fails while an unreadable state remains in the directory, which keeps that state for the next start.
     let _: io::Result<()> = fs::remove_dir(dir.join(FORMER));
 }

@@ -180,7 +180,7 @@ impl BackupWriter<'_> {
     pub(super) fn file(&mut self, name: &str, file: impl Read, bytes: u64) -> io::Result<()> {
         let mut header = self.header(bytes);
         self.sum.update(name.as_bytes());
-        // A log may release preallocated space meanwhile, but the tar header already states the size.
+        // A log may release preallocated space meanwhile. The tar header already states the size, so pad with zeroes.
         let from = file.chain(io::repeat(0)).take(bytes);
         self.tar.append_data(&mut header, name, ChecksumReader { from, sum: &mut self.sum })
     }

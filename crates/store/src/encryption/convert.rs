@@ -60,7 +60,7 @@ impl StateDir {
     }
 
     /// Converts the data of `owner` if needed: to plain with `unseal` or without a key, otherwise to encrypted. An
-    /// encrypted directory then follows changes of the key.
+    /// encrypted directory then watches the key file, and switches to any new key in it.
     #[doc(hidden)]
     pub fn use_key(&mut self, key: Option<&SealKey>, unseal: bool, owner: &ServerId) -> Result<(), SealError> {
         let path = self.path().to_owned();

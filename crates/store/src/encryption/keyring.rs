@@ -1,4 +1,5 @@
-//! The keyring: the data keys of a directory, wrapped with the operator's key. It is stored in place of one small file.
+//! The keyring: the keys that encrypt a directory's data, themselves encrypted with the operator's key. It takes the
+//! place of an existing small file, which in a node's state directory is `identity.json`.
 //!
 //! The keyring also holds that file's plain content. So one atomic write marks a directory as encrypted, or rotates its
 //! key, and a release without encryption finds a format that it refuses.
@@ -51,7 +52,7 @@ impl SealKey {
     /// The errors of [`Secret::read`], for any of these files.
     pub fn read(path: impl AsRef<Path>) -> Result<SealKey, SecretError> {
         let path = path.as_ref();
-        // A pipe can be read only once.
+        // Watch only a regular file: a pipe can be read only once.
         Ok(SealKey { keys: read_keys(path)?, file: path.is_file().then(|| path.to_owned()) })
     }
 }

@@ -150,8 +150,8 @@ pub fn mark_protected(dir: &DataDir) -> Result<(), StateError> {
     reserve::with_reserve(&dir.path, || fs::write(&path, "").map_err(io_error("write", &path)))
 }
 
-/// Whether the master has ever run with a secret or with encryption. Release 0.3.0 left a trace of that only if it
-/// revoked a token.
+/// Whether the master has ever run with a secret or with encryption. Release 0.3.0 did not write the marker file, so
+/// its use of a secret shows only if it revoked a token.
 pub fn was_protected(dir: &DataDir) -> bool {
     dir.cipher.is_enabled() || [PROTECTED, super::revocations::FILE].iter().any(|name| dir.join(name).exists())
 }

@@ -1,5 +1,5 @@
-//! A master's boot number, stored in `boot.json`. It forms the high bits of job numbers and loan epochs, so it must
-//! never repeat, even if an older copy of the state directory is restored.
+//! A master's *boot number*, which identifies each of its starts and is stored in `boot.json`. It forms the high bits
+//! of job numbers and loan epochs, so it must never repeat, even if an older copy of the state directory is restored.
 //!
 //! - The number grows by one with each start, or by the minutes since the previous start if that is more. It thus skips
 //!   the numbers used since a file system snapshot, although a rollback to the snapshot cannot be detected.

@@ -1,4 +1,5 @@
-//! Compaction: copies live records of the oldest segment to the newest, and then removes the oldest.
+//! Frees the disk space of obsolete records in the job log: copies the live records of the oldest segment to the
+//! newest, and then removes the oldest.
 //!
 //! A *segment* is one file of the job log, and a *frame* is a group of records that were written together. A record is
 //! *live* until a later one replaces it or removes its job.

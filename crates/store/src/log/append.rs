@@ -138,11 +138,11 @@ impl<D: LogDisk> Appender<D> {
         let number = self.next_file()?;
         let made = self.disk.create(0).and_then(|()| self.disk.write(0, 0, beginning)).and_then(|()| self.disk.sync(0));
         if let Err(error) = made {
-            // Free the disk space; the old file may need it.
+            // Remove the unfinished new file, because the old one may need the disk space.
             let _: io::Result<()> = self.disk.remove(0);
             return Err(self.disk.error_context(action, number)(error));
         }
-        // From here on, a restart may find the new file.
+        // From here on, a restart may find the new file, so the old one must not be written to again.
         self.abandoned = true;
         let named = self.disk.rename(0, number).and_then(|()| self.disk.sync_dir());
         named.map_err(self.disk.error_context("create", number))?;

@@ -13,7 +13,7 @@ use mutirao_process::tree::StdioHandles;
 
 use crate::holder::{CandidateInput, ProcessExit};
 
-/// The number of SIGINT, as which Ctrl-C is reported.
+/// The number of SIGINT. Ctrl-C is reported as this signal.
 const INT: i32 = 2;
 
 /// The exit code of a process that Ctrl-C has ended.
