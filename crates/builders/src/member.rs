@@ -130,7 +130,7 @@ impl Member {
 
     /// Checks that the member has all values. Readiness is not enough, because a node whose peers were down at its
     /// start is ready without their values. `wanted` holds the versions that a peer had at the first check. Later
-    /// writes do not count, since they may never end.
+    /// writes are not waited for, because peers may never stop writing.
     fn check_joined(&mut self, wanted: &mut Option<ValueVersions>) -> Result<(), Box<dyn std::error::Error>> {
         let (running, own) = self.running.as_mut().ok_or(Error::Stopped)?;
         let read =
@@ -235,7 +235,10 @@ fn await_replication(own: &mut Client, peers: &[NodeEntry]) {
         if versions(&mut peers[nth]) == versions(own) {
             return;
         } else if started.elapsed() > HANDOVER_TIMEOUT {
-            return log::warn!("no peer has the same values as this member, so this member's last writes may be lost");
+            return log::warn!(
+                "this member is stopping before any peer was seen to have all its shared values, so its last \
+                 writes may be lost"
+            );
         }
         sleep(POLL_INTERVAL);
     }
@@ -261,7 +264,7 @@ fn own_client(setup: &Setup, mut bound: SocketAddr) -> Client {
         TokenSource::Renewed(Arc::new(move || secret.issue(&request).expect("the default request is valid")))
     });
     let certificates = setup.security.certificates.clone().filter(Certificates::has_authority);
-    // A certificate is issued for the name by which others connect.
+    // With TLS, connect by the advertised address, because the node's certificate is issued for that name.
     let named = setup.config.advertise.clone().filter(|_| certificates.is_some());
     Client::with_credentials(named.unwrap_or_else(|| Address::of(bound)), Credentials { login, certificates })
 }

@@ -182,13 +182,18 @@ impl Setup {
         let bind = self.config.bind;
         let is_master = self.config.role == Role::Master;
         if token.is_some() && (is_master || secret.is_some()) {
-            return Err(StartError::Security("a token is only for a worker that does not have the secret"));
+            return Err(StartError::Security(
+                "only a worker without the cluster secret can use a token; remove the token from this node's \
+                 settings",
+            ));
         }
         if is_master && certificates.as_ref().is_some_and(|own| own.has_authority() && !own.serves()) {
             return Err(StartError::Security("a master with --tls-ca needs --tls-cert and --tls-key, to serve TLS"));
         }
         if self.security.unseal && self.security.seal_key.is_none() {
-            return Err(StartError::Security("--unseal needs --seal-key-file, the key with which the state is sealed"));
+            return Err(StartError::Security(
+                "--unseal needs --seal-key-file, the key with which the state was encrypted",
+            ));
         }
         if self.services.allow_exec && !bind.ip().to_canonical().is_loopback() && secret.is_none() && token.is_none() {
             return Err(StartError::OpenCommands(bind));
@@ -239,7 +244,8 @@ impl Setup {
         if self.fresh {
             for aside in StateDir::set_aside(&base, owner)? {
                 log::warn!(
-                    "state: --fresh moved the state saved under another address or machine name to {}",
+                    "state: --fresh starts with empty state; the data that this node saved under an earlier \
+                     address or machine name was not deleted, but moved to {}",
                     aside.display()
                 );
             }
@@ -276,8 +282,8 @@ impl Setup {
         for (address, dialect) in &self.dialects {
             dialects.tell(address, *dialect);
         }
-        // Peers that have spoken 2025/2 before probably still do. This decides which assignments their workers get
-        // here.
+        // Peers that have spoken 2025/2 before probably still do. The `older` hint decides which assignments this
+        // master gives to their workers.
         for (address, _) in dialects.known().filter(|(_, dialect)| *dialect == Dialect::Gen2025_2) {
             config.hints.entry(address.clone()).or_default().older = true;
         }
@@ -397,7 +403,11 @@ fn load_or_create_id(dir: &StateDir, fresh: bool) -> Result<ServerId, StateError
     };
     log::info!("state: found in {}, {}", dir.path().display(), last_written_text(dir.path()));
     if let Some(before) = dir.moved_from() {
-        log::info!("state: renamed from {}, since the address or machine name has changed", before.display());
+        log::info!(
+            "state: the data directory was renamed from {}, since this node's address or machine name has \
+             changed",
+            before.display()
+        );
     }
     Ok(server_id)
 }

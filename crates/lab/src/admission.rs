@@ -211,7 +211,7 @@ fn admit(
         slurm: None,
         files,
         clone_status: request.machine_id.as_ref().map(|machine_id| clones::record_request(&id, machine_id, now)),
-        // An older release would mistake circle members for invited neighbours.
+        // Hide circle members from an older release, which would mistake them for invited neighbours.
         roster: is_master.then(|| if request.knows_circles { roster } else { roster.without_circles() }),
         circles: is_master.then(|| home.load()).transpose()?,
         circle: None,
@@ -229,7 +229,9 @@ fn redeem(
 ) -> Result<RosterMember, String> {
     let refusal = |why: &str| format!("{why}; `mutirao invite` on a master prints a new invitation");
     let invitation = match invitations.invitations.get_mut(&fingerprint(request.invitation.as_bytes())) {
-        None if request.invitation.is_empty() => return Err(refusal("the master does not know this member")),
+        None if request.invitation.is_empty() => {
+            return Err(refusal("the master does not know this machine as a member of its lab"));
+        }
         None => return Err(refusal("the invitation was revoked, has expired, or comes from another master")),
         Some(invitation) => invitation,
     };

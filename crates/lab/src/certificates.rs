@@ -44,7 +44,9 @@ pub fn ensure_certificate(dir: &Path, name: &str, sign: impl FnOnce(&KeyPair) ->
             write_new(&certificate, &pem, 0o644)?;
             Ok(true)
         }
-        _ => Err(format!("only one of {both} exists; expected both, or neither to create new ones"))?,
+        _ => Err(format!(
+            "only one of {both} exists; restore the missing file, or remove the other one to create a new pair"
+        ))?,
     }
 }
 
@@ -52,7 +54,11 @@ pub fn ensure_certificate(dir: &Path, name: &str, sign: impl FnOnce(&KeyPair) ->
 /// depends on it.
 pub fn ensure_ca(dir: &Path, signed: Option<&Path>) -> LabResult<bool> {
     ensure_certificate(dir, "ca", |key| match signed {
-        Some(path) => Err(format!("the CA of {} is missing; restore it, or use another directory", path.display()))?,
+        Some(path) => Err(format!(
+            "the CA of {} (its certificate authority, ca.pem and ca.key) is missing; restore it, or use another \
+             directory",
+            path.display()
+        ))?,
         None => Ok(ca_params(key)?.self_signed(key)?.pem()),
     })
 }

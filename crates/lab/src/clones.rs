@@ -1,7 +1,8 @@
 //! Detects machines that share a membership because their disks were cloned from one image.
 //!
-//! A worker's machine sends its [`machine_id`] with each request. A reboot or a moved disk also changes that id, so a
-//! machine only counts as a clone if requests with the previous id keep arriving too.
+//! Each clone needs a membership of its own. A worker's machine sends its [`machine_id`] with each request. A reboot or
+//! a moved disk also changes that id, so a machine only counts as a clone if requests with the previous id keep
+//! arriving too.
 
 use std::fs;
 use std::sync::{LazyLock, Mutex, PoisonError};

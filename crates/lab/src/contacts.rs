@@ -18,8 +18,8 @@ const STORE_INTERVAL_SECS: u64 = 60;
 /// A member's last contact is persisted once the member has been silent for this many seconds.
 const STORE_AFTER_IDLE_SECS: u64 = 10;
 
-/// A machine's report on what it is running. The worker writes it, because it may be an older version than the process
-/// that sends the report.
+/// A machine's report on what it is running. The worker writes the report, because the worker may run an older version
+/// than the process that sends it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineInfo {

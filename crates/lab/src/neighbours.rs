@@ -1,7 +1,8 @@
 //! Ensures that two labs form only one pair of neighbours, regardless of who invited whom and how often.
 //!
 //! In a roster, a lab that connects to this one is a member, and a lab that this one connects to is an inviter. The CA
-//! fingerprint shows when both are the same lab. Release 0.3.0 proves no fingerprint, so such labs are matched by name.
+//! fingerprint shows when both are the same lab. A lab on release 0.3.0 does not prove its fingerprint, so such labs
+//! are matched by name.
 
 use crate::LabResult;
 use crate::admission::AdmissionRequest;

@@ -203,9 +203,13 @@ fn post(
     )?;
     tls.complete_io(&mut stream).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => {
-            format!("the server has no valid certificate with the lab's fingerprint ({error}), so nothing was sent")
+            format!(
+                "the server at this address could not prove that it is a master of the lab ({error}), so nothing \
+                 was sent"
+            )
         }
-        _ => "the server does not answer with TLS, so nothing was sent".to_owned(),
+        _ => "the server at this address does not answer with TLS as a lab's master would, so nothing was sent"
+            .to_owned(),
     })?;
     let certificate = tls.peer_certificates().and_then(<[_]>::first).ok_or("the server sent no certificate")?;
     outgoing.knows_circles = true;

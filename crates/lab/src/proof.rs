@@ -79,8 +79,8 @@ impl LabProof {
         let authority = CertificateDer::from_pem_slice(self.authority.as_bytes()).ok()?;
         let public = HEXLOWER.decode(self.proof.public.as_bytes()).ok()?;
         let signature = HEXLOWER.decode(self.proof.signature.as_bytes()).ok()?;
-        // A substring search is enough, because inserting another key into the certificate would change its
-        // fingerprint.
+        // Check that the certificate contains the signing key. A substring search is enough, because inserting another
+        // key into the certificate would change its fingerprint.
         memchr::memmem::find(&authority, &public)?;
         let signed = [purpose, content].concat();
         UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &public).verify(&signed, &signature).ok()?;

@@ -137,7 +137,9 @@ pub fn leave(home: &LabHome, role: MemberRole) -> LabResult<()> {
         {
             Err(CredentialError::Revoked) => return Ok(()),
             Err(error) => Err(error.to_string()),
-            Ok(_) => Err("the master runs an earlier release".to_owned()),
+            Ok(_) => {
+                Err("the master runs an earlier release, which does not support requests to leave the lab".to_owned())
+            }
         };
     }
     outcome?;
@@ -160,7 +162,9 @@ fn replace_secret(home: &LabHome, secret: &str) -> LabResult<()> {
 /// Stores the profile and the parts of an answer that a member with this role needs. The caller holds
 /// [`LabHome::lock_for_edit`].
 pub fn store(home: &LabHome, role: MemberRole, profile: &mut MemberProfile, answer: AdmissionAnswer) -> LabResult<()> {
-    let file = |name: &str| answer.files.get(name).ok_or_else(|| format!("the master did not send {name}"));
+    let file = |name: &str| {
+        answer.files.get(name).ok_or_else(|| format!("the master's response lacks the credential file {name}"))
+    };
     let names: &[&str] = match role {
         MemberRole::Neighbour => &["ca.pem", "token"],
         MemberRole::Client => &["ca.pem", "client.token"],
@@ -238,7 +242,7 @@ pub fn renew_neighbours(home: &LabHome) -> LabResult<()> {
     for (fingerprint, inviter) in home.load::<LabRoster>()?.without_circles().inviters {
         let theirs = home.neighbour_dir(&fingerprint);
         let Some(first) = inviter.profile else {
-            // Errors are harmless: the neighbour would merely keep listing this lab.
+            // If this notification fails, the neighbour would merely keep listing this lab.
             let _: LabResult<()> = leave(&theirs, MemberRole::Neighbour);
             let _: std::io::Result<()> = fs::remove_dir_all(&theirs.0);
             continue;

@@ -187,8 +187,8 @@ pub trait Watcher {
     /// Reports that consensus features are in use. From then on it is called in each loop iteration, before the events.
     #[doc(hidden)]
     fn agreement_is_used(&mut self) {}
-    /// Reports, before each registry, why waiting jobs get no help from other masters. `None` if there are no such
-    /// jobs.
+    /// Reports, before each registry, why no other master lends workers for the waiting jobs. `None` if there are no
+    /// such jobs.
     #[doc(hidden)]
     fn unassisted_reason(&mut self, _why: Option<String>) {}
     /// Reports, before each empty registry, the peers that are omitted because they answer with this node's id.
@@ -200,8 +200,8 @@ pub trait Watcher {
     fn is_live(&self) -> bool {
         false
     }
-    /// Replaces [`Watcher::event`] for a lost quorum and, if the watcher is live, for all but job completions. `entry`
-    /// adds the names of the nodes.
+    /// Replaces [`Watcher::event`] for a lost quorum and, if the watcher is live, for all other events except job
+    /// completions. `entry` adds the names of the nodes.
     #[doc(hidden)]
     fn named_event(&mut self, event: &Event, _entry: (mutirao_wire::HistoryEntry, Facts)) {
         self.event(event);

@@ -160,8 +160,8 @@ pub(super) const STOP_DEADLINE: Duration = Duration::from_millis(800);
 pub(super) const STOP_AFTER_GRACE: Duration = Duration::from_secs(1);
 
 /// How long services may take to exit after a graceful end of the loop. Their jobs have ended by then, and a program
-/// that notices the end of its input needs far less. Any other gets TERM after half a second, and then its full grace
-/// time.
+/// that notices the end of its input needs far less. Any other program gets TERM after half a second, and then its full
+/// grace time.
 pub(super) const SERVICES_DEADLINE: Duration = Duration::from_millis(2500);
 
 /// The maximum size of a discovery datagram. Classroom datagrams are under 200 bytes, and an Ethernet frame carries

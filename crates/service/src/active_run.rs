@@ -23,8 +23,8 @@ use super::pool::ServicePool;
 use super::run_table::RunTable;
 use super::{CallCallback, Failure, JobFiles, Report, Workspace, enforce_result_limit};
 
-/// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the
-/// acknowledgement interval.
+/// Maximum number of unacknowledged bytes before a run pauses. This equals the output that a link buffers, and four
+/// times the number of bytes between acknowledgements.
 const MAX_UNACKED: u64 = 256 * 1024;
 
 /// The limit on unacknowledged bytes for threads that must not block because they also serve other runs. It also caps

@@ -169,7 +169,7 @@ fn slurm_config() -> Option<&'static str> {
 fn run_slurm_command(program: &str, arguments: &[&str]) -> io::Result<String> {
     let mut command = Command::new(program);
     command.args(arguments);
-    // The user's own filters could hide the job.
+    // Remove the user's own `squeue` filters, which could hide this Slurm job.
     for name in variables_with(&["SQUEUE_"]) {
         command.env_remove(name);
     }

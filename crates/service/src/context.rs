@@ -71,7 +71,10 @@ impl Context {
     /// can call `shell` or `system.invalidate`.
     pub fn call(&self, method: &str, params: Value) -> Result<Value, Failure> {
         if !self.0.may_wait() {
-            return Err(Failure::refused("a method that is declared as cheap cannot call other services"));
+            return Err(Failure::refused(
+                "a method for which `Service::is_cheap` is true must not block, so it cannot call other \
+                 services",
+            ));
         }
         let answer = Arc::new(OnceLock::new());
         let filled = Arc::clone(&answer);

@@ -154,7 +154,8 @@ impl Workspace {
     pub fn set_inputs(&self, input: Option<&Path>) {
         self.checkpoint.iter().for_each(|checkpoint| checkpoint.begin());
         let dir = self.dir();
-        // The output of one job may be the input of the next, and must not be overwritten while it is read.
+        // An input may have the default output name, if it is an earlier job's output. The new output then goes
+        // elsewhere, so that the input is not overwritten while it is read.
         let is_taken = dir.join(OUTPUT_FILE).symlink_metadata().is_ok();
         let output = if is_taken { &self.root } else { &dir }.join(OUTPUT_FILE);
         self.files.get_or_init(|| JobFiles { input: input.map(|name| dir.join(name)), dir, output });

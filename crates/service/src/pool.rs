@@ -156,7 +156,7 @@ fn worker_loop(shared: &SharedPool) {
         }
     }
     state.threads -= 1;
-    // This thread may have been woken for a job that it does not take.
+    // This exiting thread may have been woken for a waiting job, so wake another thread to take it.
     if !state.waiting.is_empty() {
         shared.changed.notify_one();
     }

@@ -113,8 +113,8 @@ impl RunTable {
             return false;
         }
         state.runs.insert(id, RunTableEntry { running, alarm, is_stopping: false });
-        // The deadline thread may still be waiting for a finished run's earlier alarm, so a series of short runs rarely
-        // wakes it.
+        // Wake the deadline thread only if this alarm is before its next wake-up. It often still waits for a finished
+        // run's earlier alarm, so a series of short runs rarely wakes it.
         let is_first = state.wakes_at.is_none_or(|wakes_at| alarm < wakes_at);
         state.alarms.insert((alarm, id));
         drop(state);
@@ -232,7 +232,11 @@ impl RunTable {
     fn abandon(&self, running: &ActiveRun) {
         if running.abandon() {
             let run = &running.run;
-            log::warn!("{}.{} did not stop on request; abandoning its thread", run.service, run.method);
+            log::warn!(
+                "{}.{} did not stop when asked to; its thread is left running, and its result will be ignored",
+                run.service,
+                run.method
+            );
             self.pool.abandon();
         }
         self.finish(

@@ -52,7 +52,7 @@ pub fn join(
     let founder = profile.fingerprint.clone();
     let known = before.circles.known.get(id).map(|circle| &circle.signed);
     if known.is_some_and(|signed| signed.list.founder != founder) {
-        Err("the invitation does not come from the founder of its circle")?;
+        Err("the invitation is for a circle that another lab founded; ask that founder for an invitation")?;
     }
     let greeting = CircleGreeting { list: known.cloned(), ..before.greeting(id, &founder) };
     let request = AdmissionRequest {
@@ -62,7 +62,7 @@ pub fn join(
     };
     let mut answer = profile.request(None, &request)?.circle.unwrap_or_default();
     let signed = answer.list.take().filter(|signed| signed.is_valid_for(id) && signed.list.founder == founder);
-    let signed = signed.ok_or("the circle's founder did not send a valid member list")?;
+    let signed = signed.ok_or("the circle's founder did not send a valid member list, so this lab could not join")?;
     LabState::update(home, |lab| {
         lab.accept_membership(signed)?;
         lab.undo_revocations(&founder, answer.peering, now());

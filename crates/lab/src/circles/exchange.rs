@@ -70,7 +70,7 @@ pub(super) fn greet(lab: &LabState, id: &str, mut profile: MemberProfile) -> Gre
         let greeting = CircleGreeting { list: include_list.then(|| own.clone()), ..lab.greeting(id, &other) };
         profile.request(master, &lab.request(greeting))
     };
-    // On first contact, the other lab's member list rarely includes this lab yet.
+    // On first contact, send the member list at once, because the other lab's copy rarely includes this lab yet.
     let is_new = lab.pair_state(&other) == PairState::Unreached;
     let mut answer = greet(&mut profile, None, is_new);
     let needs_list = match &answer {

@@ -134,7 +134,8 @@ impl GreetingSchedule {
         peer.is_in_flight = false;
         peer.last_greeted = now;
         if went_offline {
-            // A whole room of machines may be off. Try several members at once, or news of a removal would be delayed.
+            // If one member is offline, a whole room of machines may be off. Greet several others at once, so that
+            // finding a live one does not delay news of a removed member.
             let stale = self.peers.iter_mut().filter(|(other, peer)| {
                 other.0 == key.0
                     && !(peer.is_absent || peer.is_in_flight || peer.has_changed)

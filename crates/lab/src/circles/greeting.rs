@@ -1,8 +1,8 @@
 //! The greeting that two circle members exchange in a request and its answer, and the resulting state changes. This
 //! module does no I/O.
 //!
-//! The lab that gets through first makes the connections from then on. If both get through, the one with the lower
-//! fingerprint stops connecting.
+//! A *greeting* pairs two labs as neighbours, and compares their member lists. The lab whose greeting arrives first
+//! opens the connections from then on. If both greetings arrive, the one with the lower fingerprint stops connecting.
 
 use mutirao_auth::fingerprint;
 use mutirao_sorted::SortedMap;
@@ -196,7 +196,8 @@ impl LabState {
             _ => return None,
         }
         let (name, circle) = self.neighbour_name(&request.id, lab)?;
-        // All masters of this lab compute the same id. It is not the hash of a key, so nobody can claim it.
+        // All masters of this lab compute the same id. Unlike other member ids it is not the hash of a key, so nobody
+        // can authenticate as this member.
         let mut ids = (0..MAX_ADMISSIONS).map(|count| fingerprint(format!("{lab} {count}").as_bytes()));
         let id =
             ids.find(|id| !revoked.contains(id) && self.roster.members.get(id).is_none_or(|known| !known.revoked))?;
@@ -226,7 +227,7 @@ impl LabState {
             PeeringState::Outbound if answer.peering == PeeringState::Outbound && yields => {
                 self.roster.stop_outbound(lab)
             }
-            // Both labs sent their requests at the same time, and this one yields.
+            // Both labs sent their requests at the same time, and this one leaves it to the other to connect.
             PeeringState::Open if yields && !had_inbound => {}
             PeeringState::Open if has_token => {
                 let Some((name, circle)) = self.neighbour_name(&answer.id, lab) else { return false };

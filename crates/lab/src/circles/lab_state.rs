@@ -192,7 +192,8 @@ impl LabState {
     fn is_pair_valid(&self, lab: &str, name: &str, circle_name: &str) -> bool {
         let Some((id, _)) = self.circles.names.iter().find(|(_, known)| *known == circle_name) else { return false };
         self.is_member_of(id)
-            // Another master of this lab may have a member list that this master cannot apply yet.
+            // Keep a pairing with a lab that is not listed at all: another master of this lab may have made it from a
+            // member list that this master cannot apply yet.
             && (self.shares_circle(id, lab) || !self.circles.known[id].signed.list.labs.contains_key(lab))
             && self.circles.name_of(id, lab).as_deref() == Some(name)
             && !self.roster.is_invited(lab)

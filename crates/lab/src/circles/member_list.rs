@@ -1,8 +1,8 @@
 //! The member list of a circle, which only the founder's CA can sign.
 //!
-//! Entries are ordered and only ever increase, and departed labs keep their entries. A list that drops or reverts
-//! anything is therefore detected regardless of its version, and the founder can merge lists from two masters or from a
-//! backup.
+//! Each change makes a lab's entry compare greater than before, and departed labs keep their entries. A list that drops
+//! or reverts anything is therefore detected regardless of its version, and the founder can merge lists from two
+//! masters or from a backup.
 
 use mutirao_auth::fingerprint;
 use mutirao_sorted::SortedMap;

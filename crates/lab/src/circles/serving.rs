@@ -54,7 +54,7 @@ pub(crate) fn serve(
         (Some(sender), _) if sender == lab.fingerprint => refusal("a lab cannot be its own neighbour"),
         _ if !request.invitation.is_empty() => on_invitation(home, lab, request, sender),
         (Some(sender), Some(greeting)) => on_greeting(home, lab, sender, greeting, revoked),
-        _ => refusal("cannot verify which lab sent the request"),
+        _ => refusal("the master cannot verify which lab sent the request"),
     })
 }
 
@@ -80,7 +80,8 @@ fn on_greeting(
     if !lab.on_greeting(sender, received, now())? {
         return refusal("the master does not know this lab as a member of that circle");
     }
-    // Probe the route again: if this lab's connection has recovered, it may be carrying jobs and must be kept.
+    // Probe the route again before letting the sender connect instead. If this lab's own connection has recovered, it
+    // may be carrying jobs and must be kept.
     let is_cut_off = lab.peering(id, sender) == PeeringState::Outbound
         && lab.circles.reachability_mut(sender).unreachable_since.is_some()
         && !routes::is_reachable(&home.neighbour_dir(sender).load()?);
@@ -144,7 +145,7 @@ fn on_invitation(home: &LabHome, lab: &mut LabState, request: &AdmissionRequest,
     let Some((sender, received)) = joiner else {
         return answer(home, lab, CircleGreeting { id: id.clone(), ..CircleGreeting::default() }).map(Ok);
     };
-    let Ok(name) = parse_name(&request.name) else { return refusal("the name of the lab is invalid") };
+    let Ok(name) = parse_name(&request.name) else { return refusal("the name of the joining lab is invalid") };
     let peering = lab.peering(id, sender);
     if !lab.enrol(id, sender, &name, &received.addresses, now())? {
         return refusal("the circle is full; its founder can remove members, or create another one");

@@ -43,7 +43,7 @@ impl SandboxSupport {
     pub fn probe(private: &[PathBuf]) -> SandboxSupport {
         match private_paths(private).iter().find(|path| PROGRAM_DIRS.iter().any(|open| path.starts_with(open))) {
             Some(path) => SandboxSupport::Unsupported(format!(
-                "{} is among the system's files, which every command can read",
+                "the worker's private path {} is in a system directory, which every sandboxed command can read",
                 path.display()
             )),
             None => PROBED.clone(),
@@ -125,7 +125,7 @@ fn run_test_command(has_namespaces: bool) -> io::Result<()> {
     match waiter.join().map_err(|_| io::ErrorKind::Other)?.map(|end| end.status) {
         Ok(Some(status)) if status.success() => Ok(()),
         Ok(Some(status)) => Err(io::Error::other(status.to_string())),
-        Ok(None) => Err(io::Error::other("the command's supervisor process exited unexpectedly")),
+        Ok(None) => Err(io::Error::other("the process that monitors the command exited unexpectedly")),
         // A minimal container has no shell. This error occurs only after all restrictions are in place, so the sandbox
         // works.
         Err(error) if error.kind() == io::ErrorKind::NotFound && !fs::exists(SHELL)? => Ok(()),

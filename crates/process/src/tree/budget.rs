@@ -1,7 +1,7 @@
 //! Keeps the combined memory of all measured process trees below a limit, by killing the largest tree.
 //!
-//! This replaces the OOM killer under batch systems that would kill everything instead. The killed tree reports
-//! [`TreeExit::is_over_budget`](super::TreeExit::is_over_budget). Linux only.
+//! This is needed under batch systems that kill the worker and all its jobs if they exceed their memory limit together.
+//! The killed tree reports [`TreeExit::is_over_budget`](super::TreeExit::is_over_budget). Linux only.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};

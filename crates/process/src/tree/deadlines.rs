@@ -1,7 +1,7 @@
 //! Decides when a process tree gets TERM and KILL, without reading a clock or touching a process.
 //!
-//! The lease and a stop request each have their own schedule, and the earlier times apply. A lease can still be
-//! extended during a stop, so the grace period may be longer than the lease.
+//! Both a stop request and the tree's lease set times for these signals, and the earlier times apply. A lease can still
+//! be extended during a stop, so the grace period may be longer than the lease.
 //!
 //! A tree's *lease* is a pair of times for TERM and KILL, which the process that started the tree keeps postponing.
 

@@ -1,5 +1,5 @@
-//! Decides how long a job's tree may outlive its first process because it still reads a pipe, as `xz` does in
-//! `tee >(xz > out.xz)`. Shells do not wait for such a reader, and stopping it would truncate its file.
+//! Decides how long to wait, after a job's first process has exited, for other processes that still read a pipe, as
+//! `xz` does in `tee >(xz > out.xz)`. Shells do not wait for such a reader, and stopping it would truncate its file.
 //!
 //! A leftover server can look like such a reader. So unless the command contains `>(`, a reader is waited for only
 //! while the tree is mostly busy, and for [`IDLE_BUDGET`] otherwise. Only Linux shows the pipes of other processes.

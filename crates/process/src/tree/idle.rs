@@ -1,4 +1,5 @@
-//! Detects cheaply that no process of a tree has run since the last sample, so that the next sample can be skipped.
+//! Detects cheaply that no process of a tree has run since its resource usage was last sampled, so that the next sample
+//! can be skipped.
 //!
 //! Measuring a tree takes over a millisecond, which adds up on a worker with many commands that only wait.
 

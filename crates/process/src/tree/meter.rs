@@ -136,8 +136,8 @@ impl UsageMeter {
             return None;
         }
         let largest = rusage(UsageWho::RUSAGE_CHILDREN).map_or(u64::MAX, |used| used.peak_memory);
-        // Each process begins as large as the watchdog, so up to about that size the figure says nothing about the
-        // tree.
+        // Each process begins as large as the watchdog, so a peak from `getrusage` up to about that size says nothing
+        // about the tree.
         let is_inherited = self.baseline.is_some() && own_peak().is_some_and(|own| largest <= own + own / 8);
         Some(if is_inherited { self.peak } else { largest.max(self.peak) })
     }

@@ -1,8 +1,8 @@
-//! Decides whether the OOM killer may have hit a tree.
+//! Decides whether the OOM killer may have killed a process of a command's process tree.
 //!
 //! The kernel tells unprivileged users how many processes it has killed, but not which, and a shell can hide the exit
-//! status. A tree is therefore suspected if one of its processes exited during a sampling interval in which that count
-//! rose.
+//! status. A tree is therefore suspected if one of its processes exited during a sampling interval in which the kill
+//! count rose.
 
 /// The state of one process in a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

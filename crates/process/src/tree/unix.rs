@@ -61,24 +61,28 @@ impl WatchdogHandle {
         let link = WatchdogLink::new(ours);
         let Some(mut command) = self_command(mode_for(sandbox)) else {
             if sandbox.is_some() {
-                return Err(io::Error::other("the sandbox needs a supervisor process"));
+                return Err(io::Error::other(
+                    "cannot sandbox the command: this program cannot start the copy of itself that enforces the \
+                     sandbox. If it embeds mutirao as a library, call `use_guards` first in `main`",
+                ));
             }
             thread::Builder::new().name("guard".to_owned()).spawn(move || watchdog::serve(theirs, None))?;
             return Ok(WatchdogHandle { link, process: None });
         };
         command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
         // In its own process group, the watchdog gets neither Ctrl-C nor a KILL meant for its owner's group. If it is
-        // given no group here, it starts a new session. That is avoided unless it must detach from a terminal, because
-        // Linux may share the CPU among sessions regardless of `nice`. A low-priority watchdog lowers its whole
-        // session.
+        // given no group here, it starts a new session. A new session is avoided unless the watchdog must detach from a
+        // terminal, because Linux may share the CPU among sessions regardless of `nice`. A low-priority watchdog lowers
+        // its whole session.
         if let Some(sandbox) = sandbox {
             sandbox.clear_variables(&mut command);
         } else if !options.is_low_priority && (!options.is_detached || File::open("/dev/tty").is_err()) {
             command.process_group(0);
         }
         let started = children::start_watchdog(&mut command);
-        let process = started
-            .map_err(|error| io::Error::other(format!("cannot start the command's supervisor process: {error}")))?;
+        let process = started.map_err(|error| {
+            io::Error::other(format!("cannot start the process that monitors the command: {error}"))
+        })?;
         Ok(WatchdogHandle { link, process: Some(process) })
     }
 }

@@ -165,7 +165,10 @@ impl TreeWatchdog {
         let [input, output, errors] = streams.map_err(|_| io::Error::from(Errno::MFILE))?;
         let mut options = start.options;
         if options.lease.is_some_and(|lease| now() >= lease.term_at) {
-            return Err(io::Error::other("the command's lease (its permission to run) was about to expire"));
+            return Err(io::Error::other(
+                "the command was not started, because its lease (its time-limited permission to run) was about \
+                 to expire",
+            ));
         }
         let is_process = self.children.is_some();
         if let Some(limit) = start.open_files.filter(|_| is_process) {

@@ -36,7 +36,8 @@ static USES_WATCHDOGS: AtomicBool = AtomicBool::new(false);
 /// Set when this process, as a watchdog, gets SIGTERM.
 static GOT_TERM: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
-/// Whether this watchdog has received SIGTERM since the last call. That happens only when all processes are signalled.
+/// Whether this watchdog has received SIGTERM since the last call. That happens only when something signals all
+/// processes, as a system shutdown does.
 pub(super) fn take_term() -> bool {
     GOT_TERM.swap(false, Ordering::SeqCst)
 }
@@ -75,7 +76,7 @@ fn run_as_watchdog(work: impl FnOnce(UnixStream) -> io::Result<()>) -> Option<i3
     socket.local_addr().ok()?;
     let served = work(socket);
     Some(i32::from(
-        served.inspect_err(|error| eprintln!("error: a command's supervisor process failed: {error}")).is_err(),
+        served.inspect_err(|error| eprintln!("error: the process that monitors a command failed: {error}")).is_err(),
     ))
 }
 
@@ -119,9 +120,11 @@ pub(crate) fn try_namespaces() -> io::Result<()> {
 
 /// Sets this process up as a watchdog. Returns a socket that becomes readable whenever a child exits.
 fn prepare() -> io::Result<UnixStream> {
-    // This fails if the owner has given the watchdog a group, so that it keeps the terminal.
+    // This fails if the owner has put the watchdog in its own process group. The watchdog then keeps the terminal, as
+    // the owner intends.
     let _ = rustix::process::setsid();
-    // The watchdog must outlive its tree. It handles these signals, because its children would inherit ignored ones.
+    // The watchdog must outlive its tree. It handles these signals instead of ignoring them, because its children would
+    // inherit an ignored signal.
     let unused = Arc::<AtomicBool>::default();
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2] {
         if !is_ignored(signal) {

@@ -176,8 +176,10 @@ fn resolve_write_target(
 }
 
 fn full_name_unavailable(name: &BatchName) -> ErrorAnswer {
-    let detail =
-        format!("another user has a batch `{name}`, and adding your user name gives a name that is too long or taken");
+    let detail = format!(
+        "another user has a batch `{name}`, and the name cannot be made unique by adding your user name, because \
+         the result is too long or already taken"
+    );
     ErrorAnswer::new("", ErrorCode::BadField, detail + "; choose another name")
 }
 

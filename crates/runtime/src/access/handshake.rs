@@ -216,7 +216,8 @@ impl AccessGate<'_> {
             }
             (AuthHandshake::Challenged(_, None, _), Some(Body::Error(error))) if error.task == "AUTH" => {
                 access.handshake = AuthHandshake::None;
-                // Other errors mean that a neighbour accepts this token only on a new connection.
+                // Only `Unauthorized` means that the token was refused. Other errors mean that a neighbour accepts this
+                // token only on a new connection.
                 if error.code == ErrorCode::Unauthorized {
                     self.on_token_result(slot, Err(&quote(&error.detail, 200)));
                 }

@@ -281,7 +281,8 @@ impl AccessGate<'_> {
                 return AccessVerdict::Pass;
             }
             (Ok(()), Body::Error(_)) if matches!(rights, Rights::Neighbour(_)) => {
-                // A neighbour's error must not be mistaken for the answer to a request that went to somebody else.
+                // Drop the id, because a neighbour's error must not be mistaken for the answer to a request that went
+                // to somebody else.
                 message.id = None;
                 return AccessVerdict::Pass;
             }
@@ -409,7 +410,8 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::InnerCall(call) => method(&call.service, &call.method),
         Body::Broadcast(call) => method(&call.service, &call.method),
         Body::FleetChange(_) | Body::FleetLogs(_) => rights.require_method("shell", "run"),
-        // The answer contains the environment variables of services.
+        // The answer contains the environment variables of apps, so a caller that is only trusted for its address must
+        // not get it.
         Body::FleetSync(_) if *rights == Rights::Open => rights.require_method("shell", "run"),
         Body::Query { .. } => rights.require_method("query", "run"),
         Body::Course(it) if matches!(it.payload, Payload::Submit { .. }) => rights.require_method(SUM_RANGE, "run"),
@@ -426,7 +428,8 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
             let has_other_rights = after.is_some_and(|after| after.methods != rights.method_patterns());
             if retry.files.is_some() && has_other_rights && !rights.has_all_methods() {
                 return Err(mutirao_auth::forbidden(
-                    "changing the inputs of a job with --after needs the rights of its submitter",
+                    "this job was submitted with --after, so changing its inputs needs the same rights as its \
+                     submitter had",
                 ));
             }
             Ok(())

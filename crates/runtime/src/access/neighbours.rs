@@ -1,7 +1,7 @@
 //! Connections with masters of other clusters. Both ends allow only heartbeats and `SLOTS` on them.
 //!
-//! The master that has the token connects, and proves the token as a worker would. Its own secret plays no part, so it
-//! needs none.
+//! One cluster issues a neighbour token to the other. The master that holds the token connects, and authenticates with
+//! it as a worker would. That master needs no cluster secret of its own.
 
 use std::fmt;
 
@@ -96,8 +96,8 @@ pub(super) fn permits(caller: Option<&NeighbourClaims>, body: &Body) -> Result<(
         Body::Slots(_) | Body::Error(_) | Body::Hello => Ok(()),
         Body::Auth(auth) if matches!(&**auth, Auth::Challenge { claims: Some(it), .. } if is_renewal(it)) => Ok(()),
         Body::Auth(auth) if caller.is_some() && matches!(**auth, Auth::Prove { .. }) => Ok(()),
-        // This also refuses other uses of AUTH. After a switch to another kind of token, the connection would keep the
-        // first token's permission to use slots.
+        // This also refuses other uses of AUTH. Otherwise a caller could switch to another kind of token, and its
+        // connection would keep the first token's permission to use slots.
         _ => Rights::Neighbour(None).require(Permission::Node),
     }
 }

@@ -117,7 +117,10 @@ impl AccessGate<'_> {
             move || dir.map_or(Ok(()), |dir| revocations::save(&dir, list)),
             move |reactor, saved| {
                 let saved = saved.map_err(|error| {
-                    let detail = format!("the token is revoked, but a restart of this node may undo that: {error}");
+                    let detail = format!(
+                        "the token is revoked, but the revocation could not be saved, so a restart of this node \
+                         may undo it: {error}"
+                    );
                     log::warn!(target: LOG, "{detail}");
                     ErrorAnswer::new("AUTH", ErrorCode::StoreFailed, detail)
                 });

@@ -253,7 +253,8 @@ fn check_quota(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
 
 fn quota_error(code: ErrorCode, what: &str) -> ErrorAnswer {
     let detail = format!(
-        "quota reached: this user's {what} already take as much space as is left for all other users; nothing was added"
+        "quota reached: this user's {what} already take as much space as remains free, and the rest is kept for \
+         other users; nothing was added"
     );
     ErrorAnswer::new("", code, detail)
 }

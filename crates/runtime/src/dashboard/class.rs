@@ -1,4 +1,5 @@
-//! The server of the course supervisor. It receives reports and serves the class dashboard, with or without TLS.
+//! The course's supervisor: a server that receives status reports from students' masters and serves the class
+//! dashboard, with or without TLS.
 //!
 //! Each connection has its own thread, which never holds the lock during socket I/O. At the connection limit, the
 //! oldest connection of the address with the most connections is closed, so new reports are always accepted.

@@ -29,7 +29,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 /// Collecting continues this long after the last viewer has left, for clients that poll.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// One publication is skipped per this many bytes of a patch, up to [`MAX_SKIPPED`].
+/// To limit the bandwidth of viewers, one publication is skipped after a patch for each this many bytes in it, up to
+/// [`MAX_SKIPPED`].
 const BYTES_PER_SECOND: usize = 4000;
 const MAX_SKIPPED: usize = 2;
 

@@ -1,8 +1,8 @@
 //! The UDP socket for gossip. It is bound to the same address and port as the master's TCP listener.
 //!
 //! With a secret, only encrypted packets reach the core, which rejects replays. The source of a datagram may be forged,
-//! so it gets nothing but echoes: few of them, and none longer than its request. Nothing is logged for a single
-//! datagram.
+//! so the only replies sent to it are *echoes*, with which `node doctor` tests the port. They are rate-limited, and
+//! never longer than the request. Nothing is logged for a single datagram.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;

@@ -117,8 +117,11 @@ impl NodeStores {
     /// Records that a restored master has caught up with its group.
     pub(crate) fn record_caught_up(&self) {
         if let Some(Err(error)) = self.dir.as_ref().map(mutirao_store::jobs::mark_caught_up) {
-            log::warn!(target: crate::LOG, "cannot record that this master is up to date, so its next start will \
-                wait for the other masters: {error}");
+            log::warn!(
+                target: crate::LOG,
+                "cannot record that this restored master has caught up with its cluster, so its next start will wait \
+                 for the other masters: {error}"
+            );
         }
     }
 
@@ -252,8 +255,11 @@ impl NodeStores {
         if let Some(Err(error)) =
             self.dir.as_ref().map(|dir| mutirao_store::guests::save(dir, &node.guests_to_persist()))
         {
-            log::warn!(target: crate::LOG, "cannot save the list of other masters' jobs that run here, so \
-                they will start again: {error}");
+            log::warn!(
+                target: crate::LOG,
+                "cannot save the list of other masters' jobs that run here, so those jobs will start again from \
+                 the beginning: {error}"
+            );
         }
         if node.has_unsaved_credit() {
             self.store_credit(node.credit());

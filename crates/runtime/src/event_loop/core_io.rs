@@ -162,8 +162,8 @@ impl Reactor {
                 CoreOutput::StoreCourseState(state) => self.disk.store_course_state(state, &self.scheduler),
                 CoreOutput::StoreCredit(totals) => {
                     self.disk.store_credit(totals);
-                    // Credit is stored repeatedly while guests run. Store the list of guests at the same time, so that
-                    // it is recent after a crash.
+                    // Lending credit is stored repeatedly while guests run. Store the list of guests at the same time,
+                    // so that it is recent after a crash.
                     if self.access.batch_names.is_lab {
                         self.disk.store_guests(self.core.view());
                     }

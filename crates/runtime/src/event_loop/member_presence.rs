@@ -1,4 +1,5 @@
-//! Reads the members of a lab from their files and passes them to the dashboard, which answers `GET /lab`.
+//! Reads a lab's members from the files in the lab directory, and passes them to the dashboard, which answers `GET
+//! /lab`.
 
 use std::time::Duration;
 use std::{io, thread};

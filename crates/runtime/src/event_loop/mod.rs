@@ -15,8 +15,8 @@
 //! ```
 //!
 //! Only those seven modules pass inputs to the core, because its outputs may need any part. Other handlers return their
-//! inputs, or defer them. Such a handler is a method of its part, or of one of the `subjects` if it needs several
-//! parts.
+//! inputs, or defer them. Such a handler is a method of its part, or of a *subject* (a struct that borrows several
+//! parts, see `subjects`) if it needs more than one.
 
 mod busy_poll;
 pub(crate) mod clock;

@@ -89,7 +89,8 @@ impl Observers {
             watcher.agreement_is_used();
         }
         for (event, lines) in self.events.drain(..) {
-            // A table names the missing voters even if it is not live.
+            // After a lost quorum, even a watcher that is not live gets node names, so that it can list the missing
+            // voters.
             if event.kind == EventKind::QuorumLost || (watcher.is_live() && event.kind != EventKind::JobEnded) {
                 watcher.named_event(&event, node.event_entry(&event));
             } else {
@@ -132,7 +133,8 @@ impl Observers {
         self.registry_at = (self.registry_at + self.interval).max(scheduler.now + Duration::from_micros(1));
         let may_skip = is_idle_in_large_cluster(node);
         self.sampler.set_slow(may_skip);
-        // An idle node in a large cluster needs no timer for this, because probes wake its loop often enough.
+        // An idle node in a large cluster needs no timer for the next registry update, because probes wake its loop
+        // often enough.
         if !may_skip {
             scheduler.timers.arm(self.registry_at, TimerOwner::Registry);
         }

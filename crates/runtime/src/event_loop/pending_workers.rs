@@ -1,5 +1,5 @@
-//! Lets a Slurm login node tell the core about *pending workers*, whose allocations have not started yet, and ask for
-//! their *backlog*: the queued work that they could run.
+//! Lets a Slurm login node tell the core about *pending workers*, whose Slurm allocations have not started yet, and ask
+//! for their *backlog*: the queued work that they could run.
 
 use crossbeam_channel::bounded;
 use mutirao_core::{AllocationBacklog, CoreInput, LoginAnnouncement};

@@ -66,8 +66,8 @@ impl Poller {
         if self.spin_guard.record_turn(std::mem::take(&mut scheduler.worked), scheduler.now) {
             log::warn!(
                 target: crate::LOG,
-                "bug: the event loop of this node spins without doing any work. The node continues, with a pause of 10 ms after each idle turn. \
-                 Please report this line"
+                "bug: the event loop of this node spins without doing any work. The node continues, with a pause of \
+                 10 ms after each idle turn. Please report this line"
             );
         }
     }

@@ -355,8 +355,8 @@ impl Reactor {
         if connection.learn_dialect(&mut self.sockets.dialects) {
             self.disk.store_dialects(&self.sockets.dialects);
         }
-        // A native master does not identify itself when answering a legacy heartbeat, so without a reconnect it would
-        // never take part in elections.
+        // A native master does not identify itself when answering a legacy heartbeat, so reconnect. Otherwise such a
+        // peer would never take part in elections.
         if ends_probe && self.core.view().config().role == mutirao_wire::Role::Master {
             self.writer().disconnect_later(slot, "reconnecting to check whether the peer is a mutirao master");
         }

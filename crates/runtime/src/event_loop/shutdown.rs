@@ -119,10 +119,15 @@ impl Shutdown {
                     return None;
                 }
             }
-            // No warning is needed: a worker may have overrun the deadline to save checkpoints.
+            // The deadline has passed, but no output is lost, so do not warn. A worker may have overrun it to save
+            // checkpoints.
             ShutdownStage::Flushing(_) if sockets.are_all_flushed() => {}
             ShutdownStage::Requested(_) | ShutdownStage::Flushing(_) => {
-                log::warn!(target: crate::LOG, "stopped before all output was written, because some connections did not accept it in time");
+                log::warn!(
+                    target: crate::LOG,
+                    "this node stopped before all its pending messages were sent, because some clients or peers did \
+                     not read them in time"
+                );
             }
         }
         sockets.discard_input(buffer);

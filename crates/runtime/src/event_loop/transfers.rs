@@ -1,8 +1,8 @@
 //! Connects the crate `transfer` to the event loop, by implementing [`TransferHost`] and [`TransferMailbox`].
 //!
-//! A transfer cannot defer its events for the core, because its answer may depend on how the core handles them. So they
-//! are passed to the core immediately, and the core's outputs are carried out when the handler returns, before any
-//! thread gets an answer.
+//! Other handlers defer their inputs for the core. A file transfer cannot, because its answer may depend on how the
+//! core handles its events. So those events are passed to the core immediately, and the core's outputs are carried out
+//! when the handler returns, before any thread gets an answer.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

@@ -3,8 +3,8 @@
 //! Once a second the thread checks the pause, the time of day and the load, and measures the guests. It wakes the event
 //! loop only if its verdict or the free cores have changed, guests run, or the owner waits for an answer.
 //!
-//! A *pause* is the owner's request to suspend lending, which the worker answers through a file. The *verdict* is the
-//! reason, if any, why the machine may not be lent now.
+//! A *pause* is the owner's request to suspend lending, which the worker acknowledges by writing a file. The *verdict*
+//! is the reason, if any, why the machine may not be lent now.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

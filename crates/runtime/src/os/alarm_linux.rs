@@ -16,7 +16,8 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-/// An alarm that is this far from both now and the wanted time is postponed, which costs an idle node less than waking.
+/// An alarm that is set too early is normally left to fire. It is moved if it is more than this far from both now and
+/// the wanted time, because that costs an idle node less than waking.
 const POSTPONE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// A timer that wakes one poller.

@@ -61,8 +61,8 @@ impl MessageWriter<'_> {
                 connection.has_job_output = true;
                 self.sockets.with_job_output.push(slot);
             }
-            // Disable TCP keepalive, because probes between all pairs of masters scale poorly. The idle timeout still
-            // applies.
+            // In a large cluster, disable TCP keepalive, because probes between all pairs of masters scale poorly. The
+            // idle timeout still applies.
             Some(Body::HeartbeatAnswer(answer))
                 if answer.presence.is_some() && self.core.view().is_in_large_cluster() =>
             {

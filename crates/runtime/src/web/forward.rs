@@ -1,8 +1,8 @@
 //! Forwards an HTTP request from a worker to its master, using a dedicated thread and connection.
 //!
 //! The master sees the worker's address, and perhaps its certificate. Neither may give the caller extra rights, and the
-//! caller's token must not reach an unauthenticated node. Where that is not certain, the caller is redirected to the
-//! master.
+//! caller's token must not reach an unauthenticated node. If the worker cannot guarantee this, it redirects the caller
+//! to the master instead.
 
 use std::io::{self, BufReader, Write};
 use std::net::SocketAddr;

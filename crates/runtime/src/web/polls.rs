@@ -1,4 +1,5 @@
-//! Resolves and polls the HTTP servers that register with this node. Both run on background threads.
+//! Looks up the addresses of HTTP servers that register with this node, and polls those servers for their load.
+//! Look-ups and polls run on background threads.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
@@ -40,7 +41,10 @@ impl HttpServer<'_> {
             return true;
         }
         if self.web.polls.lookups >= MAX_CONCURRENT {
-            self.respond(link, Response::error(ErrorCode::Busy, "too many host names are being looked up"));
+            self.respond(
+                link,
+                Response::error(ErrorCode::Busy, "too many host names are being looked up; try again later"),
+            );
             return false;
         }
         self.web.polls.lookups += 1;

@@ -144,7 +144,7 @@ impl QueryRelay<'_> {
                 return None;
             }
         };
-        // An open master must not expose the commands of a master that only serves its own machine.
+        // A master that anybody can reach must not expose the commands of a master that only serves its own machine.
         let shows_commands = matches!(request, Body::Records(_)) && !self.core.view().would_expose(link);
         Some((link, QueryPurpose::Relay { client, shows_commands }))
     }
@@ -177,7 +177,10 @@ impl QueryRelay<'_> {
             && (!self.access.rights(&mut self.sockets.connections, slot).has_all_methods()
                 || self.core.view().would_expose(link))
         {
-            return Err(forbidden("only an admin may do this through another node; ask that master directly"));
+            return Err(forbidden(
+                "this request may involve a command, so only an admin may have it forwarded to another master; \
+                 ask that master directly",
+            ));
         }
         let relayed = self.queries.requests.purposes().filter(|(_, it)| matches!(it, QueryPurpose::Relay { .. }));
         if relayed.count() >= MAX_RELAYED {

@@ -1,4 +1,4 @@
-//! Identifies this worker process: the session number of this start, and the machine.
+//! Identifies this worker process, by its machine and by a session number that changes each time the worker starts.
 
 use std::fs;
 

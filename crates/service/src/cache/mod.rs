@@ -171,7 +171,8 @@ impl ResultCache {
     /// Invalidates entries, so that no later call on this node sees them. Returns the number of results removed from
     /// memory and, if Redis is configured, a function that waits up to a second for Redis to confirm.
     pub(super) fn invalidate(&self, filter: &CacheFilter) -> (usize, Option<impl FnOnce() -> bool>) {
-        // Redis comes first, so that the lookup for every ticket that stays valid is queued behind the invalidation.
+        // Invalidate Redis before memory. A call whose ticket survives the removal from memory then queries Redis only
+        // after the invalidation, so it cannot get a stale result.
         let confirmed = self.redis.as_ref().map(|redis| redis.invalidate(filter));
         (self.memory().remove(filter, Instant::now()), confirmed)
     }

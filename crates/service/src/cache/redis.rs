@@ -284,7 +284,7 @@ fn look_up(link: &mut RedisConnection, key: &CacheKey, expires: Instant) -> Redi
     let generations = generations + &run_id;
     let text = str::from_utf8(&value).ok().and_then(|value| value.strip_prefix(&generations));
     Ok(match (text.filter(|text| text.len() <= MAX_JSON_BYTES).and_then(Json::new), u32::try_from(left)) {
-        // Redis counts whole milliseconds, so the last one may be nearly over.
+        // Subtract a millisecond: Redis reports the TTL in whole milliseconds, and the last one may be nearly over.
         (Some(result), Ok(left @ 1..)) => {
             RedisLookup::Hit(result, started_at + Duration::from_millis(u64::from(left) - 1))
         }

@@ -59,7 +59,9 @@ impl Redis {
     pub fn tls(self, authority: Option<&Path>, identity: Option<(&Path, &Path)>) -> io::Result<Redis> {
         let info = self.client.get_connection_info().clone();
         if !matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
-            return Err(invalid("certificates need a URL that begins with rediss://"));
+            return Err(invalid(
+                "Redis certificates are only used with TLS, which needs a URL that begins with rediss://",
+            ));
         }
         let client_tls = match identity {
             Some((certificate, key)) => Some(ClientTlsConfig {
@@ -92,7 +94,9 @@ impl Redis {
         connection.set_read_timeout(Some(TIMEOUT))?;
         connection.set_write_timeout(Some(TIMEOUT))?;
         let info: InfoDict = cmd("INFO").arg("server").query(&mut connection)?;
-        let run_id = info.get("run_id").ok_or_else(|| io::Error::other("its INFO has no run_id"))?;
+        let run_id = info.get("run_id").ok_or_else(|| {
+            io::Error::other("the server's reply to INFO has no run_id, which the cache needs to detect restarts")
+        })?;
         // Valkey has renamed the field.
         let mode: Option<String> = info.get("redis_mode").or_else(|| info.get("server_mode"));
         Ok((mode.as_deref() != Some("cluster")).then(|| RedisConnection::Single(Box::new(connection), run_id)))

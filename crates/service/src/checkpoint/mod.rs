@@ -317,9 +317,9 @@ impl Checkpoint {
             Some(end) if state.has_recent && end.status.is_some_and(is_terminated) => {
                 snapshot_of(&self.backup_dir, &self.paths)
             }
-            _ => {
-                Err(io::Error::other("the checkpoint may be incomplete: the command may have been writing it on exit"))
-            }
+            _ => Err(io::Error::other(
+                "the checkpoint may be incomplete: the command may still have been writing it when it exited",
+            )),
         }
     }
 }

@@ -21,8 +21,8 @@ impl Checkpoint {
         if snapshot == last || !snapshot.has_bytes() {
             return Some(Instant::now());
         }
-        // A single file needs no quiet period to be consistent with others, unless it has shrunk and more may be
-        // appended.
+        // The quiet period lets several files become consistent with each other, so a single file needs none. The
+        // exception is a file that has shrunk, because the command may still be appending to it.
         let is_one_file =
             self.paths.len() == 1 && snapshot.0.len() == 1 && snapshot.bytes() >= last.bytes() - last.bytes() / 10;
         let quiet =

@@ -45,7 +45,8 @@ struct WatchedManifest {
 #[derive(Clone, Debug, PartialEq)]
 struct ValidManifest {
     manifest: ProgramManifest,
-    /// Sizes and modification times of the program's files. A new link or mode must not restart the service.
+    /// Sizes and modification times of the program's files. Other metadata is ignored, because a new hard link or
+    /// changed permissions must not restart the service.
     files: SortedMap<PathBuf, (u64, SystemTime)>,
 }
 
@@ -131,8 +132,9 @@ impl ManifestDirectory {
         let (folders, files): (Vec<_>, Vec<_>) = unused.difference(&self.unused).partition(|path| path.is_dir());
         let rule = "a service in the folder NAME needs the manifest NAME.toml or service.toml there";
         changes.warnings.extend(format_paths(&folders).map(|folders| format!("ignoring {folders}: {rule}")));
-        changes.note = format_paths(&files)
-            .map(|files| format!("these files are not manifests, and no `command` names them: {files}"));
+        changes.note = format_paths(&files).map(|files| {
+            format!("these files are not service manifests, and no manifest's `command` names them: {files}")
+        });
         self.unused = unused;
     }
 

@@ -177,7 +177,8 @@ impl ProgramManifest {
             return PathBuf::from(program);
         }
         let resolved = self.file.parent().unwrap_or(Path::new(".")).join(program);
-        // Some systems would search for a relative path in `dir`.
+        // Make the path absolute, because some systems would resolve a relative one against the working directory
+        // `dir`.
         std::path::absolute(&resolved).unwrap_or(resolved)
     }
 

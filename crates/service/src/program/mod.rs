@@ -196,13 +196,13 @@ impl SharedPrograms {
             {
                 Some("is the name of a built-in service")
             } else if wanted.len() + self.rust_services().len() >= MAX_SERVICES {
-                Some("exceeds the number of services that a node may have")
+                Some("would be one service more than a node may have")
             } else {
                 None
             };
             if let Some(problem) = problem {
                 if is_new {
-                    log::warn!("{}: `name`: {name} {problem}; ignored", manifest.file.display());
+                    log::warn!("{}: `name`: {name} {problem}; this manifest is ignored", manifest.file.display());
                 }
                 continue;
             }

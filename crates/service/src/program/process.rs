@@ -71,7 +71,10 @@ impl ProgramProcess {
         let module = python::provide(manifest, &mut command);
         let (tree, mut waiter) = ProcessTree::spawn(&command, streams, options)?;
         let Some(id) = waiter.started() else {
-            return Err(waiter.wait().err().unwrap_or_else(|| io::Error::other("its supervisor process was killed")));
+            return Err(waiter
+                .wait()
+                .err()
+                .unwrap_or_else(|| io::Error::other("the process that monitors the program was killed")));
         };
         let (sender, events) = bounded(MAX_UNREAD_LINES);
         let (requests, to_write) = unbounded::<Vec<u8>>();

@@ -416,7 +416,7 @@ impl ProgramRunner {
     fn call(&mut self, CallLine { call_id, call }: CallLine) {
         let Some(process) = &self.process else { return };
         if process.unwritten() >= MAX_UNWRITTEN {
-            let reason = "the program asks for calls and does not read their answers".to_owned();
+            let reason = "the program calls other services without reading their answers".to_owned();
             return self.terminate(reason, RestartTiming::AfterBackoff, Instant::now());
         }
         let requested =
@@ -676,7 +676,7 @@ impl ProgramRunner {
             self.unreadable.push((known_id, detail));
             self.fail_at.get_or_insert(Instant::now() + CORRECTION_TIMEOUT);
         } else {
-            // Some programs answer twice. Others always use the same id; their requests fail at the time limit.
+            // Fail nothing, as some programs answer twice. If one always uses the same id, its requests time out.
             self.last_other_line = Some(detail);
         }
     }

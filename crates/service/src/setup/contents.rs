@@ -180,7 +180,8 @@ pub(super) fn copy(source: &Path, target: &Path, modified: SystemTime) -> io::Re
     file.set_permissions(source.metadata()?.permissions())?;
     file.set_modified(modified)?;
     // A process being forked by another thread may have inherited this writable descriptor, and the file cannot be
-    // executed until that is closed. It shares this lock too, so taking a second lock waits for it.
+    // executed until that is closed. That process also shares the lock taken here, so locking the file again waits
+    // until it has closed the descriptor.
     if file.lock().is_ok() {
         drop(file);
         File::open(target)?.lock_shared()?;

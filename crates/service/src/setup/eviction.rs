@@ -51,8 +51,8 @@ impl SetupCache {
         self.evict_while(Duration::ZERO, &|free, unused| free < bytes && free.saturating_add(unused) >= bytes);
     }
 
-    /// Evicts unused directories until they take no more space than is free, because other programs cannot ask for
-    /// space.
+    /// Evicts unused directories until they take no more space than is free, because other programs cannot ask this
+    /// cache to make room for them.
     pub fn leave_headroom(&self) {
         self.evict_while(WARM_PERIOD, &|free, unused| free < unused);
     }

@@ -1,4 +1,5 @@
-//! The cache of directories in which setup commands run. A worker keeps them from one run to the next.
+//! A worker's cache of the directories in which `--setup` commands run, so that later jobs can reuse what a setup has
+//! built.
 //!
 //! Setups in the same *family* can reuse a directory: they have the same command, variables and name, and come from the
 //! same user of the same master or neighbour. A directory is prepared for one *run* (a set of jobs submitted together)

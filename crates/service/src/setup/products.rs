@@ -36,7 +36,8 @@ pub(crate) struct SetupProducts {
     /// The files that are too large to copy, with their stamps.
     large: HashMap<PathBuf, u64>,
     pub(super) fingerprint: u64,
-    /// The hashes from [`entry_hashes`], without their paths, of which an environment has very many.
+    /// The hashes from [`entry_hashes`], without their paths, to save memory: a package environment has very many
+    /// files.
     entry_hashes: HashSet<u64>,
     watch: Mutex<ChangeWatcher>,
     /// Unchanged copies for the next jobs, by their path in a job, each with its current location.

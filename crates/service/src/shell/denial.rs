@@ -105,7 +105,7 @@ pub(super) fn describe(violations: &[SandboxViolation]) -> Option<String> {
 pub(super) fn explain(path: Option<&str>, violations: &[SandboxViolation], is_strict: bool) -> Option<String> {
     if let Some(path) = path {
         return Some(format!(
-            "the command was denied {}, so its result may be wrong",
+            "the command was denied {}, so its result may be wrong (the sandbox blocks access to that path)",
             mutirao_wire::abridge(path, 200)
         ));
     }

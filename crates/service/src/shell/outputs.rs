@@ -131,7 +131,8 @@ impl<'a> OutputCollector<'a> {
         violations: &[SandboxViolation],
     ) -> Option<String> {
         self.held.has_violation = Some(!violations.is_empty());
-        // Be strict with a speculative attempt, whose job also runs elsewhere.
+        // Any violation fails the attempt if the command printed a permission error, or if the attempt is speculative,
+        // so that its job also runs elsewhere.
         let is_strict = self.denial_scanner.has_found || self.context.0.run.method.as_str() == ISOLATED_METHOD;
         let failure = denial::explain(denied, violations, is_strict);
         if denied.is_none()

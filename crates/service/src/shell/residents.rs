@@ -1,4 +1,5 @@
-//! A pool of resident processes, which stay alive between jobs. Each serves one job at a time.
+//! A pool of *resident* processes, such as Python interpreters, which stay alive between jobs to save their startup
+//! time. Each serves one job at a time.
 //!
 //! A process reads one line of JSON per job, and writes *frames*: a type letter, a 64-bit little-endian length, and the
 //! payload. `docs/protocol/setup.md` lists them. A process that exits, is stopped or writes anything else fails only
@@ -38,7 +39,7 @@ const MAX_INLINE_BYTES: u64 = 18 << 10;
 /// An idle process is stopped after this long, unless its first job set a different timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A sandboxed process must not hold the memory of its host for longer than this without a job.
+/// A sandboxed process must not hold the machine owner's memory for longer than this without a job.
 const MAX_SANDBOXED_IDLE: Duration = Duration::from_secs(600);
 
 /// The type letters of all valid frames.
@@ -378,7 +379,8 @@ impl ResidentProcess {
                 if self.has_violation
                     && let Some((cause @ Cause::Raised, _)) = &mut reply.failure
                 {
-                    // The sandbox may have caused the exception, so it is not final.
+                    // The sandbox may have caused the exception, so do not report it as `Raised`, which would rule out
+                    // a rerun.
                     *cause = Cause::Other;
                 }
                 match outputs.apply_violations(sandbox, denied.as_deref(), &violations) {
@@ -402,7 +404,7 @@ impl ResidentProcess {
     fn stop_and_finish(mut self, reply: ResidentReply, mut outputs: OutputCollector<'_>) -> Result<Value, Failure> {
         self.requests = None;
         self.tree.wait(EXIT_TIMEOUT);
-        let end = self.stop().map_err(|error| Failure::broken(format!("cannot end the process: {error}")))?;
+        let end = self.stop().map_err(|error| Failure::broken(format!("cannot stop the job's process: {error}")))?;
         if let Some(why) = exceeded_limit(&end, self.prepared.sandbox(), outputs.context) {
             return Err(Failure::refused(why));
         }
@@ -488,7 +490,10 @@ impl ResidentProcess {
                 return Ok(ResidentReply { answer: None, failure, is_last });
             }
             if length > MAX_INLINE_BYTES || !FRAME_TYPES.as_bytes().contains(&kind) {
-                return Err(io::Error::new(ErrorKind::InvalidData, "the process wrote an invalid response"));
+                return Err(io::Error::new(
+                    ErrorKind::InvalidData,
+                    "the job's process sent the worker an invalid response",
+                ));
             }
             let mut bytes = vec![0; length as usize];
             self.frames.read_exact(&mut bytes)?;

@@ -45,7 +45,8 @@ impl SandboxDirs {
         dirs.spec.writable.splice(..0, files);
         let workspace = run.0.workspace.as_ref().map(|workspace| workspace.root.clone());
         if let Some((files, root)) = run.files().filter(|it| !it.output.starts_with(&it.dir)).zip(workspace.as_ref()) {
-            // The worker writes in `root`, so the command must not be able to put links there.
+            // The worker writes in `root`, so the command must not be able to put links there. Give it a subdirectory
+            // for its output instead.
             let output_dir = private_dir_in(&root.canonicalize()?)?;
             set_unless_given(command, "OUTPUT", output_dir.path().join(OUTPUT_FILE));
             dirs.spec.writable.push(output_dir.path().to_owned());

@@ -41,7 +41,8 @@ pub(super) struct KindState {
 
 impl KindState {
     pub(super) fn set_demand(&mut self, demand: KindDemand, now: Time) {
-        // Only retry when the backlog grows. A shrinking backlog may be due to other workers.
+        // After allocations have stayed idle, request more only when the backlog grows. A shrinking backlog may be due
+        // to other workers.
         if demand.jobs > self.demand.jobs {
             self.unused = 0;
         }
@@ -68,7 +69,10 @@ impl KindState {
         self.unused += 1;
         if self.unused >= MAX_UNUSED {
             self.fail(
-                format!("allocation {id} stayed idle, although it seemed large enough for the waiting jobs"),
+                format!(
+                    "allocation {id} stayed idle, although it seemed large enough for the waiting jobs; run \
+                     `mutirao why JOB` to see what one of them needs"
+                ),
                 now,
             );
         }

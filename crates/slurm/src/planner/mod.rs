@@ -274,8 +274,8 @@ impl SlurmPlanner {
         for allocation in
             self.table.allocations.values_mut().filter(|allocation| allocation.phase == AllocationPhase::Serving)
         {
-            // Release an allocation that only serves an earlier kind's jobs. Otherwise a backlog of CPU jobs would keep
-            // a GPU allocation alive.
+            // Release an allocation whose own kind has no demand, and which only runs jobs that fit an earlier
+            // `--sbatch`. Otherwise a backlog of CPU jobs would keep a GPU allocation alive.
             let kind = &self.kinds[allocation.kind];
             allocation.is_unwanted |= kind.demand.jobs == 0
                 && now.since(kind.demand_since) >= TIMEOUT

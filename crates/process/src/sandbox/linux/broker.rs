@@ -168,8 +168,8 @@ fn handle_syscall(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5
             let created = sockets::create(caller, first, second, third)?;
             return Ok(created.map_or(SyscallResponse::Continue, |socket| SyscallResponse::Opened(socket, flags)));
         }
-        // Only pretend to set `PR_SET_DUMPABLE`, which gpg-agent clears: the broker could no longer inspect the
-        // process.
+        // Only pretend to set `PR_SET_DUMPABLE`, which gpg-agent clears. If it were really cleared, the broker could no
+        // longer inspect the process.
         SYS_prctl => return Ok(SyscallResponse::Done),
         SYS_rt_sigaction => signals::on_sigaction(caller, first, arguments[1]).or(Ok(())),
         SYS_sendto => sockets::on_sendto(caller, arguments[4], caller.call.data.args[5]).or(Ok(())),
@@ -208,7 +208,8 @@ fn watch(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5]) -> Res
         (SYS_symlinkat, [target, dir_fd, path, ..]) => {
             let path = caller.read_path(path)?;
             dir_changes::on_create(caller, dir_fd, &path);
-            // Through a symlink, a file in the host's `/tmp` would just seem to be missing, so check the target now.
+            // Check the new symlink's target now. When the link is followed later, a file in the host's `/tmp` would
+            // just seem to be missing, and no violation would be recorded.
             let target = file_access::hidden_host_path(caller, dir_fd, &path.with_file_name(caller.read_path(target)?));
             target.inspect(|target| denials::record_violation(caller, target, false));
         }
@@ -227,7 +228,7 @@ pub(super) fn check_member(id: i32) -> Result<()> {
     let group = fields.nth(2);
     let session = fields.next();
     let watchdog = std::process::id().to_string();
-    // The session's first process group contains only the watchdog.
+    // Exclude the watchdog, which is the only process in the session's first process group.
     let is_member = group != Some(&watchdog) && (namespaces::is_inside() || session == Some(&watchdog));
     if is_member { Ok(()) } else { Err(Errno::PERM) }
 }

@@ -1,5 +1,5 @@
-//! Detects when a sandboxed command tries to access the machine owner's data. The command might hide the error and
-//! produce a wrong result.
+//! Detects when a sandboxed command tries to access the machine owner's data. The sandbox denies such access, but the
+//! command might hide the error and produce a wrong result.
 //!
 //! The broker sees each file that is opened, and records the first such path in [`SandboxSpec::scratch`]. The job then
 //! fails. Any other denied path is only a [`SandboxViolation`]. This module only reports denials, and enforces nothing.

@@ -1,4 +1,5 @@
-//! Watches the calls that create or remove a directory entry, and records those that Landlock is about to deny.
+//! Watches the system calls with which a sandboxed command creates or removes a directory entry, and records those that
+//! Landlock is about to deny.
 //!
 //! This module only observes, so it is harmless if the command changes a path after it has been read.
 

@@ -1,5 +1,5 @@
-//! The broker's handling of `open` and of lookups such as `stat`. Most calls continue in the kernel, where Landlock
-//! checks them.
+//! Handles a sandboxed command's `open` calls and lookups such as `stat`, after the seccomp filter has intercepted
+//! them. Most calls continue in the kernel, where Landlock checks them.
 //!
 //! A *private directory* is the command's own `/tmp` or `/dev/shm`, which is mounted over the host's.
 

@@ -1,5 +1,5 @@
-//! The seccomp filter, which selects the system calls of a sandboxed command that wait for the broker. All others run
-//! at full speed.
+//! The seccomp filter, which selects the system calls of a sandboxed command that must wait for a decision by the
+//! *broker*, a thread of the watchdog. All others run at full speed.
 //!
 //! Calls that need a capability are not listed, because the command has none. A call for another architecture kills the
 //! command.

@@ -1,5 +1,5 @@
 //! An allowlist of sandbox denials that are known not to affect a command's result. Any other denial is a violation, so
-//! a missing entry costs only a rerun.
+//! a denial that is missing from this list only causes the job to be rerun in its own lab.
 
 use std::path::Path;
 use std::{env, fs};

@@ -1,5 +1,6 @@
-//! The two threads that a watchdog keeps for sandboxed commands: the broker, and the launcher, from which commands
-//! inherit the seccomp filter. Installing the filter for each command would take about as long as starting the command.
+//! Starts sandboxed commands from a long-lived *launcher* thread, whose seccomp filter they inherit. It also starts the
+//! *broker*, the thread that answers the system calls which that filter intercepts. Installing the filter for each
+//! command would take about as long as starting the command.
 
 use std::sync::Mutex;
 use std::sync::mpsc::{self, Sender};

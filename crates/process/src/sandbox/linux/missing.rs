@@ -1,5 +1,5 @@
-//! Reports to a sandboxed process which paths it and its children failed to find, so that it can ask whether the
-//! submitter has them.
+//! Tells a sandboxed process which paths it and its children failed to find, so that it can ask whether those files
+//! exist on the machine that submitted the job.
 //!
 //! Opening [`LIST`] returns the NUL-terminated paths collected since it was last opened. Collection starts when it is
 //! first opened. The process only sees paths that it looked up itself.

@@ -47,7 +47,8 @@ pub(super) use self::violation_log::violations;
 use super::{SandboxSpec, SandboxViolation};
 pub(super) use crate::tree::watchdog_main::try_namespaces;
 
-/// `RLIMIT_NPROC` holds a fork bomb at this multiple of its process limit, until the next poll kills it.
+/// `RLIMIT_NPROC` is set to this multiple of the command's process limit. That contains a fork bomb until the
+/// watchdog's next poll kills it.
 const NPROC_FACTOR: u64 = 16;
 
 /// Whether this watchdog has been prepared, and whether its session already has the lowest scheduling weight.
@@ -70,14 +71,16 @@ pub(crate) struct ActiveSandbox {
 }
 
 impl ActiveSandbox {
-    /// Calls `spawn` on a fully restricted thread. This works only in a watchdog process that leads its own session.
+    /// Calls `spawn` on a thread that has all restrictions of the sandbox. This works only in a watchdog process that
+    /// leads its own session.
     pub(crate) fn start<T: Send + 'static>(
         sandbox: SandboxSpec,
         spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<(T, ActiveSandbox)> {
         if sandbox.has_namespaces != namespaces::is_inside() {
             return Err(io::Error::other(
-                "cannot set up the sandbox: its supervisor process is in the wrong Linux namespaces",
+                "cannot set up the sandbox: the process that monitors the command is in the wrong Linux \
+                 namespaces",
             ));
         }
         if !IS_PREPARED.load(Ordering::Relaxed) {
@@ -117,7 +120,7 @@ impl ActiveSandbox {
         self.lower_session_priority();
         let has_own_session = |id: &i32| getsid(Pid::from_raw(*id)).is_ok_and(|session| session != getpid());
         if self.sandbox.is_guest && sessions::lower_priority(members.iter().copied().filter(has_own_session)).is_err() {
-            return Some("the command's CPU priority cannot be lowered".to_owned());
+            return Some("the sandbox cannot lower the command's CPU priority".to_owned());
         }
         if usage::threads(members) > self.sandbox.processes {
             return Some(format!("the command has more than {} processes and threads", self.sandbox.processes));
@@ -167,7 +170,9 @@ fn detach() {
 /// Sets the process-wide state that commands inherit from the watchdog: descriptors, resource limits and the OOM score.
 fn prepare_watchdog(sandbox: &SandboxSpec) -> io::Result<()> {
     if getsid(None)? != getpid() {
-        return Err(io::Error::other("cannot set up the sandbox: its supervisor process has no session of its own"));
+        return Err(io::Error::other(
+            "cannot set up the sandbox: the process that monitors the command has no Unix session of its own",
+        ));
     }
     // The worker's parent may have leaked descriptors. This program opens all of its own with O_CLOEXEC.
     for entry in fs::read_dir("/proc/self/fdinfo")? {

@@ -84,7 +84,9 @@ pub(crate) fn init_child() -> io::Result<()> {
     mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC, NONE)?;
     let open_host_dir = |(dir, _): &(&str, &str)| match fs::canonicalize(dir)? == Path::new(dir) {
         true => open_path(dir.as_ref()),
-        false => Err(io::Error::other(format!("{dir} is a link"))),
+        false => Err(io::Error::other(format!(
+            "the sandbox cannot give commands a private {dir}, because that path contains a symbolic link"
+        ))),
     };
     let host_dirs = PRIVATE_DIRS.iter().map(open_host_dir).collect::<io::Result<_>>()?;
     SHADOWED.get_or_init(|| host_dirs);

@@ -1,4 +1,5 @@
-//! Keeps the Unix sessions (see `setsid`) of a guest's processes at the lowest scheduling weight.
+//! Keeps a guest from taking CPU time from the machine's owner, by holding the Unix sessions (see `setsid`) of its
+//! processes at the lowest scheduling weight.
 //!
 //! With autogroups, Linux shares the CPU among sessions before it considers process priorities, and a new session has
 //! the full weight. Unprivileged users can change weights only ten times a second on the whole machine.

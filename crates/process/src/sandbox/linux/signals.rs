@@ -1,4 +1,5 @@
-//! Feeds a command's handlers, timers and signals to `interruptions`, and records the resulting violations.
+//! Records a sandbox violation when a signal may have made an intercepted system call fail. This module observes the
+//! command's handlers, timers and signals, and `interruptions` decides.
 #![allow(non_upper_case_globals, reason = "the names of system calls are those of `libc`")]
 
 use std::sync::LazyLock;
@@ -42,7 +43,8 @@ fn is_in_mask(set: &str, process: i32, signal: c_int) -> bool {
 pub(super) fn on_call(state: &BrokerState, call: &seccomp_notif) {
     let thread = call.pid.cast_signed();
     let Some(suspect) = locked(&state.interruptions).on_call(call.id, thread, Instant::now()) else { return };
-    // With several threads or a SIGCHLD handler, an exit may have withdrawn the call instead, which is harmless.
+    // With several threads or a SIGCHLD handler, the call may instead have been withdrawn because a thread or child
+    // exited, which is harmless.
     let is_certain =
         suspect.is_own_timer && super::usage::threads(&[thread]) == 1 && !is_in_mask("SigCgt:", thread, SIGCHLD);
     let name = signal_name(suspect.signal);

@@ -1,4 +1,4 @@
-//! Decides which sockets a command can create, connect and listen on, and records what it cannot reach.
+//! Decides which sockets a sandboxed command can create, connect and listen on, and records what it cannot reach.
 //!
 //! The command could change an address after it was checked, so the broker connects and listens on a copy of the socket.
 

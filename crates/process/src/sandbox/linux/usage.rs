@@ -14,7 +14,7 @@ use rustix::fs::{Dir, Mode, OFlags};
 
 use crate::sandbox::SandboxSpec;
 
-/// The interval between disk measurements is this multiple of their duration, up to [`MAX_INTERVAL`].
+/// The interval between disk measurements is this many times as long as one measurement takes, up to [`MAX_INTERVAL`].
 pub(super) const COST_DIVISOR: u32 = 50;
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -1,4 +1,4 @@
-//! Collects the [`SandboxViolation`]s of one command.
+//! Collects the [`SandboxViolation`]s of one command: interventions by the sandbox that may have changed its result.
 //!
 //! The watchdog reports the violations when the command exits. A copy in [`SandboxSpec::scratch`] lets the worker read
 //! them earlier.

@@ -66,7 +66,8 @@ impl GuestThrottle {
         let idle = reading.idle_since(&before);
         let mut others = 0.0;
         if cores - idle > QUIET_CORES || !guests.is_empty() {
-            // After a quiet period, the first sample may attribute too much to this worker.
+            // `own_cpu` is not updated while the machine is quiet, so the first sample afterwards may attribute too
+            // much CPU time to this worker.
             let own = total_cpu_time(&own_process_tree());
             others = cores - idle - rate(own, std::mem::replace(&mut self.own_cpu, own));
         }

@@ -1,5 +1,6 @@
-//! Decides how many cores are free, which guests pause, and which are starved. Time is counted in samples, which are a
-//! second apart. All amounts are in cores.
+//! Shares out the CPU time that the machine's owner does not need: decides how many cores are free for guests, which
+//! guests pause, and which are *starved* (have gone without CPU time for too long). Time is counted in samples, which
+//! are a second apart. All amounts are in cores.
 //!
 //! On a saturated machine, the load does not show how much CPU the owner would use without the guests. Where process
 //! priority does not protect the owner, a *trial* measures this: all guests are paused briefly, and then share the
@@ -14,8 +15,8 @@ const NEGLIGIBLE_CORES: f32 = 0.1;
 /// A core still counts as free with this fraction in use, because a desktop is never completely idle.
 const IDLE_TOLERANCE: f32 = 0.4;
 
-/// A guest is starved after this many samples without CPU, plus a tenth of the samples in which it has done work that
-/// would be lost.
+/// A guest is starved after this many samples without CPU, plus a tenth of the samples in which it has run. A guest
+/// that would lose more work is thus given longer.
 const STARVATION_SAMPLES: u32 = 3;
 
 /// The minimum number of samples between two trials.

@@ -1,5 +1,5 @@
-//! Scans a command and the scripts that it refers to for Slurm variables and commands. Unreadable files are treated as
-//! empty.
+//! Scans a command and the scripts that it refers to for Slurm variables and commands, to decide which Slurm variables
+//! the job needs. Unreadable files are treated as empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

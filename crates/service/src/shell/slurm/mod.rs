@@ -125,8 +125,8 @@ impl PreparedCommand {
             let count = parse_devices(&self.variable_text(DEVICES).unwrap_or_default()).len();
             variables.insert("SLURM_GPUS_ON_NODE", count.to_string());
         }
-        // `srun` enforces the two memory variables and rejects both together, so a job gets one only if it has a limit
-        // or mentions it.
+        // `srun` enforces `SLURM_MEM_PER_CPU` and `SLURM_MEM_PER_NODE`, and fails if both are set. So a job gets at
+        // most one, and only if it has a memory limit or its scripts mention that variable.
         let share = allocation.memory / u64::from(allocation.cores) * u64::from(slots.min(allocation.cores));
         let mebibytes = context.memory_limit().unwrap_or(share) >> 20;
         if mentions.has("SLURM_MEM_PER_CPU") && !mentions.has("SLURM_MEM_PER_NODE") {
