@@ -106,20 +106,26 @@ impl TeamManifest {
         let paths = self.unversioned.join(", ");
         require(paths.is_empty(), format!("the version is missing or wrong in {paths}; write \"{VERSION}\""));
         let is_label = Party::labelled(Default::default(), &format!("{group}_master_01")).is_some();
-        require(is_label, format!("the group_label is `{group}`; write it like grupo_07"));
+        require(is_label, format!("the group_label is `{group}`; expected a label such as grupo_07"));
         require(!self.masters.is_empty(), "the manifest has no usable master; add one to `nodes`".to_owned());
         for (at, it) in self.nodes().enumerate() {
             let id = it.node_id;
             let form = if it.node_role == Role::Worker { "_worker_NN" } else { "" };
             let fits = it.group_label == *group && Party::labelled(id, &it.node_label).as_ref() == Some(it);
-            require(fits || !is_label, format!("{it}: wrong labels; write {group} and {group}_master_NN{form}"));
+            require(
+                fits || !is_label,
+                format!(
+                    "{it}: wrong labels; expected the group_label {group} and a node_label of the form \
+                     {group}_master_NN{form}"
+                ),
+            );
             let is_random = id.get_version_num() == 4 && id.get_variant() == Variant::RFC4122;
             require(is_random, format!("{it}: the node_id {id} is not a UUID4; generate a random one"));
             for other in self.nodes().take(at).chain(others.iter().flat_map(|other| other.nodes())) {
                 require(other.node_label != it.node_label, format!("{it} is listed twice; remove or rename one"));
                 require(
                     other.node_id != id || other == it,
-                    format!("{it} has the node_id of {other}; generate another"),
+                    format!("{it} has the same node_id as {other}; generate a new one"),
                 );
             }
         }
@@ -136,8 +142,9 @@ impl TeamManifest {
         for (it, home) in &self.workers {
             let listed = self.masters.iter().find(|master| it.node_label.starts_with(&format!("{}_", master.party)));
             let fix = match listed {
-                Some(listed) => format!("programs compare the value as text, so write {listed}"),
-                None => "list that master, and start the worker's label with the master's".to_owned(),
+                Some(listed) => format!("other programs compare home_master as text, so write exactly {listed}"),
+                None => "add that master to `nodes`, and start the worker's node_label with the master's node_label"
+                    .to_owned(),
             };
             require(listed == Some(home), format!("{it}: its home_master is {home}; {fix}"));
         }

@@ -106,8 +106,8 @@ fn no_majority(group: &ElectAnswer, missing: &[(String, &str)]) -> OperatorAlert
     let names: Vec<&str> = missing.iter().map(|(_, name)| *name).collect();
     let text = format!("No majority without {}: apps, locks and settings cannot change", name_list(&names));
     let remedy = match group.voters.len() / 2 + 1 - (group.voters.len() - missing.len()) {
-        _ if missing.len() == 1 => "Start it again. Only if it is permanently lost".to_owned(),
-        needed => format!("Start {needed} of them again. Only if they are permanently lost"),
+        _ if missing.len() == 1 => "Start that master again. Only if it is permanently lost, run".to_owned(),
+        needed => format!("Start {needed} of these masters again. Only if they are permanently lost, run"),
     };
     OperatorAlert { urgent: true, ..alert(text, &remedy, "member recover".into(), String::new()) }
 }
@@ -137,7 +137,9 @@ fn failing_worker(FailingWorker { name, reason, .. }: &FailingWorker) -> Operato
 
 fn expiry(lifetime: &CredentialLifetime, now: u64) -> OperatorAlert {
     let (what, remedy, command) = match lifetime.kind {
-        CredentialKind::Token => ("token", "Write a new one to its token file; see", "admin token --help"),
+        CredentialKind::Token => {
+            ("token", "Write a new token to its token file. To create one, see", "admin token --help")
+        }
         CredentialKind::Certificate => ("certificate", "Replace its certificate and key; see", "admin cert --help"),
         CredentialKind::Authority => ("certificate authority", "See how to replace it", "doctor"),
     };
@@ -158,14 +160,18 @@ fn stuck_job(record: &JobRecord) -> Option<(String, OperatorAlert)> {
     let job = &record.view;
     let service = job.service.as_ref()?.to_string();
     let (text, remedy) = match record.cause_codes().cause() {
-        Cause::NotOffered => {
-            (format!("No worker offers {service}, so its jobs wait"), "Start a worker that offers it, or")
-        }
-        Cause::TooOld => (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or"),
+        Cause::NotOffered => (
+            format!("No worker offers {service}, so its jobs wait"),
+            "Start a worker that offers this service, or cancel the job",
+        ),
+        Cause::TooOld => (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or cancel the job"),
         _ => {
             let sent = record.sent_codes.unmet.as_deref();
             let needs = quote(sent.or_else(|| for_display::unmet_needs(job.reason.as_deref()?))?, 100);
-            (format!("No worker can run a {service} job that needs {needs}"), "Start a worker with these resources, or")
+            (
+                format!("No worker can run a {service} job that needs {needs}"),
+                "Start a worker with these resources, or cancel the job",
+            )
         }
     };
     let id = job.job_id.as_str();
@@ -237,19 +243,19 @@ fn failing_work(state: &ClusterState) -> Vec<(AlertKind, String, OperatorAlert)>
     }
     for (name, schedule) in state.schedules.iter().filter(|(_, schedule)| schedule.is_failing()) {
         let text = format!("The last run of schedule {name} failed: {}", schedule.result);
-        let remedy = "See the output of `schedule run`. To find its machine";
+        let remedy = "Read the output of `mutirao schedule run` on the machine that ran it. To find that machine";
         let item = alert(text, remedy, "schedule ls".into(), "#/schedules".into());
         let occasion = schedule.next.unwrap_or_default().to_string();
         found.push((AlertKind::Schedule, name.clone(), OperatorAlert { occasion, ..item }));
     }
     for (name, batch) in state.batches.iter().filter(|(_, batch)| batch.jobs.failed > 0) {
         // Do not suggest `batch retry`: it would reuse the files sent earlier, and miss the user's fixes.
-        let advice = "Fix the cause, then repeat its command with --update. To see the cause";
+        let advice = "Fix the cause, then submit the batch again with --update. To see the cause";
         let command = if is_plain(name) { format!("why {name}") } else { "batch ls".to_owned() };
         let text = format!("Batch {name} has {}", counted(batch.jobs.failed, "failed job"));
         let item = alert(text, advice, command, link("batches", name));
-        // Include the total run time: after a retry the same number of jobs may fail, but hardly with the same run
-        // time.
+        // A dismissed alert returns when `occasion` changes. Include the total run time, because after a retry the same
+        // number of jobs may fail, but hardly with the same run time.
         let occasion = format!("{} {}", batch.jobs.failed, if batch.jobs.is_open() { 0 } else { batch.work });
         found.push((AlertKind::Batch, name.clone(), OperatorAlert { occasion, ..item }));
     }

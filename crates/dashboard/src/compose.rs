@@ -141,8 +141,8 @@ fn master(
     let stats = report.and_then(|it| it.stats.as_ref());
     let load = answer.map(|answer| answer.load).or(entry.load);
     let listed = report.map_or(0, |report| report.workers.len() as u64);
-    // LOAD and WORKERS are answered at different times, so trust a complete list over the count. An unresponsive
-    // master's workers may already be listed elsewhere.
+    // LOAD and WORKERS are answered at different times, so use the worker count from LOAD only if the list is missing
+    // or truncated. Do not use it for an unresponsive master, whose workers may already be listed elsewhere.
     let has_unlisted = is_current && report.is_none_or(|report| report.workers.len() >= MAX_LISTED);
     let services = stats.into_iter().flat_map(|stats| &stats.services);
     let sum = |count: fn(&ServiceStats) -> u64| Some(stats?.services.iter().map(count).fold(0, u64::saturating_add));
@@ -259,7 +259,7 @@ fn find_or_add_master(state: &mut ClusterState, name: &str) -> String {
         state.masters.iter().find(|(_, master)| master.id == name || master.name == name || master.address == name);
     let key = known.map_or_else(|| key_of(&quote(name, 64)), |(key, _)| key.clone());
     let status = Status::Unknown.as_str();
-    let reason = "no direct connection; known only from a loan";
+    let reason = "no direct connection; this master is known only as the other side of a loan";
     let unknown = || MasterOverview {
         name: key.clone(),
         status: status.into(),

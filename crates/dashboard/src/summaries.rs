@@ -73,9 +73,9 @@ fn summarise_loan(kind: EventKind, entry: &HistoryEntry, facts: &Facts) -> Optio
         WorkerReturned if only_slots => format!("{worker} no longer helps {borrower}"),
         WorkerReturned => format!("{worker} is back from {borrower}"),
         WorkerRecalled if only_slots => {
-            format!("{worker} stops a job of {} to run its own", facts.borrower.as_ref()?)
+            format!("{worker} stops a job of {} to run a job of its own master", facts.borrower.as_ref()?)
         }
-        WorkerRecalled => format!("{worker} is recalled from {borrower}"),
+        WorkerRecalled => format!("{worker} is asked to return from {borrower}"),
         _ => format!("The loan of {worker} has ended"),
     })
 }

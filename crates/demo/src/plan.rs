@@ -156,7 +156,9 @@ impl ClusterPlan {
                 format!("--kill {}: there is no such node; expected m1 to m{masters} or w1 to w{workers}", kill.name)
             })?;
             if plan.kills.iter().any(|(_, other)| *other == node) {
-                return Err(format!("--kill {}: named twice; expected once", kill.name).into());
+                return Err(
+                    format!("--kill {}: this node is named twice, but can be killed only once", kill.name).into()
+                );
             }
             plan.kills.push((kill.after, node));
         }

@@ -304,7 +304,7 @@ impl<'a> ClusterRunner<'a> {
                     self.flush(true);
                     let missing = missing.join(", ");
                     return Err(ClusterError::Failed(format!(
-                        "not ready within {} s: {missing}",
+                        "the cluster was not ready within {} s: {missing}",
                         READY_TIMEOUT.as_secs()
                     )));
                 }
@@ -474,8 +474,9 @@ impl<'a> ClusterRunner<'a> {
                 return Some(format!("{name} does not answer"));
             };
             let others = count - 1;
-            (*members != count || *alive < others)
-                .then(|| format!("{name} sees {alive} of {others} other masters, {members} of {count} members"))
+            (*members != count || *alive < others).then(|| {
+                format!("{name} sees {alive} of {others} other masters, and its group has {members} of {count} members")
+            })
         };
         let away = self.plan.workers().filter(|worker| !self.is_home(*worker));
         let away = away.map(|worker| format!("{} has not registered", self.plan.name(worker)));
@@ -565,7 +566,7 @@ impl<'a> ClusterRunner<'a> {
             self.announce(&format!("{} gets {jobs} jobs", self.plan.name(master)));
         }
         let local = self.is_baseline_round();
-        // The receiver may be gone.
+        // Ignore a send error, because the main loop may already have ended.
         let submit =
             move || drop(sender.send(RunnerEvent::Submitted(jobs::submit_all(&address, jobs, job_duration, local))));
         let thread = thread::Builder::new().name("submit".to_owned()).spawn(submit);

@@ -31,7 +31,13 @@ impl AllowedSites {
             || self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
         is_own.then_some(()).ok_or_else(|| {
             let name = quote(name, MAX_QUOTE);
-            Response::refusal(403, format!("`{name}` is not a name of this node; use its IP address, or --http-host"))
+            Response::refusal(
+                403,
+                format!(
+                    "`{name}` is not a name of this node; use its IP address, or allow the name with the node's \
+                     --http-host option"
+                ),
+            )
         })
     }
 

@@ -44,7 +44,10 @@ pub(super) fn nodes(context: &mut RequestContext<'_>) -> HandlerResult {
                 let ago = peer.last_seen.unwrap_or_default();
                 listing.entries.push(entry(view, &peer.key, peer.name.as_deref(), Some(&peer.address), peer.role, ago));
                 if role == Role::Worker {
-                    listing.mark_unreachable(&peer, "this worker cannot forward the request to that node");
+                    listing.mark_unreachable(
+                        &peer,
+                        "the request went to a worker, which cannot query other nodes; send it to a master",
+                    );
                 } else if peer.role == Some(Role::Master) {
                     listing.awaited.push(peer);
                 }

@@ -114,7 +114,9 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
     let id = ServiceName::new(set).ok_or_else(|| invalid("set", set, ID_FORM))?;
     let id = caller.rights.user().map_or(Ok(id), |user| user.stored_set(set))?;
     if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
-        return Err(forbidden("only nodes may send File-Folder; the outputs of a job are under /results").into());
+        return Err(
+            forbidden("only nodes may send the File-Folder header; the outputs of a job are under /results").into()
+        );
     }
     if folder(head) == Some(mutirao_wire::terminal::VARIABLES_FILE)
         && head.method != "PUT"
@@ -189,7 +191,13 @@ fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str
 
 /// Returns a job's file set and state, if the caller may see its files.
 fn job_file_set(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> Result<(String, JobView), ErrorAnswer> {
-    let unknown = || ErrorAnswer::new("", ErrorCode::NotFound, "this master has no such job, or the job has no FILES");
+    let unknown = || {
+        ErrorAnswer::new(
+            "",
+            ErrorCode::NotFound,
+            "this master has no such job, or the job was submitted without input or output files",
+        )
+    };
     let job_id = JobId::new(job).ok_or_else(unknown)?;
     if rights.user().is_some_and(|user| node.owner_of(&JobRef::Id(job_id.clone())) != Some(user.name())) {
         return Err(unknown());
@@ -229,7 +237,7 @@ pub fn dependencies_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec
     if node.has_incomplete_dependencies(job)
         || dependencies.iter().any(|it| !it.may_fail && it.job.status != mutirao_wire::JobStatus::Ok)
     {
-        let detail = "this job's --after jobs changed while it was starting; retry the job";
+        let detail = "the jobs that this job depends on (--after) changed while it was starting; retry the job";
         return Err(ErrorAnswer::new("", ErrorCode::WrongState, detail));
     }
     let method = |it: &DependencyJob| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));

@@ -80,9 +80,10 @@ impl ServerRegistry {
     ) -> Response {
         match socket {
             Err(refusal) => refusal,
-            Ok(_) if self.0.len() >= MAX_SERVERS && !self.0.contains_key(&registration.address) => {
-                Response::error(ErrorCode::Busy, format!("{MAX_SERVERS} servers are registered already"))
-            }
+            Ok(_) if self.0.len() >= MAX_SERVERS && !self.0.contains_key(&registration.address) => Response::error(
+                ErrorCode::Busy,
+                format!("cannot register another server: the limit of {MAX_SERVERS} is reached"),
+            ),
             Ok(socket) => {
                 let server = RegisteredServer {
                     registration,

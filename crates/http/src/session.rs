@@ -342,7 +342,8 @@ impl CurrentRequest {
             return self.check_conditions(head).map(|()| (&ROUTES[number], arguments));
         }
         tokens::authenticate(caller, head, view)?;
-        // Guard against DNS rebinding. An attacker's page has neither a token nor a certificate for its host name.
+        // Guard against DNS rebinding. The check is not needed with a token or TLS: an attacker's page has neither a
+        // token nor a certificate for its host name.
         if !caller.encrypted && matches!(caller.rights, Rights::All | Rights::Open) {
             api.sites.check_host(head)?;
         }
@@ -369,7 +370,10 @@ impl CurrentRequest {
         // `If-Match` can never match a specific tag: it needs a strong comparison, and all our ETags are weak.
         let changes = !self.options.has_etag;
         if head.list("if-match").any(|tag| tag != "*") || (changes && head.field("if-none-match").is_some()) {
-            return Err(Response::refusal(412, "only GET and HEAD with If-None-Match can be conditional"));
+            return Err(Response::refusal(
+                412,
+                "conditional requests are supported only for GET and HEAD, with If-None-Match",
+            ));
         }
         Ok(())
     }

@@ -91,7 +91,7 @@ fn send(context: &RequestContext<'_>, task: &str, fixed: Option<(&str, Json)>) -
             Err(Response::refusal(403, "this message is only valid between nodes, and cannot be sent over HTTP"))
         }
         (Permission::Submit | Permission::Admin, _) if is_safe => {
-            Err(Response::refusal(405, "this request changes something; use POST")
+            Err(Response::refusal(405, "this request changes the node's state, so it must be sent with POST")
                 .with_header("Allow", "POST, OPTIONS"))
         }
         (_, Body::Login(_)) => {
@@ -117,8 +117,13 @@ fn choose_destination(context: &RequestContext<'_>, task: &str, request: Body) -
         return Ok(PendingAction::Core(request));
     };
     if context.caller.rights.user().is_some() {
-        // The other master would treat the request as coming from this node.
-        return Err(forbidden("a token with the role user cannot use `at`; ask that master directly").into());
+        // The other master would treat the request as coming from this node, and so would not apply the user's
+        // restrictions.
+        return Err(forbidden(
+            "a token with the role `user` cannot use the `at` parameter; send the request directly to the \
+             master that `at` names",
+        )
+        .into());
     }
     let wait = match &request {
         Body::Submit(submit) => submit.wait,

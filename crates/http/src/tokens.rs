@@ -65,7 +65,7 @@ pub(super) fn refuse(head: &Head<'_>, error: ErrorAnswer) -> Response {
 
 /// The secret of this node, and the claims of the caller.
 fn credentials<'a>(context: &RequestContext<'a>) -> Result<(&'a Secret, &'a Claims), Response> {
-    let detail = "this node has no secret, so it needs no tokens; --secret-file protects it";
+    let detail = "this node has no secret, so it needs no tokens; to require tokens, start it with --secret-file";
     let secret =
         context.view.authority.secret.as_ref().ok_or_else(|| Response::error(ErrorCode::WrongState, detail))?;
     let claims = context.caller.rights.claims();
@@ -130,7 +130,7 @@ pub(super) fn join(context: &mut RequestContext<'_>) -> HandlerResult {
     if !context.caller.encrypted {
         return Err(Response::error(
             ErrorCode::WrongState,
-            "joining needs TLS, and a master that `mutirao up` has started",
+            "joining a lab needs a TLS connection to a master that was started with `mutirao up`",
         ));
     }
     Ok(RouteAction::Wait(PendingAction::Lab(body), AnswerFormat::Done))

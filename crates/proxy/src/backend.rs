@@ -248,7 +248,8 @@ impl Backend {
 
     /// Reserves the backend for one request. `None` if it is draining or has `limit` running requests.
     pub(super) fn lease(self: &Arc<Backend>, limit: u32) -> Option<BackendLease> {
-        // Increment first, so that either a drain sees this request or this request sees the drain.
+        // Increment before checking for a drain, so that either a drain sees this request or this request sees the
+        // drain.
         self.live.active.fetch_update(SeqCst, SeqCst, |active| (active < limit).then(|| active + 1)).ok()?;
         let lease = Some(BackendLease(Arc::clone(self))).filter(|_| !self.live.draining.load(SeqCst))?;
         self.live.requests.fetch_add(1, Relaxed);
@@ -269,7 +270,11 @@ impl Backend {
             HealthStatus::Unchecked => {}
             HealthStatus::Up(_) => log::info!("backend {} is healthy", self.url),
             HealthStatus::Down => log::warn!("backend {} is unhealthy: {}", self.url, health.reason),
-            HealthStatus::Ejected => log::warn!("backend {} is ejected temporarily: {}", self.url, health.reason),
+            HealthStatus::Ejected => log::warn!(
+                "backend {} is ejected temporarily, because its requests keep failing: {}",
+                self.url,
+                health.reason
+            ),
         }
     }
 

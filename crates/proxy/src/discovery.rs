@@ -176,8 +176,8 @@ impl RegistryFollower {
         // Fetch the version first, so that the list is at least as recent.
         let version = LedgerProgress::fetch(node);
         let fetched = instances(node, service, &known, Some(proxy));
-        // A failure clears the scores, since they go stale. Only the first failure does so, because another registry
-        // node may supply newer ones.
+        // A failure clears the scores, since they go stale. Only the first failure in a row does so, because another
+        // registry node may supply newer ones.
         let scored = fetched.as_ref().map_or(if was_failing { &[][..] } else { &known }, Vec::as_slice);
         let edit = |listing: &mut ServiceListing| match (&fetched, version) {
             (Err(_), _) => {}
@@ -198,7 +198,9 @@ impl RegistryFollower {
         }
         let failure = fetched.err().map(|it| explain(&it)).or(applied.err().map(|it| it.to_string()));
         match (&failure, was_failing) {
-            (Some(error), false) => log::warn!("cannot look up {service}, so its backends stay as they are: {error}"),
+            (Some(error), false) => {
+                log::warn!("cannot look up {service} in the registry, so its backends stay as they are: {error}");
+            }
             (None, true) => log::info!("the registry {} answers for {service} again", self.address),
             _ => {}
         }

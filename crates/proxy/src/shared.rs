@@ -110,7 +110,7 @@ impl ProxyState {
             let names = table.routes.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
             return Err(match route {
                 Some(name) => ChangeError::Unknown(format!("there is no route {name:?}; expected one of {names}")),
-                None => ChangeError::Invalid(format!("no route was given; expected one of {names}")),
+                None => ChangeError::Invalid(format!("the request must name a route; expected one of {names}")),
             });
         }
         self.update_table(|sources| {
@@ -215,7 +215,7 @@ impl TableSources {
                 let backend = match backends.iter().chain(&old.backends).find(|it| it.url == target.url) {
                     Some(known) => Arc::clone(known),
                     None if backends.len() >= MAX_BACKENDS => {
-                        return Err(format!("the limit is {MAX_BACKENDS} backends"));
+                        return Err(format!("too many backends: the limit is {MAX_BACKENDS}"));
                     }
                     None => {
                         let joins_others = old.route_by_name(&route.name).is_some_and(|it| !it.members.is_empty());

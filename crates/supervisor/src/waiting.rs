@@ -1,8 +1,8 @@
 //! Reports which jobs are delaying a node's restart.
 //!
 //! `NODE.waiting` contains the pending revision, a space, and a message for the owner. A worker writes this file
-//! itself. A 0.3.0 worker cannot wait for its jobs, so the supervisor asks the masters about it and holds back the new
-//! revision.
+//! itself. A 0.3.0 worker cannot wait for its jobs, so the supervisor asks the masters whether it is busy, and holds
+//! back the new revision while it is.
 //!
 //! A *revision* is a hash of the node's configuration.
 
@@ -100,7 +100,7 @@ pub(crate) fn upgrade_blocker(home: &LabHome, machine: &MachineConfig) -> Option
         return if answers.iter().all(Option::is_none) { read_reason(home, machine, MemberRole::Worker) } else { None };
     };
     Some(format!(
-        "The upgrade and new options take effect once the worker of the earlier release is idle. It runs {jobs}, and \
-         takes new ones unless you drain it."
+        "The upgrade and new options take effect once this machine's worker, which is still on the earlier release, \
+         is idle. It runs {jobs}, and takes new ones unless you drain it."
     ))
 }

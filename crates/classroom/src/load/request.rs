@@ -69,7 +69,11 @@ impl TargetUrl {
         let (scheme, rest) = text.split('#').next().unwrap_or(text).split_once("://").unwrap_or(("tcp", text));
         let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let (http, tls, port) = match &*scheme.to_ascii_lowercase() {
-            _ if authority.contains('@') => return Err("the URL has a user name; use --token-file or --header".into()),
+            _ if authority.contains('@') => {
+                return Err(
+                    "the URL must not contain a user name; pass credentials with --token-file or --header".into()
+                );
+            }
             _ if !path.bytes().all(|byte| byte.is_ascii_graphic()) => {
                 return Err("the URL has a space or a special character; expected percent-encoding such as %20".into());
             }

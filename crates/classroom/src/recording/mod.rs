@@ -1,5 +1,5 @@
-//! Recordings of network traffic as NDJSON, with one [`TrafficRecord`] per line: a recording relay, sequence diagrams,
-//! and the replay of one side.
+//! Records the traffic between two programs, draws it as a sequence diagram, and replays one side of it. A recording is
+//! NDJSON, with one [`TrafficRecord`] per line.
 //!
 //! Concatenating the `data` records for one direction of a connection yields exactly the bytes that were sent.
 
@@ -109,7 +109,11 @@ pub fn read(path: &Path) -> Result<Vec<TrafficRecord>, InvalidInput> {
             // The relay may be writing the last line right now.
             Err(error) if error.is_eof() && !line.ends_with('\n') && number > 1 => {}
             Err(error) => {
-                return Err(clipped(&format!("{}:{number}: not a record: {error}", path.display()), 600).into());
+                return Err(clipped(
+                    &format!("{}:{number}: not a record of captured traffic: {error}", path.display()),
+                    600,
+                )
+                .into());
             }
         }
     }

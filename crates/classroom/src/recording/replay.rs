@@ -123,9 +123,9 @@ impl ReplayOptions {
             }
             if ends[conn] == index {
                 let more = next_line(link, "\n", LINGER);
-                found.extend(
-                    more.map(|line| ReplayFinding::Note(format!("after the recorded end: {}", display_line(&line)))),
-                );
+                found.extend(more.map(|line| {
+                    ReplayFinding::Note(format!("extra line after the end of the recording: {}", display_line(&line)))
+                }));
                 links.remove(conn);
             }
             for finding in found {
@@ -144,9 +144,9 @@ impl ReplayOptions {
             ReplaySide::Client(to) => {
                 connect(to, self.timeout).map_err(|error| format!("cannot connect to {to}: {error}"))?
             }
-            ReplaySide::Server(callers) => {
-                callers.recv_timeout(wait).map_err(|_| "the client did not connect again")?
-            }
+            ReplaySide::Server(callers) => callers
+                .recv_timeout(wait)
+                .map_err(|_| "the client did not open the next recorded connection in time")?,
         };
         let set = stream.set_read_timeout(Some(LINGER)).and(stream.set_write_timeout(Some(self.timeout)));
         set.and(stream.set_nodelay(true)).map(|()| BufReader::new(stream)).map_err(|error| error.to_string())

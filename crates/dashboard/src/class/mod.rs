@@ -1,5 +1,5 @@
-//! The course supervisor's view of the farms in a classroom: it takes their reports and the time, and produces a
-//! [`ClusterState`].
+//! Builds the dashboard's [`ClusterState`] for a whole classroom, from the reports that students' masters send to the
+//! course's supervisor (the server that collects them).
 //!
 //! Times come from the supervisor's clock, in seconds since 1970, and must not go backwards; the senders' clocks are
 //! ignored. A farm is identified by its id and its machine, so that teams with the same name are kept separate.
@@ -76,7 +76,7 @@ impl ClassMonitor {
         for (kind, text) in self.changes(&farm, &report, now) {
             self.record(&farm.key, kind, format!("{} {text}", farm.name), now);
         }
-        // A counter that has decreased was reset to zero.
+        // If a counter has decreased, assume that it restarted from zero.
         let growth = |old: Option<u64>, new: Option<u64>| Some(new?.checked_sub(old?).unwrap_or(new?));
         let ended = growth(farm.report.completed, report.completed).unwrap_or(0)
             + growth(farm.report.failed, report.failed).unwrap_or(0);
@@ -98,8 +98,11 @@ impl ClassMonitor {
         let crowded = self.farms.iter().filter(|farm| farm.ip == ip).count() >= MAX_FARMS_PER_ADDRESS;
         if crowded || self.farms.len() >= MAX_FARMS {
             let stale = self.farms.iter().position(|farm| farm.is_stale(now) && (!crowded || farm.ip == ip));
-            self.farms
-                .remove(stale.ok_or("too many masters are reporting; a master must keep its id between reports")?);
+            self.farms.remove(
+                stale.ok_or(
+                    "too many masters are reporting; check that your master sends the same id in every report",
+                )?,
+            );
         }
         self.farms_seen += 1;
         let key = self.farms_seen.to_string();
@@ -232,7 +235,8 @@ impl ClassMonitor {
                 None => format!("?{}", loan.peer),
             };
             state.masters.entry(peer.clone()).or_insert_with(|| {
-                let reason = "named in a loan, but sends no reports under this name".into();
+                let reason =
+                    "another master reports a loan with this master, but no reports arrive under this name".into();
                 MasterOverview {
                     name: loan.peer_name.clone(),
                     status: "UNKNOWN".into(),

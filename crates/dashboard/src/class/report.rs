@@ -59,7 +59,7 @@ impl FarmReport {
         }
         let task = text(find(json, &["task", "type"]));
         if !task.is_empty() && !task.eq_ignore_ascii_case("performance_report") {
-            return Err(format!("this is `{task}`; a supervisor takes only `performance_report`"));
+            return Err(format!("this is `{task}`, but this server accepts only `performance_report` messages"));
         }
         let source = find(json, &["source"]);
         let id = text(if source.is_object() { find(source, &["node_id"]) } else { find(json, &["server_uuid"]) });

@@ -136,7 +136,7 @@ impl<'a> WebMember<'a> {
         let age = now - process.started;
         match process.ended.try_recv() {
             Ok((how, _)) if !process.is_stopping => return Err(process.unhealthy_reason.take().unwrap_or(how)),
-            Ok((_, true)) => return Err(format!("was killed after --grace {grace}")),
+            Ok((_, true)) => return Err(format!("was killed, because it did not exit within --grace {grace}")),
             Ok((_, false)) => return Err("stopped".to_owned()),
             Err(_) if process.is_stopping || process.unhealthy_reason.is_some() => return Ok(()),
             Err(_) => {}

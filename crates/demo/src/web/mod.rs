@@ -65,9 +65,17 @@ impl WebOptions {
     pub fn run(&self) -> Result<u8, u8> {
         let WebOptions { nodes, base_port, proxy_port, .. } = self;
         if base_port.checked_add(nodes - 1).is_none() {
-            return Err(exit::error(exit::USAGE, format!("--base-port {base_port}: too high for {nodes} servers")));
+            return Err(exit::error(
+                exit::USAGE,
+                format!("--base-port {base_port}: too high for {nodes} servers, whose ports would exceed 65535"),
+            ));
         } else if self.ports().contains(proxy_port) {
-            return Err(exit::error(exit::USAGE, format!("--proxy-port {proxy_port}: a server needs this port")));
+            return Err(exit::error(
+                exit::USAGE,
+                format!(
+                    "--proxy-port {proxy_port}: a server needs this port; choose another --proxy-port or --base-port"
+                ),
+            ));
         }
         listen("--proxy-port", (self.host(), *proxy_port).into())?;
         self.ports().try_for_each(|port| listen("--base-port", (Ipv4Addr::LOCALHOST, port).into()).map(drop))?;

@@ -204,7 +204,7 @@ impl ProxiedRequest {
             return Err(failure);
         };
         cx.pool.close(attempt.connection);
-        // Closing an idle connection is no fault of the backend, so it gets another try.
+        // Closing an idle connection is no fault of the backend, so the same backend gets another try.
         if attempt.may_be_stale && failure.status == 502 && self.is_safe_to_retry() {
             self.avoids_pool = true;
             self.outgoing.sent = 0;
@@ -391,7 +391,11 @@ impl ProxiedRequest {
                 cx,
             )
         } else if awaits_body || !client_reads || self.exchange.is_tunnel() {
-            Err(ProxyFailure::new(408, "http_request_error", format!("the client stalled for {time}")))
+            Err(ProxyFailure::new(
+                408,
+                "http_request_error",
+                format!("the client stopped sending or reading data for {time}"),
+            ))
         } else {
             self.retry(
                 ProxyFailure::new(504, "http_response_timeout", format!("the backend sent nothing for {time}")),

@@ -176,8 +176,10 @@ impl SlurmAgent {
         self.unserved_reason = None;
         for (master, backlog) in backlogs.iter() {
             if backlog.further.len() < self.state.other_kinds.len() {
-                self.unserved_reason =
-                    Some("a master runs an earlier release, and uses only the first --sbatch".to_owned());
+                self.unserved_reason = Some(
+                    "a master runs an earlier release, which uses only the first --sbatch value; upgrade that master"
+                        .to_owned(),
+                );
             }
             let shares = [&backlog.first].into_iter().chain(&backlog.further);
             for (kind, (share, demand)) in shares.zip(&mut report.kinds).enumerate() {
@@ -253,7 +255,10 @@ impl SlurmAgent {
             Ok(text) if text.is_empty() => "no output".to_owned(),
             Ok(text) => last_lines(&text),
             Err(_) => {
-                format!("it was cancelled before it started, or its compute node cannot write to {}", dir.0.display())
+                format!(
+                    "the allocation was cancelled before it started, or its compute node cannot write to {}",
+                    dir.0.display()
+                )
             }
         });
         // This fails if the allocation never started, and so has no output.

@@ -1,5 +1,6 @@
-//! The process that runs inside an allocation. It finds the masters, starts a worker on the local disk, and cleans up
-//! afterwards. It communicates with the login node through files, and forwards stop requests to a thread in the worker.
+//! The process that runs inside a Slurm allocation, on the compute node. It finds the masters, starts a worker on the
+//! local disk, and cleans up afterwards. It communicates with the login node through files, and forwards stop requests
+//! to a thread in the worker.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -71,10 +72,13 @@ pub fn run(home: &LabHome, master: &str, kind: usize) -> LabResult<String> {
     let started_at = mutirao_os::wall_clock();
     let id: AllocationId = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
     let machine: MachineConfig = home.load()?;
-    let site = machine
-        .slurm
-        .as_ref()
-        .ok_or_else(|| format!("compute node {} cannot access {}", host_name(), home.0.display()))?;
+    let site = machine.slurm.as_ref().ok_or_else(|| {
+        format!(
+            "compute node {} cannot access {}; this directory must be on a shared file system",
+            host_name(),
+            home.0.display()
+        )
+    })?;
     if !machine.is_up || machine.max_allocations().is_none() {
         return Ok("the login node no longer requests workers".to_owned());
     }
@@ -213,7 +217,8 @@ impl ScratchDir {
             let other = LabHome(entry.path());
             let is_ours =
                 entry.file_name().to_string_lossy().starts_with(&prefix) && have_same_owner(&other.0, &scratch.dir.0);
-            // A directory without a profile may belong to an allocation that is about to take its lock.
+            // Keep a directory that has no profile (`card.json`) yet: it may belong to an allocation that is about to
+            // take its lock.
             if is_ours && other.path("card.json").exists() && !other.is_running("allocation") {
                 remove(&other.0);
             }

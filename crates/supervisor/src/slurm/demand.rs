@@ -1,5 +1,5 @@
-//! A login node asks each master how many allocations its waiting jobs would fill. The query is a field of `POST /lab`,
-//! so it is routed and authenticated like a credential renewal.
+//! Measures the demand for Slurm allocations: a login node asks each master how many allocations that master's waiting
+//! jobs would fill. The query is a field of `POST /lab`, so it is routed and authenticated like a credential renewal.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ const BACKOFF_FACTOR: u32 = 5;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct DemandQuery {
-    /// The expected worker of the first kind of allocation, and those of the other kinds.
+    /// The worker that an allocation of the first kind is expected to provide. `other_kinds` has the same for the rest.
     #[serde(rename = "prospect")]
     pub(super) first_kind: PendingWorker,
     #[serde(rename = "further")]
@@ -42,7 +42,7 @@ pub(super) struct DemandQuery {
 pub(super) enum DemandError {
     #[error("no master answers")]
     Unreachable,
-    #[error("no allocation is requested until a master is upgraded to a release with --slurm")]
+    #[error("no allocation is requested until a master is upgraded to a release that supports --slurm")]
     TooOld,
     #[error("the lab has revoked this machine's membership, so no Slurm allocations are requested")]
     Revoked,

@@ -61,15 +61,18 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(40);
 /// Why `--slurm` or `--sbatch` cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidOptions {
-    #[error("--sbatch has no effect without --slurm MOST")]
+    #[error("--sbatch has no effect without --slurm MOST, where MOST is the maximum number of allocations")]
     SbatchWithoutSlurm,
-    #[error("--slurm: a client cannot add workers; use an invitation without --client")]
+    #[error(
+        "--slurm: this machine joined as a client, so it cannot add workers; join with an invitation made without \
+         --client"
+    )]
     OnClient,
     #[error("--sbatch: {0}")]
     Unparsable(InvalidInput),
-    #[error("--sbatch: expected at most {MAX_KINDS} kinds of allocation, all on one cluster")]
+    #[error("--sbatch: expected at most {MAX_KINDS} values, all for the same Slurm cluster")]
     InvalidKinds,
-    #[error("--sbatch: the previous cluster still has allocations; type `{PROGRAM} down` first")]
+    #[error("--sbatch: the Slurm cluster used so far still has allocations of this lab; type `{PROGRAM} down` first")]
     ClusterInUse,
     /// A test submission failed.
     #[error("--slurm: {0}")]
@@ -195,7 +198,9 @@ pub fn capture_modules(machine: &mut MachineConfig, replace: bool) -> Option<Str
     let is_changed = found.loaded != loaded_modules(machine);
     if is_changed && !replace {
         return Some(
-            "note: jobs keep their saved modules, not those loaded in this terminal; add --slurm to update them".into(),
+            "note: jobs still use the environment modules saved earlier, not those loaded in this terminal; add \
+             --slurm to update them"
+                .into(),
         );
     }
     if is_changed {
@@ -211,7 +216,10 @@ pub fn capture_modules(machine: &mut MachineConfig, replace: bool) -> Option<Str
         *stored = Some(found);
     }
     error.map(|error| {
-        format!("warning: {error}. Jobs get only the modules' search paths, unless you submit with --inherit-env")
+        format!(
+            "warning: {error}. Jobs get the modules' search paths, such as PATH, but not their other variables, \
+             unless you submit with --inherit-env"
+        )
     })
 }
 

@@ -155,7 +155,7 @@ impl SupervisedNode {
                 break;
             }
             if self.node == MemberRole::Master && routes::has_moved_peer(&self.home) {
-                log::info!("lab: another master has a new address, so this one restarts; its jobs continue");
+                log::info!("lab: another master has a new address, so this master restarts; its jobs continue");
                 controls.skip_grace_period();
                 break;
             }
@@ -183,7 +183,7 @@ impl SupervisedNode {
             return Ok(false);
         }
         let Some(reloader) = reloader else {
-            // A master's jobs keep running while it restarts.
+            // A master need not wait for its jobs, because they keep running while it restarts.
             controls.skip_grace_period();
             return Ok(false);
         };
@@ -221,7 +221,7 @@ impl SupervisedNode {
 
     fn poll(&mut self, controls: &NodeControls) -> LabResult<()> {
         if self.watchdog.handle(self.home.is_running(SUPERVISOR), mutirao_os::now()) {
-            log::warn!("lab: the supervisor process exited; restarting it");
+            log::warn!("lab: the background process that keeps the nodes running exited; restarting it");
             launch::detach(&self.home, &self.home.load()?, self.cli)?;
         }
         let ready = format!("{}.ready", self.node.as_str());

@@ -51,7 +51,9 @@ impl Reloader {
             let held = match self.apply(home, &machine, controls) {
                 Ok(()) => controls.held_attempts(),
                 Err(error) => {
-                    log::warn!("lab: the new options need a restart: {error}");
+                    log::warn!(
+                        "lab: the worker must restart, because it cannot apply the new options while running: {error}"
+                    );
                     // No more jobs may start under the previous policy.
                     Vec::new()
                 }
