@@ -1,4 +1,5 @@
-//! The last hour's events from all masters, with redundant ones removed. HISTORY has the complete list.
+//! Collects the last hour's events from all masters for the dashboard, and removes redundant ones. HISTORY has the
+//! complete list.
 
 use std::time::Duration;
 

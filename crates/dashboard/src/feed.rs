@@ -1,5 +1,5 @@
-//! Turns successive states into server-sent events that all viewers share: `snapshot` has a whole state, and `patch` a
-//! JSON merge patch (RFC 7386) to the state before it.
+//! Turns successive cluster states into server-sent events that all dashboard viewers share: `snapshot` has a whole
+//! state, and `patch` a JSON merge patch (RFC 7386) to the state before it.
 
 use serde_json::{Map, Value};
 

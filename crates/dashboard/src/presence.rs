@@ -1,5 +1,6 @@
-//! Compares a lab's members with the workers and neighbours currently connected to its masters. The dashboard,
-//! `member ls`, `why` and `doctor` all show this one result. Times are seconds since 1970.
+//! Finds out which members of a lab are absent, by comparing them with the workers and neighbours currently connected
+//! to its masters. The dashboard, `member ls`, `why` and `doctor` all show this one result. Times are seconds since
+//! 1970.
 
 use std::time::Duration;
 
@@ -180,7 +181,8 @@ impl LabPresence {
         let may_have_more = |master: &MasterOverview| {
             master.native && master.status == "ALIVE" && (!master.reason.is_empty() || master.unlisted > 0)
         };
-        // A member running version 0.3.0 does not report its worker's id, and may have renamed the worker.
+        // A member running version 0.3.0 does not report its worker's id, and may have renamed the worker, so not
+        // finding that worker proves nothing.
         let would_be_found = !member.version.is_empty() && !state.masters.values().any(may_have_more);
         would_be_found || self.is_silent(member)
     }

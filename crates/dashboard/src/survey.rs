@@ -1,5 +1,5 @@
-//! Polls one master for slowly changing data: batches, queues, jobs that cannot start, its quorum, disk and
-//! credentials.
+//! A *survey* polls one master for the dashboard's slowly changing data: batches, queues, jobs that cannot start, its
+//! quorum, disk and credentials.
 //!
 //! Like a polling round of the collector, a survey is a chain of requests. It runs separately, so that a slow answer
 //! never makes a master appear unresponsive. Apps and shared values are only requested from the local node, because the
@@ -69,7 +69,7 @@ pub(super) struct MasterSurvey {
 impl MasterSurvey {
     /// Starts a survey if one is due, and returns its first request.
     pub(super) fn begin(&mut self, is_own: bool, now: Duration) -> Option<Body> {
-        // The wall clock may have been set back.
+        // A due time more than one interval ahead means that the wall clock was set back, so do not wait for it.
         if !self.is_idle() || (now < self.due && self.due <= now + SURVEY_INTERVAL) {
             return None;
         }

@@ -12,7 +12,7 @@ use mutirao_wire::{Address, HistoryEntry};
 
 use super::summaries::{is_slot_loan, summarise};
 
-/// The maximum number of masters or workers that are remembered. Forgetting them only repeats a line.
+/// The maximum number of masters or workers that are remembered. If one is forgotten, a line is merely printed again.
 const MAX_REMEMBERED: usize = 1024;
 
 /// Formats events, and remembers what it has already printed in order to omit redundant lines.

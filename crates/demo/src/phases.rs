@@ -99,7 +99,8 @@ impl PhaseTracker {
         if kind == EventKind::WorkerLent {
             self.lenders.insert(master);
         } else if matches!(kind, EventKind::WorkerReturned | EventKind::LoanEnded) {
-            // On a busy machine, a whole loan can fall between two polls.
+            // Take the lender's log as proof that a worker was away: on a busy machine, a whole loan can fall between
+            // two polls.
             self.was_away |= self.lenders.remove(&master);
         }
         let phase = match kind {

@@ -1,4 +1,5 @@
-//! A TCP relay in front of a master. It forwards all bytes unchanged, and captures the JSON lines for display.
+//! A TCP relay in front of a master, with which `node demo` shows real protocol traffic. It forwards all bytes
+//! unchanged, and captures the JSON lines for display.
 //!
 //! The master advertises the relay's address, so every other node reaches it this way.
 

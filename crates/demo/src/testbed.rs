@@ -19,7 +19,7 @@ use crate::relay::{CapturedLine, CapturingRelay};
 use crate::runner::{ClusterDir, RunnerEvent, STOP_TIMEOUT};
 use crate::screen::DemoAbort;
 
-/// The first master. Only this one has a short timeout.
+/// The first master. It is the only master with a short peer timeout, so that it quickly marks a killed peer TIMEOUT.
 pub(super) const M1: NodeIndex = NodeIndex(0);
 pub(super) const M2: NodeIndex = NodeIndex(1);
 pub(super) const M3: NodeIndex = NodeIndex(2);

@@ -42,8 +42,8 @@ impl SupervisorExchange<'_> {
         let read = self.reader.read(&mut input, now, out, |head, body| {
             options = ResponseOptions::from_request(head);
             self.sites.check_origin(head)?;
-            // Guard against DNS rebinding. An attacker's page has no valid certificate for this port, and its POST
-            // carries an `Origin`.
+            // Guard against DNS rebinding. The check is not needed with TLS, because an attacker has no valid
+            // certificate for this port, nor for a POST without `Origin`, because a browser's POST always carries one.
             if !self.encrypted && (head.method != "POST" || head.field("origin").is_some()) {
                 self.sites.check_host(head)?;
             }

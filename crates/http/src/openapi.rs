@@ -138,7 +138,7 @@ impl OpenApiBuilder<'_> {
         if route.method == "POST" {
             note.body = Some(self.body(task.name, &requests, note.example.take()));
         } else {
-            // In a query, `wait` is a duration and not the flag.
+            // Leave out the task's `WAIT` flag, because the query parameter `wait` is a duration instead.
             let mut seen = SortedSet::from(["WAIT"]);
             for field in requests.iter().flat_map(|(form, _)| &form.fields).filter(|field| seen.insert(field.key)) {
                 let mut schema = field.json();
@@ -196,7 +196,8 @@ impl OpenApiBuilder<'_> {
                 // Exclude the other forms' required fields, or any invalid request of those forms would match this one.
                 let others = requests.iter().flat_map(|(form, _)| &form.fields).filter(|it| it.required);
                 let keys: SortedSet<_> = others.map(|it| it.key).filter(|key| form.get(key).is_none()).collect();
-                // For `VALUE`, `null` does not mean that it is absent.
+                // A `null` field normally counts as absent, but `null` is a valid `VALUE`, so that key must be missing
+                // altogether.
                 let absent = if keys.contains("VALUE") { json!(false) } else { json!({"type": "null"}) };
                 schema["patternProperties"][format!("^({})$", Vec::from_iter(keys).join("|"))] = absent;
             }

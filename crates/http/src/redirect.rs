@@ -13,8 +13,8 @@ use crate::dashboard;
 /// The score and URL of the best peer that can accept clients. Servers registered for a named service are not
 /// candidates.
 fn best_peer(context: &RequestContext<'_>, mut peers: Vec<HttpEndpoint>) -> Option<(Score, String)> {
-    // Masters' addresses have already been translated for the caller. A web server on loopback has no other known
-    // address.
+    // Do not send a remote caller to a loopback address. Masters' addresses have already been translated for the
+    // caller, but a web server on loopback has no other known address.
     let is_remote = !context.caller.ip.to_canonical().is_loopback()
         && context.caller.ip.to_canonical() != context.caller.local.ip().to_canonical();
     let is_on_loopback = |url: &str| {

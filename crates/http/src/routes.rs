@@ -93,7 +93,7 @@ routes! {
     GET "/assets/{file}" Read documents::serve, "Styles and scripts of the pages";
 }
 
-/// The routes that a token with the role `user` may use. Each either reveals no state, sends a task that is checked as
+/// The routes that a token with the role `user` may use. Each one reveals no state, or sends a task that is checked as
 /// in the line protocol, or checks file ownership itself.
 const USER_ROUTES: [&str; 18] = [
     "/rpc/{service}/{method}",

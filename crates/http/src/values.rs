@@ -15,7 +15,7 @@ use super::response::BYTES;
 /// The maximum number of long bodies being received or stored at a time, each of at most 1 MiB.
 const MAX_UPLOADS: usize = 32;
 
-/// Counts the uploads in progress. Each holds a clone, so the count drops however its connection ends.
+/// Counts the uploads in progress. Each holds a clone, so the count drops no matter how its connection ends.
 #[derive(Clone, Default)]
 pub(super) struct UploadCounter(Arc<()>);
 

@@ -14,7 +14,7 @@ pub fn digest<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> u64 {
     high ^ low
 }
 
-/// The checksum that stands for a path or setting whose value must not be sent.
+/// A checksum that is sent in place of a path or setting, when the value itself must not be sent.
 pub fn checksum(value: impl AsRef<OsStr>) -> u32 {
     crc32fast::hash(value.as_ref().as_encoded_bytes())
 }

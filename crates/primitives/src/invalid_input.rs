@@ -19,7 +19,7 @@ impl From<&str> for InvalidInput {
     }
 }
 
-/// For protocol fields and published signatures, which hold only the message.
+/// Extracts the message, for protocol fields and public functions whose error type is a plain string.
 impl From<InvalidInput> for String {
     fn from(error: InvalidInput) -> String {
         error.0

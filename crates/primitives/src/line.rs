@@ -143,7 +143,8 @@ impl LineFramer {
         if input.is_empty() {
             return None;
         }
-        // The idle timeout elapsed before these bytes arrived, but its timer has not fired yet.
+        // If the idle timeout elapsed before these bytes arrived, end the line now, although its timer has not fired
+        // yet.
         if self.scan.idle_timeout().is_some_and(|timeout| now >= self.last_byte_at + timeout)
             && let Some(line) = self.end_on_idle(now)
         {

@@ -1,8 +1,8 @@
 //! Decides when the proxy closes an idle connection to a backend, so that the backend can serve a new one.
 //!
-//! Some servers serve one connection at a time, or one for each of a few threads. The system accepts further
-//! connections, but they get no answer until another one closes. From outside, such a server looks like a slow one. So
-//! the proxy closes connections only at a rate that costs other servers nothing noticeable.
+//! Some servers serve one connection at a time, or one for each of a few threads. Their operating system accepts
+//! further connections, but they get no answer until another one closes. From outside, such a server looks like a slow
+//! one. So the proxy closes connections only at a rate that is too low to slow down ordinary servers noticeably.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,8 @@
 //! The health of one backend, as a state machine without I/O.
 //!
 //! Active checks decide between up and down. Failed requests eject a backend that is up, for a time that doubles while
-//! it keeps failing. A backend that comes back starts slowly. An ejection moves no session, unless there are no checks.
+//! it keeps failing. A backend that comes back gets a gradually growing share of requests (*slow start*). Sessions stay
+//! on an ejected backend, unless active checks are disabled.
 //!
 //! An *ejected* backend gets requests only if no other is up. A *session* is a client that is pinned to one backend.
 
@@ -120,8 +121,8 @@ impl BackendHealth {
         }
     }
 
-    /// The status for a client whose session is on this backend. Requests may fail because of a single page, so only
-    /// the checks decide, if there are any.
+    /// The status for a client whose session is on this backend. Requests may fail because of a single page, so failed
+    /// requests are ignored as long as active checks are enabled.
     pub(super) fn status_for_session(&self, now: Instant) -> HealthStatus {
         let is_only_ejected = self.was_ejected && self.is_up == Some(true) && self.checks.path.is_some();
         if is_only_ejected { HealthStatus::Up(1.0) } else { self.health_status(now) }

@@ -1,4 +1,4 @@
-//! The routes that a proxy answers itself.
+//! The interface for endpoints that the proxy answers itself, such as its status page, instead of forwarding them.
 
 use std::net::IpAddr;
 

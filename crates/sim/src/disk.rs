@@ -338,7 +338,7 @@ impl SimDisk {
                 let unseen = was == Some(JobStatus::Nok) && self.failing_until > Time::ZERO;
                 let buried = [was, is].contains(&Some(JobStatus::Buried));
                 let kicked = was == Some(JobStatus::Nok) && is.is_none();
-                // During a partition, two masters may both have finished a replicated job.
+                // During a partition, two masters may both have finished a replicated job, so its outcome may change.
                 let is_copied = kept.spec.key.as_ref().is_some_and(|key| key.contains("COPIES"));
                 if was.is_some() && kept.state != state && !buried && !kicked && !unseen && !is_copied {
                     return Err(format!("{number:?} ended twice: as {:?}, then as {state:?}", kept.state));

@@ -163,7 +163,7 @@ impl World {
         let Some(backup) = machine.backup.take() else { return };
         machine.backup = machine.incarnation.is_multiple_of(2).then(|| backup.clone());
         machine.disk.restore(backup);
-        // The real store skips boot numbers when it detects a restored data directory.
+        // Imitate the real store, which skips ahead in its boot numbers when it detects a restored data directory.
         machine.incarnation += 100;
         machine.restore_history.restored = machine.incarnation as u32 + 1;
         machine.restore_history.is_catching_up = true;

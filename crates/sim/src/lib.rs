@@ -23,10 +23,10 @@
 //! | an `oracle::Oracle`, which checks the invariants | `registry::RegistryOracle`, `jobs::JobsOracle` |
 //!
 //! Gossip, shared values and drains have no kind of their own. They run alongside the other scenarios, and their
-//! invariants are in `membership`, `values` and `drains`. The same goes for lent `slots`, to which some loan worlds are
-//! also dedicated. Half of those worlds add `needs`. The module `gossip` runs the gossip state machine without a node,
-//! to measure large clusters. `scale` measures lending with whole nodes, and `faulty_lenders` compares a batch that
-//! borrows from broken lenders with the same batch run alone.
+//! invariants are in `membership`, `values` and `drains`. The same goes for slot lending (`slots`), although some loan
+//! worlds are dedicated to it. Half of those add jobs with resource requirements (`needs`). The module `gossip` runs
+//! the gossip state machine without a node, to measure large clusters. `scale` measures lending with whole nodes, and
+//! `faulty_lenders` compares a batch that borrows from broken lenders with the same batch run alone.
 //!
 //! `outages` checks a lab's guarantees for long-running jobs.
 //!

@@ -1,9 +1,9 @@
 //! Tests how a lab handles outages, with one job in each [`LabTopology`]. The guarantees are:
 //!
 //! - A job that has run for an hour is not restarted, whichever machine is unreachable for ten minutes.
-//! - A recently started job is rerun as quickly as without a lab. If the original attempt comes back, it continues and
-//!   its replacement is stopped.
-//! - No job waits for a worker that has come back without it, and outages bury no job.
+//! - A recently started job is rerun as quickly as in a cluster that is not a lab. If the original attempt comes back,
+//!   it continues and its replacement is stopped.
+//! - No job waits for a worker that has come back but no longer has the job, and outages bury no job.
 
 use std::time::Duration;
 

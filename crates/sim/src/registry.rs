@@ -136,7 +136,7 @@ impl Oracle for RegistryOracle {
         if it.stopped {
             return Ok(());
         }
-        // The full registry, which includes gossip members, only changes together with an event.
+        // The full registry, which includes gossip members, only changes together with an event, so check it only then.
         if observations.iter().any(|observation| matches!(observation, NodeObservation::Event(_))) {
             check_unique(&it.node.view().registry(local)).map_err(in_node)?;
         }

@@ -190,14 +190,15 @@ impl ReplicationOracle {
         let id = &job.job_id;
         if task == JobTask::Submit && !self.jobs.contains_key(id) {
             let disks = stored_job_ids(world).iter().filter(|disk| disk.contains(id.as_str())).count();
-            // The other disk may have been destroyed after it acknowledged the job.
+            // Accept a single copy if any disk was lost: the second disk may have been destroyed after it acknowledged
+            // the job.
             if disks + usize::from(world.machines.iter().any(|machine| machine.disk.was_lost)) < 2 {
                 return Err(format!("{id} is accepted, but it is on {disks} disks"));
             }
             self.jobs.insert(id.clone(), None);
         }
         // An attempt that is running when its master is partitioned off finishes on that master, and the majority runs
-        // it again.
+        // it again. So outcomes from a master that is cut off do not count.
         let counts = job.status.is_ended() && world.machines[host].cut_off.is_none();
         let Some(first) = self.jobs.get_mut(id).filter(|_| counts) else { return Ok(()) };
         let end = (job.status, job.result.clone());

@@ -268,7 +268,7 @@ impl World {
                 machine.expected_masters = occupants;
                 Ok(())
             }
-            // Other simulations need not persist this, because an address is never reused by another cluster.
+            // Other simulations need not persist this, because in them an address is never reused by another cluster.
             CoreOutput::StoreExpectedMasters(_) => Ok(()),
             other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }

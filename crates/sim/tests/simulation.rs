@@ -23,7 +23,7 @@ fn simulate(kind: Kind) -> Option<Tally> {
     let run = |first, seeds, within| {
         sim::run_many(&[kind], first, seeds, within).unwrap_or_else(|failure| panic!("{failure}"))
     };
-    // The first seeds run however slow the machine is, so that the counters do not depend on a single world.
+    // The first seeds always run, even on a slow machine, so that the counters do not depend on a single world.
     let started = Instant::now();
     let mut stats = run(0, 16, None);
     stats += run(16, u64::MAX, Some((within / 2).saturating_sub(started.elapsed())));

@@ -33,7 +33,7 @@ use crate::{
 /// Fails if this machine is a clone of a master or, in the foreground, if another supervisor is running.
 pub fn run(home: &LabHome, cli: CliHooks, is_in_foreground: bool) -> LabResult<()> {
     let _instance_lock = match home.lock_instance(SUPERVISOR) {
-        // Exit successfully, because systemd would keep retrying after a failure.
+        // Another supervisor is running. Exit successfully, because systemd would keep retrying after a failure.
         Err(_) if !is_in_foreground && home.is_running(SUPERVISOR) => return Ok(()),
         claim => claim?,
     };
@@ -174,7 +174,8 @@ impl SupervisorDriver<'_> {
             })
         };
         Ok(SupervisorInput::Observed(MachineStatus {
-            // This call may block on the network, so make it before checking the locks.
+            // This call may block on the network, so make it before checking the locks, whose state would otherwise be
+            // stale.
             upgrade_blocker: waiting::upgrade_blocker(home, machine),
             master: status(MemberRole::Master)?,
             worker: status(MemberRole::Worker)?,

@@ -1,5 +1,5 @@
-//! The supervisor's periodic tasks: renewing credentials, greeting circle members, and running the Slurm agent and
-//! relay.
+//! The supervisor's periodic tasks: renewing credentials, contacting the other labs of its circles, and running the
+//! Slurm agent and relay.
 //!
 //! Each task has its own thread, because it may block on the network. The threads run until the process exits.
 

@@ -1,7 +1,8 @@
-//! The cases in which the master under test borrows a worker, for protocol generations before 2026/2.
+//! Conformance tests in which the master under test borrows a worker, for protocol generations before 2026/2.
 //!
-//! These cases follow the loan of one worker, the *guest*. The checker offers it while the master is still saturated.
-//! It stays connected while other cases empty the queue, so that S3-CT06 can check that the master releases it.
+//! These cases follow the loan of one worker, the *guest*. The checker offers the guest while the master is still
+//! saturated. The guest stays connected while other cases empty the queue, so that S3-CT06 can check that the master
+//! releases it.
 
 use std::thread::sleep;
 
@@ -13,7 +14,7 @@ use super::peer::{neighbour_ports, offer};
 use super::worker_pool::{GUEST, UNREGISTERED_GUEST};
 use super::*;
 
-/// The cases that consume the master's tasks before the borrowed worker is released.
+/// The cases that take tasks from the master's queue, and so lower its load. The guest is offered before them.
 const TASK_CONSUMING_CASES: &str = "S2-CT01 S2-CT02 S2-CT04 S2-CT05 R-DUPLICATE S3-CT04 S3-CT05 R-LOST-TASK S3-CT06";
 
 #[derive(Default)]
@@ -64,7 +65,8 @@ pub(super) fn offer_guest_before(run: &CheckRun, case: &CheckCase) {
         _ => case.id.starts_with("S3"),
     };
     if has_loans && is_wanted && schedule::is_listed(TASK_CONSUMING_CASES, case) {
-        // If the offer fails, the guest arrives unrequested and the cases are more lenient.
+        // If the offer fails, the guest registers although the master did not request it, and the cases then expect
+        // less of the master.
         let _ = offer_guest(run);
     }
 }
@@ -122,7 +124,7 @@ pub(super) fn registered(run: &CheckRun) -> CaseOutcome<FakeWorker<'_>> {
         return Ok(guest);
     }
     if !run.has_served_worker.get() {
-        // The registration can be blamed only if the master has served workers before.
+        // Find out whether the master serves workers at all. Only then can a failure be blamed on the registration.
         FakeWorker::is_served(run);
     }
     let offered = guest_offer(run)?.waiting.take();
@@ -190,7 +192,8 @@ pub(super) fn releases(run: &CheckRun) -> CaseOutcome {
     guest.kill();
     let to = address(&command, "original_master return_to_master server_return").or_else(|| destination(&command));
     let to = to.or_else(|| address(&command, "home_master"));
-    // The 2025/2 specification says less about returning a worker.
+    // The 2025/2 specification leaves the details of returning a worker open, so there a flaw only counts as a
+    // difference.
     let flaw = |key| if is_asked && run.is_lenient() { differs(key) } else { blame(key) };
     require(to.is_some_and(|to| peer::is_home(run, to.port)), flaw("wrong-way-home").with(neighbour.address(run)))?;
     let limit = if is_asked { wait } else { run.options.timeout / 2 };

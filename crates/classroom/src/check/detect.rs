@@ -1,5 +1,5 @@
-//! Detects a program's protocol generation and message style. Non-standard probes are only sent if the official one
-//! gets no prompt answer.
+//! Detects which protocol generation and message style the checked program uses, by sending it probe messages. Other
+//! dialects are only tried if the form in the course's specification gets no prompt answer.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -75,7 +75,7 @@ pub(super) fn loans(run: &CheckRun) -> CaseOutcome<usize> {
     let smallest = run.fixture(|| {
         let from = peer::neighbour_ports(run)?.address(run);
         let own = run.style.get();
-        // With most masters, a request for zero workers has no side effects.
+        // With most masters, a request for zero workers has no side effects, so try that first.
         let mut tries = vec![(own, 0, KeySet::Official), (own, 1, KeySet::Official), (own, 1, KeySet::Extended)];
         if own.is_older() {
             // A 2025/2 request does not state a number of workers.
@@ -90,7 +90,8 @@ pub(super) fn loans(run: &CheckRun) -> CaseOutcome<usize> {
             style.help_request(*keys, run.uuid(), from, *count, 150)
         };
         let mut lines: Vec<_> = tries.iter().map(help).collect();
-        // The specification's example has no address, and a strict master may ignore a request that has one.
+        // The specification's example request has no `master_address`, and a strict master may ignore a request that
+        // has one.
         let bare = if own.is_older() { 0..0 } else { 2..4 };
         for at in bare.clone() {
             let plain = tries[at - bare.start];

@@ -1,4 +1,5 @@
-//! Reads and writes the messages of the generations before 2026/2 in all their known dialects.
+//! Lets the conformance checker read and write the messages of the protocol generations before 2026/2 in all their
+//! known dialects.
 //!
 //! A message or key is *official* if it is written as in the course's specification. An *envelope* is a message with
 //! `type`, `request_id` and `payload`.
@@ -176,12 +177,12 @@ impl MessageStyle {
         matches!(self, MessageStyle::Lower | MessageStyle::OlderLower)
     }
 
-    /// This style with the loan messages of 2025/2.
+    /// The variant of this style that uses the loan messages of 2025/2.
     pub(super) fn older(self) -> MessageStyle {
         if self.is_lower() { MessageStyle::OlderLower } else { MessageStyle::Older }
     }
 
-    /// This style with the loan messages of 2026/1.
+    /// The variant of this style that uses the loan messages of 2026/1.
     pub(super) fn newer(self) -> MessageStyle {
         if self.is_lower() { MessageStyle::Lower } else { MessageStyle::Official }
     }

@@ -1,4 +1,5 @@
-//! The masters that the checker plays for a checked worker: its home master and, during a loan, its borrower.
+//! The fake masters with which the conformance checker tests a student's worker: the worker's home master and, during a
+//! loan, its borrower.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -231,8 +232,8 @@ impl FakeMasters {
         if let Some(request) = request {
             return Ok(request);
         }
-        // Only abort the check if the worker is missing at its home master. If it has left the borrower, the next case
-        // may still find it.
+        // Only abort the check if the worker is missing at its home master. If it is only missing at the borrower, the
+        // next case may still find it at home.
         let absent = || {
             if master == HOME { run.block_later_cases(not_reached("no-request")) } else { not_reached("no-request") }
         };

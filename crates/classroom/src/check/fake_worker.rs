@@ -127,7 +127,8 @@ impl<'a> FakeWorker<'a> {
         number: u8,
         (id, port): (String, JsonListener),
     ) -> CaseOutcome<FakeWorker<'a>> {
-        // Whether the master tolerates idle connections can only be tested while no worker is connected.
+        // Whether the master tolerates idle connections can only be tested while no worker is connected, so test it
+        // before connecting.
         worker_pool::may_park(run);
         let link = run.connect_to(run.options.worker_address())?;
         Ok(FakeWorker::from_state(run, FakeWorkerState { number, id, port: Some(port), ..FakeWorkerState::new(link) }))
@@ -276,7 +277,8 @@ impl<'a> FakeWorker<'a> {
             (true, Err(finding)) if finding.key == "closed" => {
                 self.reconnect()?;
                 let answer = self.ask(message, kinds)?;
-                // Don't report this for a connection from an earlier case, because a master may close idle connections.
+                // Don't report the closed connection if it came from an earlier case, because a master may close idle
+                // connections.
                 if !was_resumed {
                     self.run.note(differs("one-per-connection"));
                 }

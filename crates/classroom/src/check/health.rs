@@ -1,4 +1,5 @@
-//! Distinguishes a program that has hung or exited from one that only lacks a feature that a case needs.
+//! Tells the conformance checker why a test case got no answer: the program has hung or exited, or it only lacks a
+//! feature that the case needs.
 //!
 //! A program only counts as stopped if it fails at something that worked earlier in the same check.
 
@@ -8,7 +9,7 @@ use super::fake_worker::FakeWorker;
 use super::*;
 
 /// The cases after which even a correct worker may not come back, because they send it away or send it messages that
-/// its specification does not have.
+/// its protocol generation does not define.
 const LOSE_WORKERS: &str = "S21 S3 S2-CT02 S2-CT05 R-BUSY R-SILENCE R-RECONNECT";
 
 /// Whether the master answers a heartbeat on a new connection. The exchange is not recorded in any case.

@@ -1,5 +1,5 @@
-//! The cases for a master, for protocol generations before 2026/2. Cases that need a full task queue come first, and
-//! cases that need an empty one last.
+//! Conformance tests for a student's master, for protocol generations before 2026/2. Test cases that need a full task
+//! queue come first, and cases that need an empty one last.
 
 use std::thread::sleep;
 
@@ -228,8 +228,9 @@ fn duplicate(run: &CheckRun) -> CaseOutcome {
     worker.work(|_| true).map(drop)
 }
 
-/// Checks that the tasks of dead workers are requeued. Many masters draw USER from a few names, and some generate new
-/// tasks all the time. So two workers hold their tasks until the queue is empty, and only then die.
+/// Checks that the tasks of dead workers are requeued. A requeued task is hard to recognise: many masters draw USER
+/// from a few names, and some generate new tasks all the time. So two workers hold their tasks until the queue is
+/// empty, and only then die.
 fn lost_task(run: &CheckRun) -> CaseOutcome {
     require_concurrency(run)?;
     borrowing::ensure_registered(run);
@@ -290,7 +291,8 @@ fn lost_task(run: &CheckRun) -> CaseOutcome {
 fn empty_queue(run: &CheckRun) -> CaseOutcome {
     let answer = FakeWorker::worker(run, 1)?.drain()?;
     if answer.is_null() {
-        // A master that has not implemented sprint 2 is silent too.
+        // A master that has not implemented sprint 2 is silent too, so blame the empty queue only if the master should
+        // serve workers.
         require(run.has_served_worker.get() || !run.is_lenient(), not_reached("no-workers"))?;
         return run.mistake_of_2026("silent-when-idle");
     }
@@ -322,7 +324,7 @@ fn discovery(run: &CheckRun) -> CaseOutcome {
         worker = FakeWorker::client(run, link);
     }
     let answer = worker.ask(choice, &["elected"])?;
-    // Some masters read only ELECTION_ACK on that connection.
+    // Some masters read nothing after ELECTION_ACK on that connection, so later cases need a new one.
     worker.open_new_link()?;
     require(text(&answer, "status") == "accepted", failed("wrong-answer").with(answer))
 }

@@ -2,7 +2,8 @@
 //! results.
 //!
 //! In the checker, a *task* is usually a unit of work that a master gives to a worker, and a *neighbour* is any other
-//! master. A *sprint* is a stage of the course's assignment; case ids such as `S3-CT06` begin with theirs.
+//! master. A *sprint* is a stage of the course's assignment; a case id such as `S3-CT06` begins with its sprint (here
+//! 3).
 //!
 //! A case is a function that talks to the program through a [`CheckRun`] and returns the [`CaseFinding`] that ended it.
 //! Each case also works on its own. Using a known dialect never fails a case. A case whose precondition the checker
@@ -51,7 +52,7 @@ const SINCE_SEED: &[CheckedGeneration] =
 const SINCE_2025_2: &[CheckedGeneration] = &[CheckedGeneration::G2025_2, CheckedGeneration::G2026_1];
 const ONLY_2026_1: &[CheckedGeneration] = &[CheckedGeneration::G2026_1];
 
-/// The delay between two writes or retries. A correct program passes however short this is.
+/// The delay between two writes or retries. A correct program passes no matter how short this delay is.
 const SHORT_DELAY: Duration = Duration::from_millis(250);
 /// The response timeout in the course's specification.
 const SPEC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -352,7 +353,8 @@ impl CheckRun {
             Some(cause) => Err(cause.into_not_reached()),
             None => {
                 let outcome = (case.play)(self);
-                // A case may have mistaken the check's time limit for a failure of the program.
+                // If the check's time limit has passed, discard the findings: the case may have blamed the program for
+                // a wait that the limit cut short.
                 schedule::check_deadline().inspect_err(|_| drop(self.notes.take())).and(outcome)
             }
         };

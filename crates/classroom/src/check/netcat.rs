@@ -66,8 +66,8 @@ fn kill_after(seconds: u128) -> String {
 pub(super) fn line(steps: &[TranscriptStep]) -> Option<String> {
     let listens = |step: &&TranscriptStep| matches!(step.channel.way, ChannelKind::Accepted | ChannelKind::UdpAnswered);
     let matters = |step: &&TranscriptStep| !step.text.is_empty() && !step.text.contains("HEARTBEAT");
-    // A master contacts its neighbour during every case. That only belongs to the case if it is more than a request for
-    // help.
+    // A master may ask its neighbour for help during any case. If the case itself connects to the master, such requests
+    // and their refusals are background traffic, and are left out.
     let connects = steps.iter().any(|step| step.event == TranscriptEvent::Sent && !listens(&step));
     let is_routine = |step: &&TranscriptStep| {
         connects && ["help", "rejected"].contains(&kind(&step.text.parse().unwrap_or_default()))

@@ -1,4 +1,4 @@
-//! The optional cases: LOAD, REDIRECT and ELECT, which protocol.md defines and the course does not require.
+//! The optional conformance tests: LOAD, REDIRECT and ELECT, which protocol.md defines and the course does not require.
 //!
 //! These cases run last, because an unknown task may crash a fragile program, and none of them ever fails. A program
 //! that ignores or rejects a task gets the verdict "not applicable", and an answer that a node could not use gets

@@ -1,5 +1,5 @@
-//! The cases in which the master under test lends workers, for protocol generations before 2026/2. The checker acts as
-//! its neighbour and as the workers being lent.
+//! Conformance tests in which the master under test lends workers, for protocol generations before 2026/2. The checker
+//! acts as its neighbour and as the workers being lent.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -342,8 +342,8 @@ fn loan(run: &CheckRun, count: usize, notifies: bool) -> CaseOutcome<Vec<String>
     let mut away = Vec::new();
     let mut first_move = None;
     let mut asked_at = Instant::now();
-    // A redirect may have been written to a connection that an earlier case closed. Each dead connection is lent only
-    // once.
+    // The master may have lent a worker whose connection an earlier case closed, so that nobody got the redirect. It
+    // lends each such worker only once, so repeat the request up to once per closed connection.
     let mut dead_links = run.pool.dead_links.get();
     run.await_master_action(run.options.timeout + SHORT_DELAY * 8, || {
         sleep(SHORT_DELAY);

@@ -1,9 +1,9 @@
-//! Decides when each case runs, and how long it waits.
+//! Decides when each test case of the conformance checker runs, and how long it waits.
 //!
 //! While a case is only waiting for the program, it yields to other cases that cannot disturb it. They take turns on
 //! one thread, so they never compete for a task, a worker or a connection. Cases of 2026/2 that need the same step of a
-//! loan also share that loan. Sharing never causes a failure: a case that does not get through is rerun alone later. At
-//! the check's time limit every wait ends, and the remaining cases are reported as not reached.
+//! loan also share that loan. Sharing never causes a failure: a case that fails or cannot finish while sharing is rerun
+//! alone later. At the check's time limit every wait ends, and the remaining cases are reported as not reached.
 
 use std::collections::VecDeque;
 use std::thread::sleep;
@@ -12,7 +12,7 @@ use mutirao_sorted::SliceOrder;
 
 use super::*;
 
-/// The minimum of the default time limit of a check.
+/// The default time limit of a check. It is raised if the check's timeouts are long.
 const TIME_LIMIT: Duration = Duration::from_secs(180);
 
 /// For each case with long waits, the cases or groups that may run while it is waiting.
@@ -123,7 +123,8 @@ impl CheckRun {
         let result = self.run_and_confirm(case);
         in_progress.borrow_mut().pop();
         if self.must_run_alone(&result) {
-            // A missing report does not mean that the related loan cases have to run alone too.
+            // The rest of the case's family must run alone too, unless the case only failed for lack of a performance
+            // report.
             let is_about_loans = result.ended_by.is_some_and(|finding| finding.key != "ct-no-report");
             let family = FAMILIES.into_iter().find(|family| is_about_loans && is_listed(family, case));
             queue.borrow_mut().push_back(case);

@@ -1,5 +1,5 @@
-//! The cases for a worker, for protocol generations before 2026/2. Each case leaves the worker connected to its home
-//! master.
+//! Conformance tests for a student's worker, for protocol generations before 2026/2. The checker acts as the worker's
+//! masters. Each test case leaves the worker connected to its home master.
 
 use std::thread::sleep;
 
@@ -270,7 +270,8 @@ fn lend(run: &CheckRun) -> CaseOutcome<bool> {
     answer_registration(run).map(|()| at_own_port)
 }
 
-/// [`lend`] as a precondition. Problems with the registration are left to their own case.
+/// Calls [`lend`] to prepare a case that needs a lent worker. Problems with the registration are left to their own
+/// case.
 fn lent(run: &CheckRun) -> CaseOutcome<bool> {
     let lent = lend(run).map_err(CaseFinding::into_not_reached)?;
     run.notes.borrow_mut().clear();
@@ -299,7 +300,8 @@ fn answer_registration(run: &CheckRun) -> CaseOutcome {
         run.note(failed("wrong-way-home").with(fakes.address(run, HOME)));
     }
     if fakes.arrives_at(run, BORROWER, SHORT_DELAY)? {
-        // Only an ALIVE shows that the worker does not wait for the answer. A second registration is just a retry.
+        // Only an ALIVE shows that the worker does not wait for the answer to its registration. A second registration
+        // is just a retry.
         if fakes.unread.borrow().as_ref().is_some_and(|(.., next)| kind(next) == "alive") {
             run.note(differs("asks-before-answer"));
         }

@@ -134,7 +134,7 @@ impl<'a> LoadGenerator<'a> {
             }
             while let Some(id) = self.to_write.pop_front() {
                 if let Err(error) = self.write(id) {
-                    // Answers may have arrived before the server closed.
+                    // Read first, because answers may have arrived before the server closed the connection.
                     let class = self.read(id).err().filter(|it| it != CLOSED).unwrap_or_else(|| error_class(&error));
                     self.close(id, &class);
                 }

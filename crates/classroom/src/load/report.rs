@@ -70,7 +70,7 @@ impl LoadTestStats {
 
     /// Counts the requests that were due during `span` and never started. The first of them has waited `longest`.
     pub(super) fn add_unsent(&mut self, longest: Duration, span: Duration, rate: f64) {
-        // The schedule is rounded to nanoseconds.
+        // Subtract a nanosecond, so that the rounding of the schedule does not count one request too many.
         self.unsent = ((span.as_secs_f64() - 1e-9) * rate).ceil() as u64;
         let step = self.unsent / 10_000 + 1;
         for nth in (0..self.unsent).step_by(step as usize) {

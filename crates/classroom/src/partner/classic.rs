@@ -1,5 +1,5 @@
-//! The practice partner for the starter protocol (`seed`), 2025/2 and 2026/1. A command for a worker is sent as the
-//! answer to its next ALIVE.
+//! The practice partner, a master or worker that students develop against, for the starter protocol (`seed`) and
+//! generations 2025/2 and 2026/1. A command for a worker is sent as the answer to its next ALIVE.
 
 use std::io::{self, BufReader};
 use std::net::{TcpListener, TcpStream};

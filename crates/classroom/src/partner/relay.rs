@@ -1,5 +1,5 @@
-//! The practice partner for protocol generation 2026/2. It runs a real node in a child process, and relays all of that
-//! node's connections.
+//! The practice partner, a master or worker that students develop against, for protocol generation 2026/2. It runs a
+//! real node in a child process, and relays all of that node's connections.
 //!
 //! The node reaches every other master through a loopback port of this process. Addresses inside messages are
 //! translated in both directions.

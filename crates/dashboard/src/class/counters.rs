@@ -1,4 +1,5 @@
-//! Checks the counters in a 2026/2 report for consistency, and formats them as a row of `reports.csv`.
+//! Checks the counters in a student master's performance report (protocol generation 2026/2) for consistency, and
+//! formats them as a row of `reports.csv`.
 
 use mutirao_wire::course::VERSION;
 use serde_json::Value;

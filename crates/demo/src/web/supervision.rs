@@ -75,7 +75,7 @@ impl WebCluster<'_> {
         self.output.announce(format!("ready at {page}/ (Ctrl-C stops; kill -HUP {id} restarts the servers in turn)"));
         loop {
             self.wait_until(Duration::MAX, |_| hangup.swap(false, Relaxed))?;
-            // Closing the terminal also sends SIGHUP.
+            // SIGHUP asks for a rolling restart, unless it was sent because the terminal was closed.
             if had_terminal && !has_terminal() {
                 return Ok(());
             }

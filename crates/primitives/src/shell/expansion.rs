@@ -1,4 +1,4 @@
-//! Guesses the paths that a script builds from variables. Nothing is run, and the result may be wrong.
+//! Guesses the paths that a shell script builds from variables. Nothing is run, and the result may be wrong.
 
 use super::is_name_char;
 

@@ -240,8 +240,8 @@ impl ClientConn {
         let exchange = &mut transfer.exchange;
         match failure {
             None => {}
-            // Reset if the response could look complete. Some clients would mistake a probe's leading zero for the
-            // final chunk.
+            // Reset the connection if the truncated response could look complete. That includes a probe inside a
+            // chunked body: some clients would mistake its zero for the final chunk.
             Some(_) if exchange.may_miss_truncation() || (self.probes > 0 && !self.probed_status_line) => {
                 return self.set_phase(ClientPhase::Aborted, cx);
             }

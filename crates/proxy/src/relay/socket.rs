@@ -23,7 +23,7 @@ pub(super) struct Socket {
     needs_more: bool,
     readable: bool,
     pub(super) writable: bool,
-    /// Whether the end of the input was announced. No further event will report it.
+    /// Whether a poll event has reported that the peer closed its sending side. No further event will report it.
     pub(super) read_closed: bool,
     /// Whether the connection was reset or refused.
     pub(super) failed: bool,

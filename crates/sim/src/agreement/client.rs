@@ -47,8 +47,8 @@ pub(crate) struct GroupClient {
     host: HostId,
     request_count: u64,
     held_leases: SortedMap<String, LeaseHolding>,
-    /// The number in the holder's name. It changes after each release, because the old release may still be in
-    /// transit.
+    /// The number in the holder's name. It changes after each release, because a delayed release request could
+    /// otherwise end the client's next lease.
     holder_generation: u64,
     /// Members at which this client must still set and read a setting, once the faults are over.
     members_to_verify: Option<VecDeque<HostId>>,

@@ -1,4 +1,5 @@
-//! Consensus groups of classroom exercises, which a master archives when it gets a new partner.
+//! Tests the archiving of consensus groups. In classroom exercises, a master that gets a new partner *archives* its old
+//! group: it sets that group's state aside, so that it can form a new one.
 //!
 //! These invariants hold in every world:
 //!

@@ -126,9 +126,9 @@ pub(super) fn plan(seed: u64) -> Plan {
     let removes_members = !loses_state && rng.chance(50);
     // Before a group exists, a master only sees all the others if it connects to all of them.
     let knows_group_size = peering < 2 && rng.chance(40);
-    // In a chain, the last master has no peers and founds a group immediately, possibly unseen by the others. A removed
-    // master founds a new group. And with a short timeout, the others may stop waiting too early for a master that
-    // starts late.
+    // Three things can lead to a second group. In a chain, the last master has no peers and founds a group immediately,
+    // possibly unseen by the others. A removed master founds a new group. And with a short timeout, the others may stop
+    // waiting too early for a master that starts late.
     let single_founding = match (peering == 3 && count > 2) || removes_members || timeout < ms(1500) {
         _ if knows_group_size => SingleFounding::Always,
         true => SingleFounding::Never,

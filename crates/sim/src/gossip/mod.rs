@@ -5,7 +5,8 @@
 //!
 //! The measurements run the gossip state machine without a node, in `cluster`, where all nodes start with one shared
 //! member table. Whole nodes would each have to fetch and keep their own copy, which is 100 million entries at 10,000
-//! nodes, and their heartbeats would be counted as gossip traffic. [`values`] is an ordinary world.
+//! nodes, and their heartbeats would be counted as gossip traffic. Only [`values`] runs whole nodes, in an ordinary
+//! simulated world.
 
 mod cluster;
 mod plot;

@@ -15,7 +15,7 @@ fn changes_are_known_soon_and_idle_traffic_does_not_grow_with_the_cluster() {
     for size in &sizes {
         assert!(size.join < SECOND && size.leave < SECOND / 5, "{size:?}");
         assert!(size.kill < 3 * SECOND && size.unplug < 6 * SECOND, "{size:?}");
-        // A stable cluster probes a third as often.
+        // The lower bound allows for a stable cluster, which probes at a third of the normal rate.
         assert!((1.3..=4.1).contains(&size.idle.packets), "{size:?}");
     }
     assert_eq!(plot(&sizes).matches(">500</text>").count(), 3);
@@ -94,7 +94,7 @@ fn the_nodes_agree_after_any_churn() {
                     cluster.nodes[at].state = GossipNodeState::Killed;
                 }
                 (GossipNodeState::Running, 3 | 4) => {
-                    // More than about 50 names do not fit into a packet.
+                    // Use up to 100 names, so that some profiles do not fit into a packet, which holds about 50.
                     let names =
                         (0..cluster.rng.below(100)).filter_map(|nth| ServiceName::new(format!("service-{nth}")));
                     cluster.drive(at, |gossip, now| gossip.update_profile(|it| it.services = names.collect(), now));

@@ -90,8 +90,8 @@ impl Oracle for LoansOracle {
     /// Lists the loans, worker assignments and ledgers that have not settled yet after the faults.
     fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
         let (Some(lend), Some(_)) = (&world.plan.loans, world.faults_stopped_at) else { return Ok(Vec::new()) };
-        // A worker that was restarted elsewhere stays recorded as lent to a third-party master until it can no longer
-        // be there.
+        // Allow more time with third-party masters. If a worker lent to one is restarted elsewhere, its lender keeps
+        // recording the loan until the worker can no longer be at the borrower.
         let third_party = world.plan.programs.iter().any(|program| matches!(program, SimProgram::ThirdPartyMaster(_)));
         let extra = if third_party { CONVERGENCE_TIME * 6 } else { Duration::ZERO };
         let max_age = lend.config.lease * 2 + world.plan.timeout * 10 + CONVERGENCE_TIME + extra;

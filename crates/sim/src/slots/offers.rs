@@ -121,7 +121,8 @@ impl Oracle for OfferOracle {
         let mut has_taken = false;
         for observation in observations {
             has_taken |= lender.observe(observation, now);
-            // A master that holds a replica may run a job whose id belongs to another master.
+            // Replication worlds are exempt, because a master that holds a replica may run a job whose id belongs to
+            // another master.
             if let NodeObservation::Sent { to, body: Body::Job(order), .. } = observation
                 && world.plan.kind != crate::Kind::Copies
                 && master_of(order.attempt.job_id.as_str()) != Some(host)

@@ -3,8 +3,9 @@
 //! The driver executes [`SupervisorPlanner::next_action`] until it returns `None`, reporting each action's result
 //! before asking for the next. It then sleeps until [`SupervisorPlanner::deadline`] or a signal.
 //!
-//! The planner works in rounds. Each round starts with [`SupervisorAction::Poll`], and only reads the lab's files if
-//! something may have changed. After an error, no more nodes are started until the next round.
+//! A node's *revision* is a hash of the configuration that it should run with. The planner works in rounds. Each round
+//! starts with [`SupervisorAction::Poll`], and only reads the lab's files if something may have changed. After an
+//! error, no more nodes are started until the next round.
 
 #[cfg(test)]
 mod tests;
@@ -310,7 +311,8 @@ impl SupervisorPlanner {
                 && status.is_running
             {
                 self.actions.push_back(SupervisorAction::Postpone { node, revision: status.revision.clone(), reason });
-                // Poll less often, because each check for a blocker opens a connection to the master.
+                // Poll less often, because each check whether the upgrade is still blocked opens a connection to the
+                // master.
                 delay += POLL_INTERVAL * 2;
             } else if status.is_wanted {
                 self.keep_running(node, status, observed, now);

@@ -1,4 +1,5 @@
-//! A listening port that relays bytes between clients and one master. It does not decrypt their TLS.
+//! A listening port on a Slurm login node that relays bytes to one master, for clients that cannot reach it directly.
+//! It does not decrypt their TLS.
 //!
 //! One thread serves all connections, because login nodes limit threads per user. A client that is not allowed or
 //! exceeds the limit is disconnected immediately. Dropping the [`RelayPort`] closes everything.

@@ -2,8 +2,8 @@
 //! no I/O.
 //!
 //! A restart waits until the worker holds no jobs. While jobs from the time of the change are still running, the worker
-//! keeps accepting others, so that one long job does not leave the machine idle. It accepts none if the restart would
-//! change how they run.
+//! keeps accepting others, so that one long job does not leave the machine idle. It accepts no new jobs if the changed
+//! options affect how jobs run.
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::Attempt;

@@ -55,7 +55,8 @@ impl NodeRoutes {
         }
         let mut profiles = vec![own.clone()];
         if node == MemberRole::Worker {
-            // Masters redirect a worker to each other's announced addresses, which it may not be able to reach.
+            // Masters redirect a worker to each other's announced addresses, which it may not be able to reach, so map
+            // those to the routes that work from here.
             self.aliases.add_announced(&own);
         } else {
             // Without aliases, the master would mistake a neighbour's new address for a different neighbour.

@@ -154,7 +154,7 @@ pub(super) fn now_ms() -> u64 {
 }
 
 /// Builds an envelope. Its ids do not depend on the seed: a program answers a known request id from its cache, so a
-/// second check would test nothing.
+/// second check with the same ids would test nothing.
 pub(super) fn envelope(kind: &str, from: &Value, to: &Value, payload: Value) -> Value {
     json!({"version": VERSION, "type": kind, "message_id": Uuid::new_v4(), "request_id": Uuid::new_v4(),
         "timestamp_ms": now_ms(), "source": copy_keys(from, IDENTITY, json!({})), "destination": copy_keys(to, IDENTITY, json!({})),

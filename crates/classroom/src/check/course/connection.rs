@@ -1,5 +1,5 @@
-//! Connections that carry 2026/2 envelopes. Every message from the checked program is validated, and its heartbeats are
-//! answered.
+//! The checker's connections to a program of protocol generation 2026/2, whose messages are called *envelopes*. Every
+//! message from the checked program is validated, and its heartbeats are answered.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
-//! The 2026/2 loan cases. The checker acts as the neighbours of the master under test, and as the collector of its
-//! reports.
+//! Conformance tests for loans in protocol generation 2026/2. The checker acts as the neighbours of the master under
+//! test, and as the collector of its reports.
 //!
-//! A case *covers* another if it checks both within one loan, to save time.
+//! A case *covers* another if it also does that case's checks, during the same loan, to save time.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -159,7 +159,8 @@ fn idle(workers: &[EnvelopeConn], time: Duration) -> CaseOutcome {
     poll_until(time, || drain(workers).map(|_| sleep(SHORT_DELAY)).map(|()| None::<()>)).map(drop)
 }
 
-/// Lets other cases run for as long as `may_begin` returns true. They do not use this worker.
+/// Lets other cases run for as long as `may_begin` returns true. `worker` is reserved meanwhile, so that they do not
+/// use it.
 fn yield_to_other_cases(run: &CheckRun, worker: &Value, may_begin: impl Fn() -> bool) -> CaseOutcome {
     let known = checked_master(run)?;
     known.reserved_workers.borrow_mut().push(worker["node_id"].clone());
@@ -352,7 +353,8 @@ impl<'a> LendingCase<'a> {
         if let Some(at) = reserved.filter(|_| run.can_yield()) {
             let other = checked_master(run)?.number_of(&self.workers[1 - at].me).unwrap_or_default();
             self.workers[1 - at].link.close();
-            // Once the offer has expired, another lending case might be offered the same worker.
+            // While CT_13 is queued, yield only well before the offer expires. After that, a lending case might be
+            // offered the same worker.
             let may_begin = || Instant::now() + 4 * SHORT_DELAY < self.expires || !run.is_queued("CT_13");
             self.workers[at].keep_alive_during(|| yield_to_other_cases(run, &self.loan["worker"], may_begin))?;
             // The lender needs a cool-down before its next offer, so run a borrowing case in the meantime.
@@ -585,7 +587,7 @@ fn run_borrowed_worker(guest: &EnvelopeConn, welcome: &Value, is_reported: bool,
         require(count("received") > 0 && is_right, failed("ct-counts"))?;
     }
     let command = poll_until(run.wait_limit(), || {
-        // A task request that races with the release may be refused.
+        // The master may refuse a task request that arrives just as it releases the worker.
         let worked = drain(from_ref(guest)).map(|ids| done += ids.len());
         guest
             .wait(SHORT_DELAY, |got| got["type"] == "command_release")?

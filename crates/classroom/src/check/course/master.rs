@@ -1,4 +1,5 @@
-//! The 2026/2 cases for a master. The checker acts as its workers and as a load generator.
+//! Conformance tests for a master of protocol generation 2026/2. The checker acts as its workers and as a load
+//! generator.
 
 use std::cell::{Cell, RefCell};
 use std::thread::sleep;
@@ -44,8 +45,8 @@ impl CheckedMaster {
     }
 }
 
-/// Messages that make a master reveal its identity, even if only in a refusal. Their senders are in no manifest, so
-/// they do not affect the master's view of its neighbours.
+/// Messages that make a master reveal its identity, even if only in a refusal. Their senders are listed in no manifest,
+/// so the probes do not affect the master's view of its neighbours.
 pub(in crate::check) fn identity_probes() -> [Value; 4] {
     let home = checker_master(0);
     let sender = worker_of(&checker_master(0), 8);
@@ -129,8 +130,8 @@ pub(super) fn submit(run: &CheckRun, count: usize, are_wanted: impl Fn() -> bool
         };
         (0..count).take_while(|_| are_wanted()).map(|_| Uuid::new_v4().to_string()).map(one).collect()
     };
-    // Try as a worker, then as a client: teams disagree on a load generator's role, and some fill their queue in
-    // another way.
+    // Try submitting as a worker, then as a client: teams disagree on a load generator's role, and some fill their
+    // queue in another way.
     let client = node(GROUP, format!("{GROUP}_client_01"), "client");
     as_node(&worker_of(&checked_master(run)?.master, 8))
         .or_else(|cause| as_node(&client).map_err(|_| cause.into_not_reached()))

@@ -1,4 +1,5 @@
-//! The table of cases for protocol generation 2026/2, and the cases that are the same for masters and workers.
+//! The table of conformance tests (*cases*) for protocol generation 2026/2, and the cases that are the same for masters
+//! and workers.
 
 pub mod catalogue;
 mod connection;

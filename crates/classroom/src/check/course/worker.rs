@@ -1,5 +1,5 @@
-//! The 2026/2 cases for a worker. The checker acts as its master, using the identity that the worker expects, and opens
-//! a new listener for each case.
+//! Conformance tests for a worker of protocol generation 2026/2. The checker acts as its master, using the identity
+//! that the worker expects, and opens a new listener for each case.
 
 use mutirao_wire::Address;
 use serde_json::{Value, json};
@@ -110,7 +110,7 @@ pub(super) fn loan(conn: &EnvelopeConn, home: &JsonListener, releases: bool) -> 
     let borrower = with_address(&borrower, &Address::of((run.ip.get(), away.address.port()).into()));
     let loan = new_loan(&conn.peer, &conn.me, &borrower, number(&conn.assignment["assignment_epoch"]) + 1);
     work(conn, (1, 1000))?;
-    // A lender sends the redirect again for each repeated confirm_loan.
+    // A lender sends the redirect again for each repeated confirm_loan, so the worker must tolerate a duplicate.
     (0..2).for_each(|_| conn.link.send(&conn.message("command_redirect", json!({"loan": loan}))));
     let left = |conn: &EnvelopeConn| drop(conn.wait(run.options.timeout, |_| false));
     left(conn);
