@@ -72,7 +72,7 @@ fn a_pipeline_runs_on_lent_slots_after_a_restart_and_without_its_client() {
     fixture.node("each --batch process --after split --detach 'bin/turn < {} > out; rm part-*; echo {}' ::: part-aa part-ab part-ac");
     let merge = fixture.submit("--after process shell.run -- sh -c 'cat after/process/*/out after/process.stdout; ls'");
     pair.alpha.crash();
-    wait_why(&pair.alpha, &merge, "0 of the 3 jobs of batch `process` have succeeded");
+    wait_why(&pair.alpha, &merge, "0 of the 3 jobs of batch `process` have successfully ended");
     pair.restart_worker();
     assert_eq!(printed(&pair.alpha, &merge), "2\n1\n4\n3\n6\n5\npart-aa\npart-ab\npart-ac\nafter\n");
 }
@@ -174,7 +174,7 @@ fn a_replicated_pipeline_continues_with_its_files_after_the_loss_of_its_master()
     let last =
         fixture.submit(&format!("--copies 2 --after {writer} --after late shell.run -- cat file after/late.stdout"));
     first.node.process.kill();
-    wait_why(&second, &last, "0 of the 1 jobs of batch `late` have succeeded");
+    wait_why(&second, &last, "0 of the 1 jobs of batch `late` have successfully ended");
     let _worker = worker_in(&fixture.directory, &second, "w2", "1");
     assert_eq!(printed(&second, &last), "kept\nlate\n");
 }
