@@ -49,6 +49,7 @@ step all confined-further "programs that may go home, but must not differ silent
 step all python-oldest "all tests of the Python package with the oldest Python and joblib" other_python --oldest
 step all python-newest "the same with the newest" other_python --newest
 step all conda "R and another Python from conda-forge, at a neighbour that has neither" conda_at_a_neighbour
+step all software "--software with pixi, PyTorch and the Pythons of conda-forge" large_software
 step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
 step all forwarding-mixed "forwarding beside machines with 0.4.0" forwarding b9a1b22d
@@ -333,12 +334,12 @@ python_environments() {
 }
 
 python_package() {
-    needs iproute2 libpython3.11-testsuite python3 python3-venv
+    needs git iproute2 libpython3.11-testsuite python3 python3-venv
     build_optimised
     .ci/python target/sim/mutirao "$@"
 }
 
-python_guest_tests="test_labs.py or neighbour"
+python_guest_tests="test_labs.py or test_software.py or neighbour"
 
 python_without_guests() {
     python_package -k "not ($python_guest_tests)"
@@ -346,6 +347,13 @@ python_without_guests() {
 
 python_with_guests() {
     python_package -n 0 -k "$python_guest_tests"
+}
+
+large_software() {
+    needs_namespaces
+    has micromamba || skip "needs micromamba"
+    micromamba create -y -q -p "$work/pixi" -c conda-forge pixi
+    PATH=$PATH:$work/pixi/bin MUTIRAO_LARGE_SOFTWARE=1 python_package -n 0 -k "test_software.py and (pixi or conda)"
 }
 
 snakemake_plugin() {

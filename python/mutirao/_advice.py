@@ -1,4 +1,4 @@
-"""Tells the caller once who cannot help with its calls, and when they wait for an installation."""
+"""Tells the caller once who cannot help with its calls and why, and when they wait for an installation."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from ._keywords import with_keywords
 # The shortest time between two questions, in seconds.
 _PAUSE = 0.1
 
+_SEND = "Send missing packages with packages= or software=, and missing files with input= or dataset="
+
 # A program that makes an executor for each step hears of each worker once.
 _told: set[str] = set()
 
@@ -20,6 +22,8 @@ class Advisor:
     def __init__(self, bridge: Bridge) -> None:
         self._bridge = bridge
         self._installations: set[str] = set()
+        # The workers on which calls are known to fail.
+        self._failing: set[str] = set()
         self._asked_at = -_PAUSE
         # The call to ask about, and whether it has packages.
         self._key = ""
@@ -46,6 +50,10 @@ class Advisor:
     def _hear(self, answer: Fields) -> None:
         for text in answer.get("NOTES", []):
             _tell_once(with_keywords(text), _told, logging.WARNING)
+        failing = {facts["OF"]: facts["WHY"] for facts in answer.get("FACTS", []) if "WHY" in facts}
+        if new := [why for worker, why in failing.items() if worker not in self._failing]:
+            self._failing.update(failing)
+            _tell_once(f"{with_keywords('; '.join(new))}. {_SEND}", _told, logging.WARNING)
         if self._installs and "INSTALLING" in answer:
             _tell_once(answer["INSTALLING"], self._installations, logging.INFO)
         self._is_asking = False

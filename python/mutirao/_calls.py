@@ -46,6 +46,11 @@ _ASK_LATER = 5
 _IN_LINE = {"BUSY", "STARTING"}
 _MAY_COME = {"NEEDS_UNMET", "LENDER_AWAY"}
 
+_NO_PYTHON = (
+    "Install that version on a worker with uv, pixi or pyenv and run `mutirao up` there, or pass software= with an "
+    "environment whose Python is from uv or conda"
+)
+
 _unfinished: set[Calls] = set()
 _is_exiting = threading.Event()
 
@@ -65,8 +70,9 @@ class Call(Future[Any]):
         self.files: Collection[File] = ()
         self.is_offered = False
         self.output = _results.Output()
-        # Once it was sent home for a file: what happens if it cannot run there.
+        # Once it was sent home for a file: what happens if it cannot run there, and that file.
         self.without_home: Callable[[], None] | None = None
+        self.lacks: Look | None = None
         self.has_own_process = False
         self._calls = calls
 
@@ -236,6 +242,7 @@ class Calls:
         if call.without_home or lacks.is_input or not may_repeat:
             return without_home()
         call.without_home = without_home
+        call.lacks = lacks
         self._repeat(call, _home.bound_for_home(job, lacks.path))
         key = call.key
         self.bridge.send({"TASK": "RESULT", "KEY": key}, check)
@@ -291,6 +298,7 @@ class Calls:
                 return self._repeat(call, _home.bound_for_home(request, None))
         elif call.without_home and job.get("STATUS") == "OK":
             self.home.kinds.add(call.kind)
+            self.home.tell_of_lack(call.lacks)
         # An exception that the function itself has raised has its traceback as the cause.
         if isinstance(error, UntrustedResultError) and not error.__cause__ and self._repeat_at_home(call, error):
             return
@@ -478,7 +486,7 @@ class Calls:
         for call in taken:
             if call.is_sent:
                 self.bridge.withdraw(call.key)
-            call.set_exception(NoWorkerError(f"this program needs workers with {wanted}, but {reason}"))
+            call.set_exception(NoWorkerError(f"this program needs workers with {wanted}, but {reason}. {_NO_PYTHON}"))
         self._go_on()
 
 

@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from . import _conda
+from . import _software
 from ._bridge import Bridge
 from ._console import note
 from ._errors import ClusterError, SetupError
@@ -108,9 +108,9 @@ class Client:
 
 def _solve_first(options: dict[str, Any]) -> None:
     """What a command prints is read only at its end, so this long step is done apart to show its progress."""
-    if options.get("conda"):
+    for tool in filter(options.get, ("conda", "software")):
         try:
-            _conda.solve(os.fspath(options["conda"]), options.pop("solve_again", False))
+            _software.collect(tool, os.fspath(options[tool]), options.pop("solve_again", False))
         except SetupError as error:
             raise ClusterError(str(error)) from None
 

@@ -41,7 +41,7 @@ from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _conda, _dask, _disks, _getenv, _packages, _platforms, _sandbox, _unpack
+from . import _dask, _disks, _getenv, _packages, _platforms, _sandbox, _software, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
@@ -89,7 +89,8 @@ class Executor(concurrent.futures.Executor):
         packages: What the functions need, as pip takes it, such as `"numpy"` or `"./mylib"`.
         requirements: A file that lists more of that.
         conda: The file of a conda environment in which the calls run. It gets this program's version of Python.
-        solve_again: Whether that file is solved anew, although it has not changed.
+        software: A uv or pixi project, a requirements file, a script or an installed environment, as for `--software`.
+        solve_again: Whether the versions of `conda` or `software` are chosen again, although its file has not changed.
         input: Files and directories of which each call finds a copy, in a directory of its own.
         dataset: Those that calls only read. A relative path travels once to each worker; an absolute one stays.
         output_dir: Gets the files that a call writes in its directory, before its future is done.
@@ -109,7 +110,7 @@ class Executor(concurrent.futures.Executor):
 
     Raises:
         ClusterError: The master cannot be reached, or refuses the credentials.
-        SetupError: pip cannot collect the packages, or micromamba cannot solve the environment.
+        SetupError: The packages or the environment cannot be collected.
     """
 
     def __init__(
@@ -125,6 +126,7 @@ class Executor(concurrent.futures.Executor):
         packages: Iterable[str] = (),
         requirements: str | os.PathLike[str] | None = None,
         conda: str | os.PathLike[str] | None = None,
+        software: str | os.PathLike[str] | None = None,
         solve_again: bool = False,
         input: Paths = (),
         dataset: Paths = (),
@@ -156,8 +158,11 @@ class Executor(concurrent.futures.Executor):
             raise ValueError(f"batch is {batch!r}; expected 1 to 64 letters, digits, _ and -")
         if update and batch is None:
             raise ValueError("update=True needs batch=, so that the next run can find the calls")
-        if solve_again and conda is None:
-            raise ValueError("solve_again=True needs conda=")
+        if conda is not None and software is not None:
+            raise ValueError("pass either conda= or software=, not both")
+        environment = software if conda is None else conda
+        if solve_again and environment is None:
+            raise ValueError("solve_again=True needs conda= or software=")
         self._identities: Identities | None = None
         self.batch = batch or new_batch()
         self._job: Fields = {
@@ -184,8 +189,8 @@ class Executor(concurrent.futures.Executor):
         packages = listed(packages)
         needs = listed(needs)
         first_call = None if initializer is None else (initializer, initargs := tuple(initargs))
-        paths = listed(input), listed(dataset), None if output_dir is None else os.path.realpath(output_dir)
-        spellings = set() if conda is None else _conda.spellings_of(conda)
+        paths = _expanded(input), _expanded(dataset), None if output_dir is None else os.path.realpath(output_dir)
+        spellings = set() if environment is None else _software.spellings_of(environment)
         self._children = self._nest(needs, packages, requirements, spellings, first_call)
         if self._children:
             if any(paths):
@@ -196,8 +201,10 @@ class Executor(concurrent.futures.Executor):
             self._calls.set_limit(max_workers)
             weakref.finalize(self, self._calls.close)
             return
-        self._conda = None if conda is None else _conda.Environment(os.fspath(conda), solve_again)
-        self._python = "python" if self._conda else sys.executable
+        self._environment = None
+        if environment is not None:
+            self._environment = _software.Environment(os.fspath(environment), solve_again, conda is not None)
+        self._python = "python" if self._environment else sys.executable
         self._mark_of = functools.cache(_disks.mark_of)
         self._has_directory = False
         self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
@@ -209,20 +216,21 @@ class Executor(concurrent.futures.Executor):
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
             if any(paths):
                 self._use(Files(self._calls.bridge, *paths))
-            if self._conda:
-                self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _conda.IMPLIED_NEEDS]
+            if self._environment:
+                self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _software.IMPLIED_NEEDS]
                 self._variables["MUTIRAO_IN_CONDA"] = "1"
-            given = {*self._variables, *(self._conda.own_variables() if self._conda else ())}
+            given = {*self._variables, *(self._environment.own_variables() if self._environment else ())}
             self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, given)
             self._variables.update(self._private.variables_for_start())
             self._calls.processes = Processes(self._calls.lasting_directory)
             if not self._calls.is_local:
                 self._variables[_getenv.SWITCH] = "1"
             if inherit_env:
-                self._calls.variables.inherit(conda is not None, batch if update else None)
+                self._calls.variables.inherit(environment is not None, batch if update else None)
             self._kit = Kit(wheels)
             setup = {"command": [self._python, "lib/prepare.py"], "name": _unpack.digest_of(wheels)}
-            self._uploads = Uploads(self._calls, self._kit, setup, [self._conda.bundle] if self._conda else [])
+            bundles = [self._environment.bundle] if self._environment else []
+            self._uploads = Uploads(self._calls, self._kit, setup, bundles)
             self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local)
             if initializer is not None:
                 self._kit.initializer = self._arguments.whole((initializer, tuple(initargs)))
@@ -230,10 +238,10 @@ class Executor(concurrent.futures.Executor):
                 self._variables["MUTIRAO_ANSWERS"] = str(self._calls.directory)
             if update:
                 self._variables["MUTIRAO_UPDATE"] = "1"
-                software = _unpack.digest_of(wheels or self._calls.wheels)
-                if self._conda:
-                    software += self._conda.id
-                settings = (first_call, sorted((env or {}).items()), software)
+                versions = _unpack.digest_of(wheels or self._calls.wheels)
+                if self._environment:
+                    versions += self._environment.id
+                settings = (first_call, sorted((env or {}).items()), versions)
                 self._identities = Identities(self._kit, settings, self._calls.is_local)
         except BaseException:
             self.shutdown()
@@ -267,7 +275,9 @@ class Executor(concurrent.futures.Executor):
                 note("a nested executor needs resources beyond the outer call's, so its calls wait for more slots")
             return None
         if conda and present.isdisjoint(conda):
-            raise ValueError("an executor inside a call has that call's environment; pass conda= to the outer executor")
+            raise ValueError(
+                "an executor inside a call has that call's environment; pass conda= or software= to the outer executor"
+            )
         from ._nested import Children
 
         paths = []
@@ -294,18 +304,18 @@ class Executor(concurrent.futures.Executor):
         """Returns those that have to travel, and notes what they need of a worker."""
         build = _platforms.build_for(_packages.PYTHON, self._calls.workers)
         self._version = _packages.VERSION + build
-        self._calls.python_needs = self._conda.needs if self._conda else [_packages.PYTHON + build]
+        self._calls.python_needs = self._environment.needs if self._environment else [_packages.PYTHON + build]
         if not packages and requirements is None:
             return []
         workers = [worker.get("HAS", {}).get("NAMED", []) for worker in self._calls.workers()]
-        wanted = _platforms.PLATFORM if self._conda else _packages.PYTHON + build
+        wanted = _platforms.PLATFORM if self._environment else _packages.PYTHON + build
         targets = _platforms.targets_for([names for names in workers if wanted in names])
         wheels, target = _packages.wheels_for(packages, requirements, targets)
         is_portable = all(wheel.name.endswith("-any.whl") for wheel in wheels)
         if is_portable or target.platform == _platforms.PLATFORM:
             self._calls.wheels = wheels
-        if self._conda:
-            return self._conda.lacks(wheels, packages, requirements)
+        if self._environment:
+            return self._environment.lacks(wheels, packages, requirements)
         if wheels and self._calls.is_local:
             self._variables["MUTIRAO_SITE"] = str(_packages.installed_here(wheels))
             return []
@@ -390,8 +400,8 @@ class Executor(concurrent.futures.Executor):
                     **self._lifetime,
                 },
             }
-            if self._conda:
-                params.update(conda={"id": self._conda.id}, datasets=[self._conda.bundle.name])
+            if self._environment:
+                params.update(conda={"id": self._environment.id}, datasets=[self._environment.bundle.name])
             else:
                 params["python"] = self._version
             if self._has_directory:
@@ -499,6 +509,11 @@ def _directory() -> str:
 def listed(values: Paths) -> list[str]:
     """One string alone is not taken for a list of letters."""
     return [os.fspath(values)] if isinstance(values, (str, os.PathLike)) else [os.fspath(value) for value in values]
+
+
+def _expanded(paths: Paths) -> list[str]:
+    """Expands `~` as a shell would, unless a file has that very name."""
+    return [path if os.path.exists(path) else os.path.expanduser(path) for path in listed(paths)]
 
 
 def new_batch() -> str:

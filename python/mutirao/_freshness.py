@@ -23,7 +23,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from . import _disks, _edits, _packages, _sources
+from . import _disks, _edits, _sources, _wheels
 from ._bridge import Fields
 from ._home import some_of
 from ._installed import packages
@@ -118,7 +118,7 @@ class Freshness:
 
     def __init__(self, directory: str, skipped: list[str]) -> None:
         """Takes the snapshot for this run. `skipped`: paths that are checked in another way."""
-        cache = _packages._cache().parent
+        cache = _wheels.cache().parent
         store = cache / "projects" / hash_of(directory)
         state = os.path.join(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "mutirao")
         skipped = [*skipped, str(cache), state]
@@ -373,9 +373,9 @@ def _installed() -> dict[str, list[Any]]:
     """For each package, a hash that tells builds apart, and the modules that it provides or has plugins for."""
     # `_packages.make_importable` adds to the path, in some runs earlier than in others.
     found = {}
-    for name, package in packages(without=_packages._cache()).items():
-        record = package._text("RECORD")
-        modules = re.findall(r"(?m)^\w+", record) + re.findall(r"(?m)^\[([^\W_]+)", package._text("entry_points.txt"))
+    for name, package in packages(without=_wheels.cache()).items():
+        record = package.text("RECORD")
+        modules = re.findall(r"(?m)^\w+", record) + re.findall(r"(?m)^\[([^\W_]+)", package.text("entry_points.txt"))
         # A `.pth` file can provide any module.
         found[name] = [hash_of((package.info.name, record)), [] if ".pth," in record else sorted(set(modules))]
     return found

@@ -36,6 +36,7 @@ class Home:
         self._last_harmless = b""
         self._left: dict[str, None] = {}
         self._has_told = False
+        self._has_told_of_lack = False
 
     def read(self, report: bytes) -> Fields:
         """Returns `lacks`, a `Look` that would have succeeded here, with `is_inherited` if an earlier call made it.
@@ -66,6 +67,13 @@ class Home:
         """Keeps new calls from it, because it may have cached what it has made without a file."""
         if job["PARAMS"]["resident"]["key"] == self.process_key:
             self.process_key = secrets.token_hex(8)
+
+    def tell_of_lack(self, lacks: Look | None) -> None:
+        """Explains once why the other workers are idle, after a call has found at home what it had missed."""
+        if lacks and not self._has_told_of_lack:
+            self._has_told_of_lack = True
+            how = "import it in your function" if lacks.is_module else "send it with input= or dataset="
+            note(f"only workers that share your directory run these calls, because others lack {lacks.path!r}; {how}")
 
     def add_left(self, paths: Iterable[str]) -> None:
         self._left.update(dict.fromkeys(paths))

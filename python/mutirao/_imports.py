@@ -51,8 +51,9 @@ class Caller:
         self._is_confined = _sandbox.IS_CONFINED
         self.is_here = not self._is_confined and self._about["machine"] == _disks.machine()
         self._programs = ""
-        # The directories of the environment from `conda=`, and of its Python.
-        self.conda = [os.environ["CONDA_PREFIX"], sys.prefix] if os.environ.pop("MUTIRAO_IN_CONDA", "") else []
+        # The directories of the environment from `conda=` or `software=`, and of its Python.
+        prefixes = [os.environ.get("CONDA_PREFIX", sys.prefix), sys.prefix]
+        self.conda = prefixes if os.environ.pop("MUTIRAO_IN_CONDA", "") else []
         self._activated = list(filter(self._is_of_conda, os.get_exec_path()))
         self._private: str | None = None
         # The caller's private directory, if this process can use it.

@@ -1,6 +1,7 @@
 """Reads the packages that the caller has installed, and makes wheels of them again.
 
 A name and a version do not identify a package: a fork, a local build or an edited file has those of the original.
+The program `mutirao` embeds this module for `--software`, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -18,16 +19,13 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from . import _kit
-from ._errors import SetupError
-
 # The start of a script that an installer has tied to its Python. The second form is for long paths.
 _INTERPRETER = re.compile(rb"\A#!(.*python.*|/bin/sh\n'''exec' .*\n' ''')\n")
 
-_BY_ADDRESS = re.compile(r"(?m)^(Requires-Dist: ([\w.-]+)[^@;\n]*)@ *[^\s;]+")
+BY_ADDRESS = re.compile(r"(?m)^(Requires-Dist: ([\w.-]+)[^@;\n]*)@ *[^\s;]+")
 
 # These describe one installation, not the package.
-_OF_THE_INSTALLER = re.compile(r"\.dist-info/(RECORD|INSTALLER|REQUESTED|direct_url\.json|uv_\w+\.json)$|__pycache__/")
+OF_THE_INSTALLER = re.compile(r"\.dist-info/(RECORD|INSTALLER|REQUESTED|direct_url\.json|uv_\w+\.json)$|__pycache__/")
 
 
 class Package:
@@ -37,7 +35,8 @@ class Package:
         self.info = info
         self.name = plain(info.stem.partition("-")[0])
 
-    def _text(self, name: str) -> str:
+    def text(self, name: str) -> str:
+        """The content of one of its metadata files, or nothing."""
         try:
             return (self.info / name).read_text("utf-8", "replace")
         except OSError:
@@ -47,7 +46,7 @@ class Package:
     def version(self) -> str:
         """It is empty if pip would not understand it."""
         pattern = r"(?m)^Version: ([\d!.]+((a|b|rc)\d+)?(\.post\d+)?(\.dev\d+)?(\+[\w.]+)?)$"
-        found = re.search(pattern, self._text("METADATA") or self._text("PKG-INFO") or self._text(""))
+        found = re.search(pattern, self.text("METADATA") or self.text("PKG-INFO") or self.text(""))
         return found[1] if found else ""
 
     @functools.cached_property
@@ -56,7 +55,7 @@ class Package:
         if self.info.suffix == ".egg-info" and "-" not in self.info.stem:
             return None if self.info.parent.name.endswith("-packages") else self.info.parent.resolve()
         try:
-            origin = json.loads(self._text("direct_url.json"))
+            origin = json.loads(self.text("direct_url.json"))
             path = unquote(urlsplit(origin["url"]).path).removeprefix("/" if os.name == "nt" else "")
             return Path(path).resolve() if origin["dir_info"]["editable"] else None
         except (KeyError, ValueError):
@@ -64,17 +63,17 @@ class Package:
 
     def can_travel(self) -> bool:
         """The packages of conda and of the system rely on libraries that are not among their files."""
-        is_managed = self._text("INSTALLER").strip() in ("conda", "debian", "dpkg", "rpm")
+        is_managed = self.text("INSTALLER").strip() in ("conda", "debian", "dpkg", "rpm")
         is_managed |= str(self.info).startswith(("/usr/lib", "/nix/store"))
-        return bool(self.project or (not is_managed and self._text("WHEEL") and self._text("RECORD")))
+        return bool(self.project or (not is_managed and self.text("WHEEL") and self.text("RECORD")))
 
     def is_own(self) -> bool:
         """Whether it is known to come from no index."""
-        return self.can_travel() and bool(self.project or self._text("direct_url.json"))
+        return self.can_travel() and bool(self.project or self.text("direct_url.json"))
 
     def wheel_name(self, files: Iterable[str] = ()) -> str:
         """With its `files`, it also notices compiled modules that the tags deny."""
-        tags = re.findall(r"(?m)^Tag: (\S+)-(\S+)-(\S+)$", self._text("WHEEL")) or [("py3", "none", "any")]
+        tags = re.findall(r"(?m)^Tag: (\S+)-(\S+)-(\S+)$", self.text("WHEEL")) or [("py3", "none", "any")]
         python, abi, platform = (".".join(sorted(set(parts))) for parts in zip(*tags))
         if platform == "any" and self.project and any(name.endswith((".so", ".pyd")) for name in files):
             platform = re.sub(r"\W", "_", sysconfig.get_platform())
@@ -85,12 +84,12 @@ class Package:
 
     def metadata(self) -> dict[str, bytes]:
         """The content of a wheel without its code."""
-        texts = {name: self._text(name) for name in ("METADATA", "WHEEL", "entry_points.txt", "top_level.txt")}
+        texts = {name: self.text(name) for name in ("METADATA", "WHEEL", "entry_points.txt", "top_level.txt")}
         if not texts["METADATA"]:
             from importlib.metadata import PathDistribution
 
             needs = "".join(f"Requires-Dist: {need}\n" for need in PathDistribution(self.info).requires or [])
-            texts["METADATA"] = needs + re.sub(r"(?m)^Requires-Dist: .*\n", "", self._text("PKG-INFO"))
+            texts["METADATA"] = needs + re.sub(r"(?m)^Requires-Dist: .*\n", "", self.text("PKG-INFO"))
         texts.update(WHEEL=texts["WHEEL"] or "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n", RECORD="")
         return {f"{self.stem()}.dist-info/{name}": text.encode() for name, text in texts.items()}
 
@@ -101,45 +100,28 @@ class Package:
         files = self.metadata()
         name = f"{self.stem()}.dist-info/METADATA"
         text = re.sub(r"(?m)^Version: .*", f"Version: {version}", files[name].decode(), count=1)
-        text = _BY_ADDRESS.sub(lambda need: need[1] if plain(need[2]) in present else need[0], text)
+        text = BY_ADDRESS.sub(lambda need: need[1] if plain(need[2]) in present else need[0], text)
         write_wheel(path, {**files, name: text.encode()})
         return path
 
     def files(self) -> dict[str, Path | bytes]:
-        """The content of its wheel. Raises `SetupError` if it is editable and its modules cannot be found."""
+        """The content of its wheel. An editable package has only the files that point to its sources."""
         files: dict[str, Path | bytes] = {}
-        search_path: list[str] = []
-        for name in (row[0].replace("\\", "/") for row in csv.reader(self._text("RECORD").splitlines()) if row):
+        for name in (row[0].replace("\\", "/") for row in csv.reader(self.text("RECORD").splitlines()) if row):
             path = self.info.parent / name
             inside = re.sub(r"^(\.\./)+", "", name)
             if inside != name and (self.info.parent / inside).is_file():
                 # `pip install --target` moves such files after it has listed them.
                 path = self.info.parent / inside
-            if _OF_THE_INSTALLER.search(name) or not path.is_file():
+            if OF_THE_INSTALLER.search(name) or not path.is_file():
                 continue
             if inside != name or os.path.isabs(name):
                 is_script = path.parent.name in ("bin", "Scripts")
                 place = f"scripts/{path.name}" if is_script else f"data/{inside.lstrip('/')}"
                 files[f"{self.stem()}.data/{place}"] = path
-            elif not self.project:
+            else:
                 files[name.replace(self.info.name, f"{self.stem()}.dist-info")] = path
-            elif path.suffix == ".pth":
-                search_path += filter(os.path.isabs, path.read_text(errors="replace").splitlines())
-        return {**self.metadata(), **files, **(self._sources(search_path) if self.project else {})}
-
-    def _sources(self, search_path: list[str]) -> dict[str, bytes]:
-        tops = self._text("top_level.txt").split() or [self.name.replace("-", "_")]
-        if not any(map(_kit._places_of, tops)):
-            tops = [path.stem for entry in search_path for path in Path(entry).glob("*") if path.stem.isidentifier()]
-        files = {
-            path.name if path == place else f"{top}/{path.relative_to(place).as_posix()}": content
-            for top in tops
-            for place in _kit._places_of(top)
-            for path, content in _kit._files_at(place)
-        }
-        if not files:
-            raise SetupError(f"found no modules of the editable package {self.name}; list {self.project} in packages")
-        return files
+        return {**self.metadata(), **files}
 
 
 def plain(name: str) -> str:
@@ -162,7 +144,7 @@ def metadata_for(modules: list[Path]) -> dict[str, bytes]:
     files = {}
     for package in packages().values() if modules else ():
         names = (name for directory, name in beside if directory == package.info.parent)
-        if package.project in parents or any(f"\n{name}" in "\n" + package._text("RECORD") for name in names):
+        if package.project in parents or any(f"\n{name}" in "\n" + package.text("RECORD") for name in names):
             files.update(package.metadata())
     return files
 

@@ -27,7 +27,7 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
-from . import _disks, _edits, _installed, _packages, _sources, _surroundings
+from . import _disks, _edits, _installed, _sources, _surroundings, _wheels
 from ._sources import LIBRARIES
 
 _STARTERS = {"run.py": "_runner", "prepare.py": "_unpack"}
@@ -49,7 +49,7 @@ class Kit:
         self.has_changed = True
         self._wheels = {wheel.name: wheel for wheel in wheels}
         if wheels:
-            self._wheels["pip.zip"] = _packages.installer()
+            self._wheels["pip.zip"] = _wheels.installer()
         self._seen: dict[int, weakref.ref[object]] = {}
         # For each module at the top, its files by their paths in the kit. It has none if workers have their own.
         self._modules: dict[str, dict[str, bytes]] = {}

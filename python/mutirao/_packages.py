@@ -6,21 +6,17 @@ are then packed from the installed files, and the rest comes from its index.
 
 from __future__ import annotations
 
-import functools
-import hashlib
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
-import sysconfig
-import tempfile
-from collections.abc import Callable, Mapping, Sequence
-from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
+from collections.abc import Sequence
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
-from . import _installed, _unpack
+from . import _installed, _kit, _unpack, _wheels
 from ._console import inform, note
 from ._errors import SetupError
 from ._platforms import HERE, Target
@@ -29,10 +25,6 @@ VERSION = f"{sys.version_info[0]}.{sys.version_info[1]}"
 
 # What a worker has if it can run the pickles of this process, and its compiled packages.
 PYTHON = "python" + VERSION.replace(".", "-")
-
-# How many collections and installations the cache keeps, and how many wheels of each installed package.
-_KEPT = 32
-_KEPT_BUILDS = 8
 
 # A line that is empty, or is about a package of an index. Any other may name something that was edited.
 _UNCHANGING = re.compile(r"\s*(#.*|--(hash|index-url|extra-index-url|no-index).*|-i .*|(?!.*\.(whl|zip|gz))\w[^/@]*)?$")
@@ -61,7 +53,7 @@ def wheels_for(packages: Sequence[str], requirements: Path | None, targets: list
     They are for the first target that can have the versions that are installed here, or else for the last one.
     """
     # What `make_importable` has added must not change the key, or the wheels would be collected again.
-    installed = {name: package for name, package in _installed.packages(_cache()).items() if package.version}
+    installed = {name: it for name, it in _installed.packages(_wheels.cache()).items() if it.version}
     for target in targets:
         try:
             wheels = _wheels_on(target, packages, requirements, installed)
@@ -83,6 +75,8 @@ def wheels_for(packages: Sequence[str], requirements: Path | None, targets: list
 def _wheels_on(
     target: Target, packages: Sequence[str], requirements: Path | None, installed: dict[str, _installed.Package]
 ) -> list[Path]:
+    if requirements and (requirements.is_dir() or requirements.suffix in (".toml", ".lock", ".yml", ".yaml")):
+        raise SetupError(f"{requirements} is not a requirements file; pass it to software= instead")
     lines = [*packages, *(requirements.read_text("utf-8-sig", "replace").splitlines() if requirements else [])]
 
     def collect(place: Path) -> None:
@@ -90,14 +84,14 @@ def _wheels_on(
         _collect([*packages, *(["-r", str(requirements)] if requirements else [])], lines, target, installed, place)
 
     is_reusable = all(_UNCHANGING.match(line) for line in lines)
-    marks = [_mark_of(package.info) for package in installed.values()]
+    marks = [_wheels.mark_of(package.info) for package in installed.values()]
     sources = [os.environ.get(f"PIP_{name}") for name in ("INDEX_URL", "EXTRA_INDEX_URL", "FIND_LINKS")]
     key = (lines, VERSION, EXTENSION_SUFFIXES, target, marks, sources, is_reusable or os.urandom(16))
-    place = _cached(_cache(), _KEPT, key, collect)
+    place = _wheels.cached(_wheels.cache(), _wheels.KEPT, key, collect)
     wheels = list(place.glob("*.whl"))
     for package in (installed[_name_of(outline)] for outline in place.glob("*.outline")):
-        files = package.files()
-        wheels.append(_packed(package.wheel_name(files), files))
+        files = _with_sources(package) if package.project else package.files()
+        wheels.append(_wheels.packed(package.wheel_name(files), files))
     for wheel in wheels:
         if not target.runs(wheel.name):
             raise SetupError(
@@ -107,19 +101,37 @@ def _wheels_on(
     return sorted(wheels, key=_name_of)
 
 
+def _with_sources(package: _installed.Package) -> dict[str, Path | bytes]:
+    """The content of an editable package's wheel. Raises `SetupError` if its modules cannot be found."""
+    installed = package.files()
+    tops = package.text("top_level.txt").split() or [package.name.replace("-", "_")]
+    if not any(map(_kit._places_of, tops)):
+        hooks = (file for name, file in installed.items() if isinstance(file, Path) and name.endswith(".pth"))
+        entries = (line for hook in hooks for line in hook.read_text(errors="replace").splitlines())
+        paths = (path for entry in filter(os.path.isabs, entries) for path in Path(entry).glob("*"))
+        tops = [path.stem for path in paths if path.stem.isidentifier()]
+    sources = {
+        path.name if path == place else f"{top}/{path.relative_to(place).as_posix()}": content
+        for top in tops
+        for place in _kit._places_of(top)
+        for path, content in _kit._files_at(place)
+    }
+    if not sources:
+        raise SetupError(f"found no modules of the editable package {package.name}; list {package.project} in packages")
+    outside = {name: file for name, file in installed.items() if name.startswith(f"{package.stem()}.data/")}
+    return {**package.metadata(), **outside, **sources}
+
+
 def installed_here(wheels: list[Path]) -> Path:
     """Installs the wheels into the cache, once, and returns that directory."""
     # `Kit` sends no module from a directory of this name, so these packages do not travel a second time.
     name = "site-packages"
     key = (_unpack.digest_of(wheels), sys.executable, VERSION, *_unpack.LAYOUT)
-    return _cached(_cache(), _KEPT, key, lambda place: _unpack.install(wheels, place / name, _pip())) / name
 
+    def install(place: Path) -> None:
+        _unpack.install(wheels, place / name, _wheels.pip_path())
 
-def installer() -> Path:
-    """An archive from which workers can import pip."""
-    place = _pip()
-    paths = (path for path in (place / "pip").rglob("*") if path.suffix != ".pyc" and path.is_file())
-    return _packed("pip.zip", {path.relative_to(place).as_posix(): path for path in paths})
+    return _wheels.cached(_wheels.cache(), _wheels.KEPT, key, install) / name
 
 
 def make_importable(wheels: list[Path], missing: str) -> bool:
@@ -131,52 +143,14 @@ def make_importable(wheels: list[Path], missing: str) -> bool:
     return True
 
 
-def _packed(name: str, files: Mapping[str, Path | bytes]) -> Path:
-    key = name, [(inside, _mark_of(file) if isinstance(file, Path) else file) for inside, file in sorted(files.items())]
-    builds = _cache() / ".packed" / name.partition("-")[0]
-    return _cached(builds, _KEPT_BUILDS, key, lambda place: _installed.write_wheel(place / name, files)) / name
-
-
-def _mark_of(path: Path) -> object:
-    status = path.stat()
-    return str(path), status.st_size, status.st_mtime_ns, status.st_ctime_ns
-
-
-def _cached(directory: Path, kept: int, key: object, fill: Callable[[Path], None]) -> Path:
-    """The subdirectory for this key. Only the `kept` ones that were used last stay."""
-    place = directory / hashlib.sha256(repr(key).encode()).hexdigest()[:32]
-    if not place.exists():
-        directory.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=directory, prefix=".") as work:
-            new = Path(work, "new")
-            new.mkdir()
-            fill(new)
-            try:
-                new.rename(place)
-            except OSError:
-                # Another program may have been quicker.
-                if not place.exists():
-                    raise
-    place.touch()
-    for old in sorted(directory.glob("[!.]*"), key=os.path.getmtime)[:-kept]:
-        shutil.rmtree(old, ignore_errors=True)
-    return place
-
-
-def _cache() -> Path:
-    base = os.environ.get("XDG_CACHE_HOME") or os.environ.get("LOCALAPPDATA") or Path.home() / ".cache"
-    cache = Path(base, "mutirao", "wheels").absolute()
-    cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return cache
-
-
 def _collect(
     wanted: list[str], lines: list[str], target: Target, installed: dict[str, _installed.Package], place: Path
 ) -> None:
     """Fills `place` with wheels and outlines. It gives up what is installed only where that conflicts with `wanted`."""
     there = ([], {}) if target == HERE else (target.tags(), target.markers())
     constraints = place.with_name("installed.txt")
-    command = [sys.executable, "-c", _PIP, json.dumps([str(_pip()), *there]), "wheel", f"--wheel-dir={place}"]
+    command = [sys.executable, "-c", _PIP, json.dumps([str(_wheels.pip_path()), *there])]
+    command += ["wheel", f"--wheel-dir={place}"]
     command += ["--disable-pip-version-check", "--no-input", "--prefer-binary", "-c", str(constraints), *wanted]
     command.append(f"--find-links={place.parent}")
     # Hashes name the exact files.
@@ -227,14 +201,3 @@ def _name_of(wheel: Path) -> str:
 
 def _version_of(wheel: Path) -> str:
     return wheel.name.split("-")[1]
-
-
-def _pip() -> Path:
-    """Where pip is imported from. An environment of uv has none, but its Python has a copy for making environments."""
-    spec = PathFinder.find_spec("pip")
-    if spec and spec.origin:
-        return Path(spec.origin).parent.parent
-    places = [Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled"), Path("/usr/share/python-wheels")]
-    for wheel in (wheel for place in places for wheel in place.glob("pip-*.whl")):
-        return _cached(_cache(), _KEPT, _mark_of(wheel), functools.partial(shutil.unpack_archive, wheel, format="zip"))
-    raise SetupError("`packages` and `requirements` need pip, which is not installed; nothing was submitted")

@@ -209,7 +209,7 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
         frames = frames.tb_next
     trace = "".join(traceback.format_exception(kind, error, frames))
     if isinstance(error, ModuleNotFoundError):
-        trace += "This module is missing on the worker. To send a package: mutirao.Executor(packages=[...])\n"
+        trace += "This module is missing on the worker. To send it, pass packages= or software= to the executor\n"
     try:
         pickled = _data.dump(error)
     except Exception:

@@ -28,6 +28,9 @@ common_settings = CommonSettings(
 class ExecutorSettings(ExecutorSettingsBase):  # type: ignore[misc]
     to: Optional[str] = field(default=None, metadata={"help": "The master as HOST:PORT, if not that of your lab."})
     local: bool = field(default=False, metadata={"help": "Keep all steps away from neighbouring labs."})
+    share_environment: bool = field(
+        default=False, metadata={"help": "Also send the active conda environment or venv to neighbouring labs."}
+    )
     trust_inputs: bool = field(
         default=False, metadata={"help": "Do not check whether steps use files that their rules do not declare."}
     )

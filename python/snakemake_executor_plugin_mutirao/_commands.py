@@ -18,6 +18,7 @@ from typing import Any
 from snakemake.executors.local import run_wrapper
 
 from . import _run_blocks
+from ._software import RuleSoftware, prefix_of
 from ._step import RunsHere, Step, is_inside
 from ._survey import Survey
 
@@ -33,7 +34,7 @@ def _start(*arguments: Any, **options: Any) -> Any:
 vars(sys.modules["snakemake.shell"])["sp"] = SimpleNamespace(**{**vars(subprocess), "Popen": _start})
 
 
-def step_of(job: Any, arguments: dict[str, Any], directory: Path) -> Step:
+def step_of(job: Any, arguments: dict[str, Any], directory: Path, software: RuleSoftware) -> Step:
     """`arguments` are those of Snakemake's `run_wrapper`."""
     for feature, is_used in {
         "a container": arguments["container_img"],
@@ -52,10 +53,14 @@ def step_of(job: Any, arguments: dict[str, Any], directory: Path) -> Step:
         if os.path.lexists(path):
             raise RunsHere(f"it updates {path}")
     outputs, logs = (set(map(os.path.normpath, arguments[kind])) for kind in ("output", "log"))
-    step = Step(directory, set(), outputs, logs, arguments["conda_env"])
+    own = arguments["conda_env"] and prefix_of(arguments["conda_env"])
+    step = Step(directory, set(), outputs, logs, own or software.environment, bool(software.environment and not own))
     made = job.dag.dependencies[job]
     step.seconds = int(job.resources.get("runtime") or 0) * 60
-    survey = Survey(step, {os.path.normpath(path) for paths in made.values() for path in paths})
+    generated = {os.path.normpath(path) for paths in made.values() for path in paths}
+    survey = Survey(step, generated, software.may_send)
+    for name in sorted(software.started):
+        survey.add_program(name)
     for path in arguments["input"]:
         survey.add_input(path)
     command = (_run_blocks.command_for if job.is_run else _intercept)(job, arguments, survey)

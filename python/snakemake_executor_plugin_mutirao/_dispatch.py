@@ -26,6 +26,7 @@ from snakemake_interface_executor_plugins.settings import SharedFSUsage
 from . import INITIAL_VARIABLES, ExecutorSettings
 from ._commands import step_of
 from ._lab import Lab
+from ._software import RuleSoftware, UnusableSoftware
 from ._step import RuleRunsHere, RunsHere, Step
 from ._workspace import Returned, write_settings
 
@@ -57,6 +58,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         # The names of the rules that are not sent again, and of those that have failed on this machine too.
         self._pinned: set[str] = set()
         self._faulty: set[str] = set()
+        self._software: dict[str, RuleSoftware] = {}
         os.makedirs(".snakemake", exist_ok=True)
         self._scratch = Path(os.path.relpath(tempfile.mkdtemp(prefix="mutirao-", dir=".snakemake")))
         self._connection: Lab | None = None
@@ -72,7 +74,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
 
     def _connect(self) -> None:
         try:
-            self._connection = Lab(self._settings.to, self._settings.local, self._scratch, self._tell)
+            self._connection = Lab(self._settings, self._scratch, self._tell)
         except ClusterError as error:
             raise WorkflowError(f"mutirao: {error}") from None
         if not self._lab.bridge.local:
@@ -126,8 +128,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         has_failed = False
         try:
             if job.rule.name not in self._pinned:
-                with tempfile.TemporaryDirectory(dir=self._scratch) as directory:
-                    return self._run_elsewhere(job, arguments, Path(os.path.relpath(directory)))
+                return self._run_with_software(job, arguments)
         except RunsHere as reason:
             self._tell(job, f"runs on this machine, because {reason}")
             has_failed = isinstance(reason, _FailedElsewhere)
@@ -148,6 +149,21 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         if has_failed:
             self._pinned.add(job.rule.name)
 
+    def _run_with_software(self, job: Any, arguments: dict[str, Any]) -> None:
+        """Sends the step again for as long as its attempts show that it needs other software."""
+        while True:
+            tried = self._software.setdefault(job.rule.name, RuleSoftware())
+            try:
+                with tempfile.TemporaryDirectory(dir=self._scratch) as directory:
+                    return self._run_elsewhere(job, arguments, Path(os.path.relpath(directory)), tried)
+            except RunsHere as reason:
+                if tried.revised(reason) == tried:
+                    raise
+                with self._changed:
+                    self._software[job.rule.name] = self._software[job.rule.name].revised(reason)
+                if isinstance(reason, UnusableSoftware):
+                    self._tell(job, f"does not get the active environment, because {reason}")
+
     @contextlib.contextmanager
     def _taking_cores(self, threads: int) -> Iterator[None]:
         cores = min(threads, self._local_cores)
@@ -163,11 +179,11 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
                 self._used_cores -= cores
                 self._changed.notify_all()
 
-    def _prepare(self, job: Any, arguments: dict[str, Any], directory: Path) -> Step:
+    def _prepare(self, job: Any, arguments: dict[str, Any], directory: Path, software: RuleSoftware) -> Step:
         if job.is_shadow:
             raise RunsHere("it uses a shadow directory")
         try:
-            step = step_of(job, arguments, directory)
+            step = step_of(job, arguments, directory, software)
             write_settings(step, arguments["benchmark_repeats"], not self._settings.trust_inputs)
         except RunsHere:
             raise
@@ -178,21 +194,23 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         changed = {name for name, value in os.environ.items() if INITIAL_VARIABLES.get(name) != value}
         step.private_variables.update(self.workflow.envvars, self.workflow.remote_execution_settings.envvars)
         step.private_variables.update(changed.difference(self._lab.bridge.not_inherited or ()))
-        if "PATH" in step.private_variables and step.conda_prefix:
-            raise RunsHere("it uses programs of this machine in addition to its conda environment")
+        if "PATH" in step.private_variables and step.environment:
+            raise UnusableSoftware("it uses programs of this machine in addition to its environment")
+        if step.has_active_environment and not (self._settings.local or self._settings.share_environment):
+            self._tell(job, f"gets {step.environment}, and so stays in this lab; see --mutirao-share-environment")
         if step.private_variables and not self._settings.local:
             self._tell(job, f"stays in this lab, because it gets the value of ${min(step.private_variables)}")
         return step
 
-    def _run_elsewhere(self, job: Any, arguments: dict[str, Any], directory: Path) -> None:
-        step = self._prepare(job, arguments, directory)
+    def _run_elsewhere(self, job: Any, arguments: dict[str, Any], directory: Path, software: RuleSoftware) -> None:
+        step = self._prepare(job, arguments, directory, software)
         answer = self._lab.run(job, step)
         result = answer.get("RESULT") or {}
         reason = answer.get("REASON") or answer["STATUS"].lower()
         if answer.get("CAUSE") == "NO_DATASET":
             raise RuleRunsHere(f"no worker sees {', '.join(sorted(step.in_place)[:3])}")
         if answer.get("CAUSE") in ("NO_ENVIRONMENT", "SETUP_FAILED") or "SANDBOX_DOUBT" in result:
-            raise RuleRunsHere(f"it does not work on the workers: {result.get('SANDBOX_DOUBT', reason)}")
+            raise UnusableSoftware(f"it does not work on the workers: {result.get('SANDBOX_DOUBT', reason)}")
         self._lab.collect(answer, directory / "returned")
         returned = Returned(step, directory / "returned")
         if deleted := result.get("mutirao.files", {}).get("DELETED"):

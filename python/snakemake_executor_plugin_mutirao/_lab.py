@@ -17,17 +17,19 @@ from collections.abc import Callable, Hashable
 from pathlib import Path
 from typing import Any
 
-from mutirao import ClusterError, SetupError, _conda
+from mutirao import ClusterError, SetupError, _software
 from mutirao._bridge import Bridge, Fields
 from mutirao._packages import PYTHON
 from mutirao._platforms import PLATFORM
 
+from . import ExecutorSettings
 from ._library import library_for
-from ._step import RuleRunsHere, RunsHere, Step
+from ._software import UnusableSoftware, is_same, without_python
+from ._step import RunsHere, Step
 
 _DAY_MS = 86_400_000
 
-# The time for installing a conda environment, beyond a rule's own run time.
+# The time for installing an environment, beyond a rule's own run time.
 _SETUP_MS = 3_600_000
 
 # With one of these causes, a queued job will start by itself.
@@ -41,11 +43,11 @@ _SETTINGS = re.compile(r"LANG|LC_[A-Z]+|TZ|PYTHONHASHSEED|SOURCE_DATE_EPOCH|POSI
 
 
 class Lab:
-    def __init__(self, to: str | None, is_local: bool, scratch: Path, tell: Callable[[Any, str], None]) -> None:
+    def __init__(self, settings: ExecutorSettings, scratch: Path, tell: Callable[[Any, str], None]) -> None:
         project = re.sub("[^A-Za-z0-9]+", "-", Path.cwd().name).strip("-")[:24]
         self.batch = f"{project or 'snakemake'}-{secrets.token_hex(4)}"
-        self.bridge = Bridge(to, self.batch)
-        self._is_local = is_local
+        self.bridge = Bridge(settings.to, self.batch)
+        self._settings = settings
         self._scratch = scratch.absolute()
         self._tell = tell
         self._locks: dict[Hashable, threading.Lock] = {}
@@ -73,6 +75,7 @@ class Lab:
             "outputs": ["."],
             "terminal": {"required_programs": sorted(step.programs)},
         }
+        is_private = step.has_active_environment and not self._settings.share_environment
         request: Fields = {
             "TASK": "SUBMIT",
             "SERVICE": "shell",
@@ -80,17 +83,17 @@ class Lab:
             "BATCH": self.batch,
             "ROW": {"N": job.jobid, "INPUTS": {**job.wildcards_dict, "rule": job.rule.name}},
             "NEEDS": [PLATFORM, "mutirao-datasets", *([PYTHON] if step.uses_python else [])],
-            "LOCAL": self._is_local or bool(step.in_place),
+            "LOCAL": self._settings.local or bool(step.in_place) or is_private,
             "TIMEOUT_MS": 365 * _DAY_MS,
             "WAIT_MS": _DAY_MS,
         }
         if gpus := next(filter(None, map(job.resources.get, ("gpu", "gpus", "nvidia_gpu"))), None):
             request["NEEDS"].append(f"gpu={gpus}")
         if step.seconds:
-            request["TIMEOUT_MS"] = step.seconds * 1000 + (_SETUP_MS if step.conda_prefix else 0)
+            request["TIMEOUT_MS"] = step.seconds * 1000 + (_SETUP_MS if step.environment else 0)
         self._add_variables(request, frozenset(step.private_variables))
         self._add_files(request, job, step)
-        return self._submit(request, job)
+        return self._submit(request, job, step)
 
     def _add_variables(self, request: Fields, names: frozenset[str]) -> None:
         if withheld := names.intersection(self.bridge.not_inherited or ()):
@@ -104,14 +107,15 @@ class Lab:
     def _add_files(self, request: Fields, job: Any, step: Step) -> None:
         params = request["PARAMS"]
         shared = []
-        if step.conda_prefix:
-            solved = self._once(step.conda_prefix, lambda: self._solve(job.conda_env))
+        if step.environment:
+            solved = self._once(step.environment, lambda: self._collect(job, step))
             if "ERROR" in solved:
-                raise RuleRunsHere(f"its conda environment cannot be sent: {solved['ERROR']}")
+                raise UnusableSoftware(f"its environment cannot be sent: {solved['ERROR']}")
             shared.append(solved["PATH"])
             params["conda"] = solved["CONDA"]
             request["NEEDS"] = sorted({*request["NEEDS"], *solved["NEEDS"]})
-        if (step.uses_python or step.conda_prefix) and (entries := library_for(frozenset(step.modules))):
+        needs_library = not is_same(step.environment, sys.prefix) if step.environment else step.uses_python
+        if needs_library and (entries := library_for(frozenset(step.modules))):
             shared.append(self._once(entries, lambda: self._link(entries))["PATH"])
         upload = {"TASK": "UPLOAD", "PATHS": [str(Path(__file__).with_name("rule")), *shared]}
         base = self._once(tuple(shared), lambda: self._ask(upload))
@@ -128,19 +132,22 @@ class Lab:
             (library / entry.name).symlink_to(entry)
         return {"PATH": str(library)}
 
-    def _solve(self, environment: Any) -> Fields:
-        if environment.file is None or environment.post_deploy_file:
-            return {"ERROR": "it has no environment file, or has a post-deploy script"}
-        path = Path(str(environment.pin_file or environment.file))
-        if not path.is_file():
-            path = Path(tempfile.mkdtemp(dir=self._scratch), "pin.txt" if environment.pin_file else "environment.yaml")
-            path.write_bytes(environment.content_pin or environment.content)
+    def _collect(self, job: Any, step: Step) -> Fields:
+        """Makes the bundle of the step's environment, as it is installed on this machine."""
+        options = []
+        if not step.has_active_environment and job.conda_env.file is not None:
+            if job.conda_env.post_deploy_file:
+                return {"ERROR": "it has a post-deploy script"}
+            if b"variables:" in job.conda_env.content:
+                path = Path(tempfile.mkdtemp(dir=self._scratch), "environment.yaml")
+                path.write_bytes(job.conda_env.content)
+                options.append(f"--variables-from={path}")
         try:
-            return _conda.solve(str(path), False)
+            return _software.collect("software", str(step.environment), False, *options)
         except SetupError as error:
             return {"ERROR": str(error)}
 
-    def _submit(self, request: Fields, job: Any) -> Fields:
+    def _submit(self, request: Fields, job: Any, step: Step) -> Fields:
         key = secrets.token_hex(16)
         slots = self._reduced.get(job.threads, max(job.threads, 1))
         answer = self.bridge.ask({**request, "ID": key, "KEY": key, "SLOTS": slots})
@@ -157,10 +164,14 @@ class Lab:
                 largest = max((worker["SLOTS"] for worker in self.bridge.workers()), default=1)
                 if not 0 < largest < slots:
                     reason = state.get("REASON", "").removeprefix("waits: ").partition(";")[0]
-                    raise (RunsHere if kind in self._proven else RuleRunsHere)(f"no worker can run it: {reason}")
+                    reason = f"no worker can run it: {reason}"
+                    if kind in self._proven:
+                        raise RunsHere(reason)
+                    lacks_python = step.uses_python and "NO_PYTHON" in causes and not step.environment
+                    raise without_python(reason) if lacks_python else UnusableSoftware(reason)
                 self._tell(job, f"takes {largest} instead of {slots} slots, because no worker has more")
                 self._reduced[job.threads] = largest
-                return self._submit(request, job)
+                return self._submit(request, job, step)
             pause = 3 if is_stuck else min(2 * pause, 30)
             stuck_for = stuck_for + pause if is_stuck else 0
         self._proven.add(kind)

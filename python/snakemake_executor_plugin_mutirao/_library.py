@@ -11,6 +11,7 @@ from pathlib import Path
 
 from mutirao._installed import packages, plain
 
+from ._software import without_python
 from ._step import RunsHere
 
 # Scripts and run blocks use only these of Snakemake's many dependencies.
@@ -31,7 +32,10 @@ def library_for(modules: frozenset[str]) -> frozenset[Path]:
         if spec and module in _providers():
             imported.update(map(plain, _providers()[module]))
         elif spec and spec.origin:
-            raise RunsHere(f"it imports {spec.origin}, which is neither installed nor beside its script")
+            # The modules of an editable package are not among its installed files.
+            editable = any(it.project in Path(spec.origin).resolve().parents for it in _packages().values())
+            reason = f"it imports {spec.origin}, which is neither installed nor beside its script"
+            raise without_python(reason) if editable else RunsHere(reason)
     names = list(imported)
     for name in names:
         for need in importlib.metadata.requires(name) or []:
@@ -52,6 +56,6 @@ def _entries_of(name: str) -> list[Path]:
     # These few need no libraries of their environment.
     is_portable = name in ("immutables", "wrapt") or not any(file.suffix == ".so" for file in files)
     if package.project or not files or not (is_portable or package.can_travel()):
-        raise RunsHere(f"it imports {name}, whose installation cannot be copied; a `conda:` environment can be sent")
+        raise without_python(f"it imports {name}, whose installation cannot be copied")
     tops = {file.parts[0] for file in files} - {"..", "/", "__pycache__"}
     return [path for top in tops if (path := package.info.parent / top).exists()]

@@ -64,7 +64,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def command_for(job: Any, arguments: dict[str, Any], survey: Survey) -> str:
-    if survey.step.conda_prefix:
+    if survey.step.environment and not survey.step.has_active_environment:
         raise RunsHere("its run block has a conda environment")
     function = job.rule.run_func
     snakefiles = set(map(str, arguments["linemaps"]))

@@ -6,6 +6,9 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+# Workers are expected to have their own versions of what is in these.
+SYSTEM_DIRECTORIES = ("/usr/", "/bin/", "/sbin/", "/lib/", "/lib64/")
+
 
 class RunsHere(Exception):
     """The step must run on this machine, and the project is unchanged. The text completes "because ..."."""
@@ -24,8 +27,9 @@ class Step:
     inputs: set[str]
     outputs: set[str]
     logs: set[str]
-    # Where Snakemake has installed the rule's conda environment on this machine.
-    conda_prefix: str | None = None
+    # The directory of the environment that is sent with it: the rule's conda environment, or else the active one.
+    environment: str | None = None
+    has_active_environment: bool = False
     shell: str = "bash"
     # The stated run time, or 0.
     seconds: int = 0
@@ -44,8 +48,9 @@ class Step:
     # Whether it may use a program that passes over symbolic links without following them.
     skips_links: bool = False
 
-    def has_conda_program(self, name: str) -> bool:
-        return self.conda_prefix is not None and os.path.exists(f"{self.conda_prefix}/bin/{name}")
+    def has_program(self, name: str) -> bool:
+        """Whether its environment has this program."""
+        return self.environment is not None and os.path.exists(f"{self.environment}/bin/{name}")
 
 
 def is_inside(path: str) -> bool:

@@ -1,6 +1,7 @@
 """Reads commands and scripts for what they need beyond their declared inputs, and adds it to the step.
 
-It raises `RunsHere` for what no worker can have. Files of the project that it misses are caught by tripwires.
+It raises `RunsHere` for what no worker can have. On the worker, tripwires catch the project files that it
+misses, and stubs catch the programs.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from ._step import RunsHere, Step, is_hidden, is_inside
+from ._software import NeedsEnvironment, active_environment_of, is_same
+from ._step import SYSTEM_DIRECTORIES, RunsHere, Step, is_hidden, is_inside
 
 # Programs look for these beside a file or a prefix that they are given.
 _INDEXES = [
@@ -20,7 +22,6 @@ _INDEXES = [
     *(f"{part}.{kind}" for part in (*"12345678", "rev.1", "rev.2") for kind in ("bt2", "ht2")),
 ]
 
-_SYSTEM = ("/usr/", "/bin/", "/sbin/", "/lib/", "/lib64/")
 _ON_EVERY_MACHINE = re.compile(r"/tmp/?$|/dev/(?!shm/)|/proc/|/sys/")
 
 # These act on this machine, or with its user's settings and keys.
@@ -43,8 +44,9 @@ _MAX_TEXT_BYTES = 256 << 10
 
 
 class Survey:
-    def __init__(self, step: Step, generated: set[str]) -> None:
+    def __init__(self, step: Step, generated: set[str], may_send_environment: bool) -> None:
         """A neighbour may have written the `generated` inputs, so the files that these name are never sent."""
+        self._may_send_environment = may_send_environment
         self.step = step
         self._generated = generated
 
@@ -81,7 +83,7 @@ class Survey:
             self.read_source(text, path.suffix, str(path.parent))
         elif "\0" not in text:
             for named in filter(os.path.exists, set(_ABSOLUTE.findall(text) + re.findall(r"\.\./[\w./-]+", text))):
-                if not named.startswith(_SYSTEM) and not _ON_EVERY_MACHINE.match(named):
+                if not named.startswith(SYSTEM_DIRECTORIES) and not _ON_EVERY_MACHINE.match(named):
                     raise RunsHere(f"its input {path} names {named}")
 
     def read_values(self, value: object) -> None:
@@ -135,7 +137,7 @@ class Survey:
         # Patterns of sed and awk look like paths too.
         if not os.path.exists("/" + path.split("/")[1]) or _ON_EVERY_MACHINE.match(path):
             return
-        if path.startswith(_SYSTEM) and os.path.exists(path):
+        if path.startswith(SYSTEM_DIRECTORIES) and os.path.exists(path):
             self.step.system_files.add(path)
         elif os.path.isfile(path):
             self.add_input(path)
@@ -144,23 +146,31 @@ class Survey:
 
     def _add_programs(self, text: str) -> None:
         for name in set(_PROGRAM.findall(re.sub(r"(?<!sh -c )'[^']*'", "''", text).replace("sh -c '", ";"))):
-            path = shutil.which(name)
-            if name == "module" and "MODULESHOME" in os.environ or f"BASH_FUNC_{name}%%" in os.environ:
-                raise RunsHere(f"it calls the shell function {name}")
-            if path and name in _PERSONAL:
-                raise RunsHere(f"it calls {name}")
-            if path is None or self.step.has_conda_program(name):
-                continue
-            if name in ("python", "python3") and os.path.dirname(path) == os.path.dirname(sys.executable):
-                self.use_python()
-            elif path.startswith(_SYSTEM):
-                self.step.programs.add(name)
-            else:
-                self.step.in_place.add(os.path.abspath(path))
-                self.step.private_variables.update({"PATH", "LD_LIBRARY_PATH"}.intersection(os.environ))
+            self.add_program(name)
+
+    def add_program(self, name: str) -> None:
+        path = shutil.which(name)
+        if name == "module" and "MODULESHOME" in os.environ or f"BASH_FUNC_{name}%%" in os.environ:
+            raise RunsHere(f"it calls the shell function {name}")
+        if path and name in _PERSONAL:
+            raise RunsHere(f"it calls {name}")
+        if path is None or self.step.has_program(name):
+            return
+        if name in ("python", "python3") and os.path.dirname(path) == os.path.dirname(sys.executable):
+            self.use_python()
+        elif self._may_send_environment and not self.step.environment and (prefix := active_environment_of(path)):
+            raise NeedsEnvironment(f"it calls {path}", prefix)
+        elif path.startswith(SYSTEM_DIRECTORIES):
+            self.step.programs.add(name)
+        else:
+            self.step.in_place.add(os.path.abspath(path))
+            self.step.private_variables.update({"PATH", "LD_LIBRARY_PATH"}.intersection(os.environ))
 
     def use_python(self) -> None:
-        self.step.uses_python = not self.step.has_conda_program("python")
+        step = self.step
+        step.uses_python = not step.has_program("python")
+        if step.has_active_environment and not step.uses_python and not is_same(str(step.environment), sys.prefix):
+            raise RunsHere("it needs both Snakemake's Python and the active environment, which has another Python")
 
     def add_imports(self, modules: Iterable[str], directories: list[str]) -> None:
         """Sends those that are in these directories as files of the project."""
@@ -171,7 +181,7 @@ class Survey:
             files = list(filter(Path.is_file, files))
             for file in files:
                 self.add_input(str(file))
-            if not files and not self.step.has_conda_program("python"):
+            if not files and not self.step.has_program("python"):
                 self.step.modules.add(name)
 
 

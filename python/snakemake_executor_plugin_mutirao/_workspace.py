@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from ._software import StartedProgram, private_programs
 from ._step import RuleRunsHere, RunsHere, Step, is_hidden, is_within
 
 _OF_THE_RULE = {
@@ -44,7 +45,11 @@ def write_settings(step: Step, repeats: int, has_tripwires: bool) -> None:
             names = [name for name in os.listdir(directory) if prefix + name not in present and name != "__pycache__"]
             if names and directory != ".snakemake":
                 absent[directory] = names
+    # With the terminal's PATH, the worker itself compares the programs.
+    stubs = () if "PATH" in step.private_variables else private_programs(os.environ.get("PATH", ""))
+    provided = ("python", "python3") if step.uses_python else ()
     lists = {
+        "stubs": [name for name in sorted(stubs) if name not in provided and not step.has_program(name)],
         "programs": [step.shell, *step.programs],
         "system_files": list(step.system_files),
         "directories": [f"./{directory}" for directory in directories if os.path.isdir(directory)],
@@ -83,6 +88,8 @@ class Returned:
         entries = [entry.partition(" ")[::2] for entry in text.split("\0")]
         shutil.rmtree(path.parent, ignore_errors=True)
         for word, detail in entries:
+            if word == "started" and detail in private_programs(os.environ.get("PATH", "")):
+                raise StartedProgram(detail)
             if word in _OF_THE_RULE:
                 raise RuleRunsHere(_OF_THE_RULE[word].format(os.path.normpath(detail)))
             if word in _OF_THE_WORKER and (word != "missed" or shutil.which(detail)):

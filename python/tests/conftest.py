@@ -1,7 +1,9 @@
 import os
+import shutil
 import signal
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import joblib
@@ -97,3 +99,26 @@ def cluster(program, own_account):
         master = nodes.master("master")
         nodes.worker(master, "worker", "--slots=8")
         yield master
+
+
+@pytest.fixture(scope="module")
+def remote_labs(program, tmp_path_factory):
+    """A lab whose worker sees neither the tests' files nor their Python, and a sandboxed neighbour."""
+    with Nodes(program) as nodes:
+        own, other, token, hidden = (nodes.directory / name for name in ("own", "other", "token", "hidden"))
+        for secret in own, other:
+            subprocess.run([program, "admin", "secret", secret], check=True)
+        words = ["admin", "token", f"--secret-file={own}", "--role=neighbour", "--subject=rui", "--confined"]
+        token.write_bytes(subprocess.check_output([program, *words]))
+        home = nodes.master("home", f"--secret-file={own}")
+        neighbour = f"--neighbour={home.address},token-file={token},confined=yes"
+        away = nodes.master("away", f"--secret-file={other}", neighbour)
+        mounts = "".join(f"mount -t tmpfs none {path} && " for path in (tmp_path_factory.getbasetemp(), sys.prefix))
+        copy = shutil.copy(program, nodes.directory)
+        hidden.write_text(f"""#!/bin/sh\nexec unshare -rm sh -c '{mounts} exec "$0" "$@"' {copy} "$@"\n""")
+        hidden.chmod(0o755)
+        system = {"PATH": "/usr/bin:/bin", "HOME": nodes.directory / "no-home", "PYENV_ROOT": os.devnull}
+        nodes.worker(away, "guest-room", f"--secret-file={other}", "--slots=2", env=system)
+        nodes.program = hidden
+        nodes.worker(home, "own-room", f"--secret-file={own}", "--slots=2", "--has=gpu=1", env=system)
+        yield {"NODE_TO": home.address, "NODE_SECRET_FILE": str(own), "NODES": str(nodes.directory)}

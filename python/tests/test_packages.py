@@ -11,6 +11,7 @@ import mutirao
 import pytest
 from mutirao import _packages, _platforms
 from mutirao._platforms import HERE, Target
+from nodes import until
 
 WINDOWS = Target("windows-x86_64", 0)
 
@@ -76,6 +77,19 @@ def test_an_editable_package_has_its_metadata(tmp_path: Path, monkeypatch: pytes
         assert pool.submit(lambda: importlib.metadata.version(__import__("draft").__name__)).result() == "7"
     [packed], _ = _packages.wheels_for(["draft"], None, [HERE])
     assert zipfile.Path(packed, "draft.py").exists()
+
+
+def test_one_note_names_the_workers_that_lack_a_package(nodes, tmp_path, caplog):
+    (tmp_path / "rare.py").touch()
+    master = nodes.master("master")
+    nodes.worker(master, "complete", "--slots=1", env={"PYTHONPATH": tmp_path})
+    nodes.worker(master, "bare", "--slots=1")
+    with mutirao.Executor(to=master.address) as pool:
+        calls = [pool.submit(eval, "__import__('rare') and __import__('time').sleep(0.1)", {}) for _ in range(10)]
+        assert [call.result() for call in calls] == [None] * 10
+        until("the note arrives", lambda: "software=" in caplog.text)
+    [note] = (message for message in caplog.messages if "software=" in message)
+    assert "worker bare" in note and "'rare'" in note
 
 
 def test_another_platform_gets_local_projects_and_its_own_dependencies() -> None:

@@ -4,6 +4,7 @@ The workflows in `workflows` are compared with `snakemake --cores`. Their line `
 """
 
 import csv
+import importlib.metadata
 import os
 import re
 import shutil
@@ -15,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 from mutirao._bridge import Bridge
-from nodes import Nodes, until
+from nodes import until
 
 base_tests = pytest.importorskip("snakemake.common.tests")
 
@@ -24,30 +25,8 @@ SNAKEMAKE = [sys.executable, "-m", "snakemake", "--scheduler=greedy"]
 PLUGIN = ["--executor=mutirao", "--jobs=8"]
 
 
-@pytest.fixture(scope="module")
-def labs(program, tmp_path_factory):
-    with Nodes(program) as nodes:
-        own, other, token, hidden = (nodes.directory / name for name in ("own", "other", "token", "hidden"))
-        for secret in own, other:
-            subprocess.run([program, "admin", "secret", secret], check=True)
-        words = ["admin", "token", f"--secret-file={own}", "--role=neighbour", "--subject=rui", "--confined"]
-        token.write_bytes(subprocess.check_output([program, *words]))
-        home = nodes.master("home", f"--secret-file={own}")
-        neighbour = f"--neighbour={home.address},token-file={token},confined=yes"
-        away = nodes.master("away", f"--secret-file={other}", neighbour)
-        mounts = "".join(f"mount -t tmpfs none {path} && " for path in (tmp_path_factory.getbasetemp(), sys.prefix))
-        copy = shutil.copy(program, nodes.directory)
-        hidden.write_text(f"""#!/bin/sh\nexec unshare -rm sh -c '{mounts} exec "$0" "$@"' {copy} "$@"\n""")
-        hidden.chmod(0o755)
-        system = {"PATH": "/usr/bin:/bin"}
-        nodes.worker(away, "guest-room", f"--secret-file={other}", "--slots=2", env=system)
-        nodes.program = hidden
-        nodes.worker(home, "own-room", f"--secret-file={own}", "--slots=2", "--has=gpu=1", env=system)
-        yield {"NODE_TO": home.address, "NODE_SECRET_FILE": str(own)}
-
-
 @pytest.fixture(autouse=True)
-def lab(isolation, labs, program, tmp_path, monkeypatch):
+def lab(isolation, remote_labs, program, tmp_path, monkeypatch):
     def node(*words):
         return subprocess.check_output([program, *words], text=True)
 
@@ -55,7 +34,8 @@ def lab(isolation, labs, program, tmp_path, monkeypatch):
         batch = re.search(r"jobs of batch (\S+)", log)[1]
         return bridge.ask({"TASK": "RECORDS", "BATCH": batch}).result()["JOBS"]
 
-    for name, value in {**labs, "TOKEN": "hunter2", "COLOUR": "green", "MAMBA_ROOT_PREFIX": tmp_path / "mamba"}.items():
+    variables = {**remote_labs, "TOKEN": "hunter2", "COLOUR": "green", "MAMBA_ROOT_PREFIX": tmp_path / "mamba"}
+    for name, value in variables.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.chdir(tmp_path)
     bridge = Bridge(None)
@@ -104,7 +84,7 @@ class TestBase(base_tests.TestWorkflowsLocalStorageBase):
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in WORKFLOWS.glob("*.smk")))
-def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab, tmp_path, monkeypatch):
+def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab, channel, tmp_path):
     def start(directory):
         shutil.rmtree(directory, ignore_errors=True)
         shutil.copytree(WORKFLOWS, directory)
@@ -118,12 +98,7 @@ def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab,
 
     project = tmp_path / "project"
     options = [f"--snakefile={name}.smk"]
-    channel = ""
     if name == "conda":
-        script = Path(__file__).parents[2] / "tests/fixtures/conda_channel.py"
-        channel = subprocess.check_output([sys.executable, script, tmp_path / "channel"], text=True).strip()
-        for variable in "CONDA_CHANNELS", "CONDA_DEFAULT_CHANNELS":
-            monkeypatch.setenv(variable, channel)
         options += ["--sdm=conda", f"--conda-prefix={tmp_path}/environments"]
     start(project)
     snakemake(*options, "--cores=2", cwd=project)
@@ -146,6 +121,60 @@ def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab,
             lab.node("job", "cancel", blocker)
     assert files_in(project) == second and set(stayed(log)) <= set(here)
     assert here or lab.jobs(log)
+
+
+@pytest.fixture
+def channel(tmp_path, monkeypatch):
+    script = Path(__file__).parents[2] / "tests/fixtures/conda_channel.py"
+    url = subprocess.check_output([sys.executable, script, tmp_path / "channel"], text=True).strip()
+    for variable in "CONDA_CHANNELS", "CONDA_DEFAULT_CHANNELS":
+        monkeypatch.setenv(variable, url)
+    return url
+
+
+def test_a_rule_gets_its_installed_versions_and_declared_variables(channel):
+    Path("env.yaml").write_text(f"channels: ['{channel}']\ndependencies: [greet]\nvariables: {{MOOD: glad}}\n")
+    Path("Snakefile").write_text('rule a:\n  output: "{x}"\n  conda: "env.yaml"\n  shell: "greet $MOOD > {output}"')
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CONDA_PINNED_PACKAGES", "greet=1")
+        snakemake("--sdm=conda", "--cores=1", "before")
+    assert not stayed(snakemake("--sdm=conda", *PLUGIN, "after"))
+    assert Path("before").read_text() == Path("after").read_text() == "hello glad from 1.0\n"
+
+
+def test_a_hidden_program_gets_the_active_environment_or_keeps_its_step_here(lab, channel, tmp_path, monkeypatch):
+    subprocess.run(["micromamba", "create", "-qy", "-p", tmp_path / "active", "-c", channel, "greet=1"], check=True)
+    private = tmp_path / "private/sort"
+    private.parent.mkdir()
+    private.write_text("#!/bin/sh\necho mine\n")
+    private.chmod(0o755)
+    monkeypatch.setenv("CONDA_PREFIX", str(tmp_path / "active"))
+    monkeypatch.setenv("PATH", f"{tmp_path}/active/bin:{private.parent}:{os.environ['PATH']}")
+    Path("project").mkdir()
+    monkeypatch.chdir("project")
+    snakefile = """
+rule all:
+    input: "greeted", "sorted", "imported"
+rule greet:
+    output: "greeted"
+    shell: "/usr/bin/nice greet Ana > {output} || true"
+rule sort:
+    output: "sorted"
+    shell: "name=sort; echo theirs | $name > {output}"
+rule launch:
+    output: "imported"
+    shell: "/usr/bin/nice python3 -c 'import tabulate; print(tabulate.__version__)' > {output}"
+"""
+    log = run(snakefile)
+    expected = ["hello Ana from 1.0\n", "mine\n", importlib.metadata.version("tabulate") + "\n"]
+    assert [Path(name).read_text() for name in ("greeted", "sorted", "imported")] == expected
+    assert stayed(log) == ["sort"]
+
+    def is_kept_in_the_lab(log):
+        return [bool(job.get("LOCAL")) for job in lab.jobs(log) if "conda" in job["PARAMS"]]
+
+    assert is_kept_in_the_lab(log) == [True]
+    assert is_kept_in_the_lab(run(snakefile, "--force", "greeted", "--mutirao-share-environment")) == [False]
 
 
 def test_resources_become_requirements_and_benchmarks_return(lab):

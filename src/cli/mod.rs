@@ -22,7 +22,6 @@ mod class;
 mod commands_page;
 #[cfg(test)]
 mod compatibility;
-mod conda;
 mod credentials;
 mod demo;
 mod doctor;
@@ -49,6 +48,7 @@ mod queue;
 #[cfg(test)]
 mod rules;
 mod setting;
+mod software;
 mod status;
 mod submit;
 mod toml_error;

@@ -247,7 +247,9 @@ pub(super) enum ToolCommand {
     /// Connect a program to a master through standard input and output
     Bridge(tool::bridge::BridgeArgs),
     /// Solve and download a conda environment, and list its packages
-    Conda(super::conda::CondaArgs),
+    Conda(super::software::CondaArgs),
+    /// Collect the packages of a project or environment, and list them
+    Software(super::software::SoftwareArgs),
     /// Measure the rate and latency of any server, over lines or HTTP
     Load(Box<tool::load::LoadArgs>),
     /// Simulate clusters with faults and check their invariants
@@ -356,7 +358,8 @@ impl RootCommand {
             RootCommand::Class(ClassCommand::Replay(args)) => class::replay::run(args).err().unwrap_or(exit::OK),
             RootCommand::Tool(ToolCommand::Send(args)) => tool::send::run(&args),
             RootCommand::Tool(ToolCommand::Bridge(args)) => tool::bridge::run(&args).unwrap_or_else(failed),
-            RootCommand::Tool(ToolCommand::Conda(args)) => super::conda::run(&args),
+            RootCommand::Tool(ToolCommand::Conda(args)) => super::software::run_conda(&args),
+            RootCommand::Tool(ToolCommand::Software(args)) => super::software::run(&args),
             RootCommand::Tool(ToolCommand::Load(args)) => tool::load::run(&args),
             RootCommand::Tool(ToolCommand::Simulate(args)) => tool::simulate::run(&args),
             RootCommand::Tool(ToolCommand::Cluster(args)) => demo::run(&args),

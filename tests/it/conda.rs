@@ -42,7 +42,7 @@ fn gate_of(worker: &Account) -> PathBuf {
 }
 
 fn installations(worker: &Account) -> String {
-    worker.ok("grep -c 'installing a conda environment' .local/state/mutirao/lab/log")
+    worker.ok("grep -c 'installing an environment' .local/state/mutirao/lab/log")
 }
 
 #[test]
@@ -147,7 +147,8 @@ fn a_package_that_needs_the_network_is_installed_at_home_instead_of_a_sandbox() 
     });
     // The borrower's only slot stays taken until the neighbour has begun to install.
     let log = rui.path(".local/state/mutirao/lab/log");
-    let wait = format!("touch ~/busy; until grep -q \"installing a conda\" {}; do sleep 0.1; done", log.display());
+    let wait =
+        format!("touch ~/busy; until grep -q \"installing an environment\" {}; do sleep 0.1; done", log.display());
     ana.ok(&format!("node submit --local -- sh -c '{wait}'"));
     ana.until("test -e busy");
     assert_eq!(each(&ana, &job), "genes");

@@ -40,6 +40,20 @@ fn an_update_reruns_jobs_for_a_changed_value_but_not_for_a_new_terminal() {
 }
 
 #[test]
+fn a_job_fails_only_if_it_starts_a_program_that_its_worker_lacks() {
+    let ana = lab("alpha");
+    ana.ok("node queue set q --limit 0; mkdir own; printf '#!/bin/sh\\necho mine' >own/sort; chmod +x own/sort");
+    let submit = |line: &str| {
+        let job = ana.ok(&format!("PATH=~/own:$PATH node submit --queue q --inherit-env -- sh -c '{line}'"));
+        format!("node job show --wait {}", job.split(' ').next().unwrap())
+    };
+    let hidden = submit("echo theirs | nice sort | cat");
+    let mentioned = submit("echo sort; env | grep MUTIRAO_PROGRAMS || true");
+    ana.fails(&format!("rm -r own; node queue set q --limit 1; {hidden}"), "own/sort; install it there");
+    assert_eq!(ana.ok(&mentioned), "sort");
+}
+
+#[test]
 fn the_workers_of_a_lab_have_the_locale_of_their_master_unless_somebody_chooses() {
     let ana = Account::new();
     ana.ok(&format!("TZ=JST-9 LC_ALL=C.UTF-8 node up {LOCAL}"));

@@ -187,6 +187,13 @@ impl InputWalker<'_> {
                 return Err(with_path(path)(refused("this symbolic link points to one of its own parent directories")));
             }
         }
+        if within.depth() == 1
+            && let Some(other) = fs::read_link(path).ok().as_deref().and_then(Path::parent)
+            && let Ok(metadata) = other.metadata()
+        {
+            // An input that links to the entries of another one, as an edited software bundle does, is not hashed again.
+            self.hashes.include(HashCache::open(self.scan.hash_cache_dir.as_deref(), other, &metadata));
+        }
         self.add(name, path, within, &target, 0)
     }
 

@@ -17,6 +17,9 @@ use crate::{FileStamp, nanoseconds_of};
 /// data.
 const MAX_COMPARED_BYTES: u64 = 256 << 10;
 
+/// Larger programs are compared by size, because a directory on the `PATH` may have thousands.
+const MAX_COMPARED_PROGRAM_BYTES: u64 = 16 << 10;
+
 const SCRIPT_EXTENSIONS: [&str; 11] = ["sh", "bash", "py", "r", "pl", "rb", "jl", "js", "m", "slurm", "sbatch"];
 
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
@@ -74,7 +77,33 @@ pub fn read_script(path: &Path) -> Option<String> {
 /// Finds a program in `search_path`, and returns its canonical directory. The program itself is not resolved, because a
 /// venv's Python is a symbolic link to the system's.
 pub fn directory_of_program(name: &str, search_path: &OsStr) -> Option<PathBuf> {
-    let is_program = |stamp: FileStamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0;
-    let mut dirs = env::split_paths(search_path).filter(|dir| dir.is_absolute());
-    dirs.find(|dir| FileStamp::at(dir.join(name)).is_ok_and(is_program))?.canonicalize().ok()
+    find_program(name, search_path)?.parent()?.canonicalize().ok()
+}
+
+/// The path of the program that a shell would run for `name`. Relative directories are skipped.
+pub fn find_program(name: &str, search_path: &OsStr) -> Option<PathBuf> {
+    env::split_paths(search_path).filter(|dir| dir.is_absolute()).map(|dir| dir.join(name)).find(|it| is_program(it))
+}
+
+fn is_program(path: &Path) -> bool {
+    FileStamp::at(path).is_ok_and(|stamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0)
+}
+
+/// The names of the programs in a directory.
+pub fn programs_in(dir: &Path) -> impl Iterator<Item = String> + use<> {
+    let programs = fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| is_program(&entry.path()));
+    programs.filter_map(|entry| entry.file_name().into_string().ok())
+}
+
+/// Whether a directory holds the operating system's programs, whose versions are expected to differ between machines.
+pub fn is_system_directory(dir: &Path) -> bool {
+    ["/bin", "/sbin", "/usr/bin", "/usr/sbin"].iter().any(|system| dir == Path::new(system))
+}
+
+/// A checksum of a small program's content, or of a large one's size. Unlike [`file_version`], it is equal for two
+/// installations that were made at different times.
+pub fn program_version(path: &Path) -> Option<u32> {
+    let size = FileStamp::at(path).ok()?.size;
+    let content = if size <= MAX_COMPARED_PROGRAM_BYTES { fs::read(path).ok() } else { None };
+    Some(checksum(content.map_or_else(|| size.to_string(), |bytes| String::from_utf8_lossy(&bytes).into_owned())))
 }

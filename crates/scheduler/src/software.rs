@@ -33,7 +33,10 @@ const INSTALL_NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of Python and platform combinations listed in one message.
 const MAX_LISTED_PLATFORMS: usize = 8;
 
-const CONDA_HINT: &str = "with --conda FILE, all workers run the same version";
+const SOFTWARE_HINT: &str = "with --software PATH, all workers run the same version";
+
+const PYTHON_REMEDY: &str = ". Install that version there with uv, pixi or pyenv and run `mutirao up` again, or send an \
+    environment whose Python is from uv or conda with --software";
 
 /// The known software constraints of one workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -73,6 +76,12 @@ pub fn software_mismatches<'f>(farm: &'f Farm, needs: &Needs) -> SortedMap<Strin
         }
     }
     mismatches
+}
+
+/// Whether a Python version is the only software in `needs` that a worker lacks.
+fn lacks_only_python(worker: &FarmWorker, needs: &Needs) -> bool {
+    let others = needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !name.starts_with(PYTHON_PREFIX));
+    Needs::default().with_named(others).is_ok_and(|others| mismatch(worker.resources(), &others).is_none())
 }
 
 /// Explains why no worker meets `needs`. If they include a Python version, the text is a message suffix that lists
@@ -154,7 +163,7 @@ impl<'a> PythonMatcher<'a> {
             notes.extend(excluded.iter().map(|OfferedPython { lender, version, .. }| {
                 format!(
                     "{lender} cannot run these jobs on workers whose python3 is Python {version}, because yours \
-                     is {local}; {CONDA_HINT}"
+                     is {local}; {SOFTWARE_HINT}"
                 )
             }));
         }
@@ -220,9 +229,11 @@ impl<'a> Matcher<'a> {
             });
         }
         for (has, names) in software_mismatches(self.farm, needs) {
+            let lacks_python = self.farm.workers().any(|it| it.name() == names[0] && lacks_only_python(it, needs));
+            let remedy = if lacks_python { PYTHON_REMEDY } else { "" };
             notes.insert(match names.len() - 1 {
-                0 => format!("worker {} cannot run these jobs: it has {has}", names[0]),
-                more => format!("worker {} and {more} more cannot run these jobs: they have {has}", names[0]),
+                0 => format!("worker {} cannot run these jobs: it has {has}{remedy}", names[0]),
+                more => format!("worker {} and {more} more cannot run these jobs: they have {has}{remedy}", names[0]),
             });
         }
         let mut versions = default_pythons(self.farm, needs);
@@ -236,7 +247,7 @@ impl<'a> Matcher<'a> {
         }
         if runs_python && versions.len() > 1 {
             notes.insert(format!(
-                "results may differ, because your workers run Python {}; {CONDA_HINT}",
+                "results may differ, because your workers run Python {}; {SOFTWARE_HINT}",
                 listed(&versions)
             ));
         }

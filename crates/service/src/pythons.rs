@@ -2,6 +2,7 @@
 //! starts quickly.
 
 use std::env::consts::EXE_SUFFIX;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -30,8 +31,34 @@ static INTERPRETERS: LazyLock<Vec<(PythonMinor, PathBuf)>> = LazyLock::new(|| {
     // A wheel installs this program next to its environment's Python.
     let exe_dir = env::current_exe().ok().and_then(|path| Some(path.parent()?.to_owned()));
     let path = env::var_os("PATH").unwrap_or_default();
-    find(exe_dir.into_iter().chain(env::split_paths(&path)).chain(["/usr/bin".into()]))
+    find(
+        exe_dir
+            .into_iter()
+            .chain(env::split_paths(&path))
+            .chain(["/usr/bin".into()])
+            .chain(managed_dirs(&|name| env::var_os(name))),
+    )
 });
+
+/// The `bin` directories of the Pythons that uv, pixi and pyenv have installed, which are usually not on the `PATH`.
+fn managed_dirs(variable: &dyn Fn(&str) -> Option<OsString>) -> Vec<PathBuf> {
+    let path = |name: &str| variable(name).map(PathBuf::from);
+    let in_home = |below: &str| Some(path("HOME")?.join(below));
+    let data = path("XDG_DATA_HOME").or_else(|| in_home(".local/share"));
+    let parents = [
+        path("UV_PYTHON_INSTALL_DIR").or(data.map(|data| data.join("uv/python"))),
+        path("PIXI_HOME").or_else(|| in_home(".pixi")).map(|pixi| pixi.join("envs")),
+        path("PYENV_ROOT").or_else(|| in_home(".pyenv")).map(|pyenv| pyenv.join("versions")),
+    ];
+    parents.iter().flatten().flat_map(|parent| installations_in(parent)).collect()
+}
+
+/// The `bin` directories of the installations in `parent` whose `python3` is an interpreter, not a script.
+fn installations_in(parent: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(parent).into_iter().flatten().flatten();
+    let dirs = SortedSet::from_iter(entries.map(|installation| installation.path().join("bin")));
+    dirs.into_iter().filter(|dir| version_by_name(&dir.join("python3")).is_some()).collect()
+}
 
 /// The Python capabilities that a worker advertises, such as `python3-11` and `python3-14t`.
 pub fn names() -> Vec<String> {
@@ -99,9 +126,8 @@ fn find(dirs: impl Iterator<Item = PathBuf>) -> Vec<(PythonMinor, PathBuf)> {
 /// start.
 fn resolve_shims(dir: &Path) -> Option<Vec<PathBuf>> {
     let manager = dir.parent().filter(|_| dir.ends_with("shims") && cfg!(unix))?;
-    let versions = ["versions", "installs/python"].into_iter().find_map(|all| fs::read_dir(manager.join(all)).ok())?;
-    let dirs = SortedSet::from_iter(versions.flatten().map(|version| version.path().join("bin")));
-    Some(dirs.into_iter().filter(|dir| version_by_name(&dir.join("python3")).is_some()).collect())
+    let parent = ["versions", "installs/python"].map(|all| manager.join(all)).into_iter().find(|it| it.is_dir())?;
+    Some(installations_in(&parent))
 }
 
 fn parse_minor(name: &str) -> Option<PythonMinor> {
@@ -172,6 +198,26 @@ mod tests {
         let free = path("python3.14t");
         fs::write(&free, "ELF").unwrap();
         assert!(interpreters_for("3.14t", &free).contains(&free) && !interpreters_for("3.14", &free).contains(&free));
+    }
+
+    #[test]
+    fn the_pythons_of_uv_pixi_and_pyenv_are_found_off_the_path() {
+        let home = tempfile::tempdir().unwrap();
+        for (dir, minor) in
+            [(".local/share/uv/python/cpython-3.13", 13), ("moved/envs/a", 12), (".pyenv/versions/b", 10)]
+        {
+            let bin = home.path().join(dir).join("bin");
+            fs::create_dir_all(&bin).unwrap();
+            fs::write(bin.join(format!("python3.{minor}")), "ELF").unwrap();
+            symlink(format!("python3.{minor}"), bin.join("python3")).unwrap();
+        }
+        let variable = |name: &str| match name {
+            "HOME" => Some(home.path().into()),
+            "PIXI_HOME" => Some(home.path().join("moved").into()),
+            _ => None,
+        };
+        let minors = SortedSet::from_iter(find(managed_dirs(&variable).into_iter()).iter().map(|((it, _), _)| *it));
+        assert_eq!(Vec::from_iter(minors), [10, 12, 13]);
     }
 
     #[test]

@@ -52,6 +52,12 @@ pub struct MachineConfig {
     pub named_variables: Vec<String>,
     #[serde(default)]
     pub variable_edits: u64,
+    /// The Python versions that `up` has seen, and how many times it has found a new one. A worker looks for Pythons
+    /// only when it starts, so a new version restarts it.
+    #[serde(default)]
+    pub pythons: Vec<String>,
+    #[serde(default)]
+    pub python_additions: u64,
     /// Whether jobs get only the stored variables. On a machine set up by release 0.3.0, they may rely on others.
     #[serde(rename = "withholds_variables", default)]
     pub only_stored_variables: bool,
@@ -196,6 +202,14 @@ impl MachineConfig {
         all.iter().flat_map(|(option, values)| values.iter().map(move |value| format!("--{option}={value}"))).collect()
     }
 
+    /// Records the Python versions that this machine has now.
+    pub fn look_for_pythons(&mut self, is_worker_running: bool) {
+        let mut new = mutirao_service::pythons::names();
+        new.retain(|name| !self.pythons.contains(name));
+        self.python_additions += u64::from(is_worker_running && !new.is_empty());
+        self.pythons.extend(new);
+    }
+
     /// A hash of all the configuration that a node must apply. Without `--env`, a 0.3.0 supervisor computes the same
     /// value.
     pub(crate) fn revision(&self, home: &LabHome, node: MemberRole) -> LabResult<String> {
@@ -204,6 +218,9 @@ impl MachineConfig {
         let mut text = serde_json::to_string(&parts)?;
         if node == MemberRole::Worker && self.variable_edits > 0 {
             text += &self.variable_edits.to_string();
+        }
+        if node == MemberRole::Worker && self.python_additions > 0 {
+            text += &format!(" {} Pythons", self.python_additions);
         }
         if node == MemberRole::Master {
             let is_forwarded = |name: &String| {

@@ -1,13 +1,13 @@
-# Variables of the terminal and of the Snakefile, and a program in the user's own PATH.
-# here: own_program
+# Variables of the terminal and of the Snakefile.
 envvars: "TOKEN"
 os.environ["MODE"] = "fast"
 
+# here: account
 rule implicit:
-    input: "data/a.txt", "own_program"
+    input: "data/a.txt", "account"
     output: "all.txt"
     shell: "(cat {input}; printenv TOKEN MODE; echo ${{COLOUR:-none}}) > {output}"
 
-rule own_program:
-    output: "own_program"
-    shell: "echo $(tabulate --help | wc -l) > {output}"
+rule account:
+    output: "account"
+    shell: "pip --version | wc -l > {output}"

@@ -111,7 +111,7 @@ Examples:
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..9
   node each --batch fit --update --input fit.py 'python3 fit.py {}' ::: 1..9
   node each --input . --setup 'uv sync' '.venv/bin/python fit.py {}' ::: 1..100
-  node each --conda environment.yml --input fit.R 'Rscript fit.R {}' ::: 1..100
+  node each --software . --input train.py 'python train.py {}' ::: 1..100
   node each --input {} --output {.}.png 'convert {} {.}.png' ::: photos/*.jpg
   node each --after split --take {} 'sort {} > {}.sorted' ::: part-aa part-ab
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
@@ -147,7 +147,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, SubmitCommandError> {
     if args.dry_run && !args.job.update {
         return Ok(print_commands(inputs, &args));
     }
-    args.job.prepare_conda().map_err(SubmitCommandError::Other)?;
+    args.job.prepare_software(args.inputs.command.as_slice()).map_err(SubmitCommandError::Other)?;
     let mut plan = args.plan(total, &mut paths)?;
     let mut template = JobTemplate::new(&args, paths, &plan)?;
     let Some(first) = inputs.next().transpose().map_err(SubmitCommandError::unsent)? else {

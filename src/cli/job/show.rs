@@ -115,12 +115,12 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
     saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print()
 }
 
-/// Prints a job's conda packages, if any, to standard error, because standard output is reserved for its result.
+/// Prints a job's software packages, if any, to standard error, because standard output is reserved for its result.
 fn show_packages(master: &Connection, record: &JobRecord) {
     if record.options.needs.named().iter().any(|(name, _)| name.as_str() == conda::NEED) {
         match packages_of(master, &record.view.job_id) {
-            Ok(packages) => eprintln!("conda packages: {}", printable(&packages.join(" "))),
-            Err(error) => eprintln!("note: the conda packages of the job are not known: {error}"),
+            Ok(packages) => eprintln!("packages: {}", printable(&packages.join(" "))),
+            Err(error) => eprintln!("note: the packages of the job are not known: {error}"),
         }
     }
 }

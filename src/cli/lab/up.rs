@@ -138,6 +138,7 @@ impl MachineChange {
         machine.program = env::current_exe()?;
         let (size, modified) = mutirao_os::FileStamp::at(&machine.program)?.size_and_time();
         machine.build = format_stable("% %", &[&size, &modified.duration_since(std::time::UNIX_EPOCH).ok()]).0;
+        machine.look_for_pythons(home.is_running("worker"));
         if !home.is_running(SUPERVISOR) {
             variables::capture_account(machine);
             machine.user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|it| env::var(it).ok()).unwrap_or_default();

@@ -28,9 +28,9 @@ use mutirao_files::{TreeNode, TreePath};
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Body, JobStatus, JobView, Json, Stream};
 
-use crate::cli::conda;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
+use crate::cli::software;
 
 /// Installs the transfer observer, which prints notes and, on a terminal, a progress bar for each large file.
 pub(crate) fn show_transfers() {
@@ -39,8 +39,8 @@ pub(crate) fn show_transfers() {
             let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
             let bar = ProgressBar::new(bytes).with_style(style.expect("the template is valid"));
             let bar = bar.with_message(name.to_owned()).with_finish(ProgressFinish::AndClear);
-            if bar.is_hidden() && conda::SENDS_BUNDLE.load(Ordering::Relaxed) {
-                let lines = conda::ProgressLines::begin();
+            if bar.is_hidden() && software::SENDS_BUNDLE.load(Ordering::Relaxed) {
+                let lines = software::ProgressLines::begin();
                 let total = DecimalBytes(bytes);
                 return Arc::new(move |at| {
                     lines.print_if_due(|| format!("{}: {} of {total}", bar.message(), DecimalBytes(at)))

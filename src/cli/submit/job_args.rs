@@ -17,10 +17,11 @@ use mutirao_client::engine::command::needs_with_setup;
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::terminal::{InheritedEnv, TerminalSurvey, exported};
 use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
-use mutirao_client::files::bundle::CondaBundle;
+use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::setup::SetupSpec;
+use mutirao_wire::shell;
 use mutirao_wire::stable_text::{StableText, format_stable};
 use mutirao_wire::time::exact_duration_text;
 use mutirao_wire::{
@@ -29,8 +30,8 @@ use mutirao_wire::{
 };
 
 use super::work::ServiceMethod;
-use crate::cli::conda;
 use crate::cli::node_args::ToArgs;
+use crate::cli::software;
 
 /// How jobs are scheduled, grouped and stored.
 #[derive(Args, Debug)]
@@ -98,18 +99,23 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "PATH", requires = "setup")]
     setup_input: Vec<String>,
 
+    /// Run the commands with exactly this software; a uv or pixi project, a requirements.txt, a script with inline
+    /// metadata, an environment.yml, or the directory of a venv or conda environment. Each worker installs it once
+    #[arg(long, value_name = "PATH", value_parser = crate::cli::path::parser(), group = "environment")]
+    software: Option<PathBuf>,
+
     /// Run the commands in this conda environment; an environment.yml, or a package list or lock file. It is solved and
     /// downloaded locally with micromamba, and each worker installs it once
-    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), group = "environment")]
     conda: Option<PathBuf>,
 
-    /// Solve the conda environment again, even if its file is unchanged
-    #[arg(long, requires = "conda")]
+    /// Choose the package versions again, even if their file is unchanged
+    #[arg(long, requires = "environment")]
     solve_again: bool,
 
-    /// What [`JobSettings::prepare_conda`] has made.
+    /// What [`JobSettings::prepare_software`] has made.
     #[arg(skip)]
-    pub(crate) bundle: Option<Box<CondaBundle>>,
+    pub(crate) bundle: Option<Box<SoftwareBundle>>,
 
     /// The datasets that stay in place. A setup finds them there.
     #[arg(skip)]
@@ -166,7 +172,7 @@ impl JobSettings {
         if self.inherit_env {
             let mut variables = exported();
             variables.0.extend(mutirao_service::locale::local_zone().map(|zone| ("TZ".to_owned(), zone.into())));
-            let inherited = InheritedEnv::new(variables, self.conda.is_some());
+            let inherited = InheritedEnv::new(variables, self.conda.is_some() || self.software.is_some());
             self.inherited = Some(inherited.map_err(|error| format!("--inherit-env cannot store its key: {error}"))?);
         }
         self.in_place = datasets.iter().filter(|path| path.is_absolute()).cloned().collect();
@@ -191,12 +197,21 @@ impl JobSettings {
         Ok(())
     }
 
-    /// Builds the conda bundle if `--conda` was given.
-    pub(crate) fn prepare_conda(&mut self) -> Result<(), String> {
-        let Some(file) = &self.conda else { return Ok(()) };
-        let bundle = conda::prepare(file, None, self.solve_again);
-        self.bundle = Some(Box::new(bundle.map_err(|error| format!("--conda {}: {error}", file.display()))?));
-        conda::SENDS_BUNDLE.store(true, Ordering::Relaxed);
+    /// Builds the bundle if `--software` or `--conda` was given. `command` is what the jobs run, if it is known.
+    pub(crate) fn prepare_software(&mut self, command: &[String]) -> Result<(), String> {
+        let Some(path) = self.software.as_ref().or(self.conda.as_ref()) else { return Ok(()) };
+        let option = if self.conda.is_some() { "--conda" } else { "--software" };
+        let words = shell::words(command.iter().map(String::as_str));
+        if let Some(tool) =
+            ["uv", "pixi"].into_iter().find(|it| shell::words_after(&words, it).any(|next| next == "run"))
+        {
+            eprintln!(
+                "warning: leave out `{tool} run`: {option} activates the environment, and workers may lack {tool}"
+            );
+        }
+        let bundle = software::prepare(software::request(path, self.conda.is_some(), self.solve_again));
+        self.bundle = Some(Box::new(bundle.map_err(|error| format!("{option} {}: {error}", path.display()))?));
+        software::SENDS_BUNDLE.store(true, Ordering::Relaxed);
         Ok(())
     }
 
@@ -240,7 +255,7 @@ impl JobSettings {
                 queue, copies, local, after, after_any, take, needs,
             } = self;
             // `run_key_paths` covers `setup_input`. A resumed run compares job identities, which cover the others.
-            ignore setup_input, inherit_env, inherited, conda, solve_again, bundle, in_place
+            ignore setup_input, inherit_env, inherited, software, conda, solve_again, bundle, in_place
         }
         let checkpoint = &format_stable("%%", &[&checkpoint.first().cloned(), &self.run_key_paths()]);
         let durations = [delay, timeout, stop_within];

@@ -116,7 +116,7 @@ pub(crate) struct SubmitArgs {
     for_make: bool,
 
     /// Follow a redirect from an overloaded master
-    #[arg(long, conflicts_with = "conda")]
+    #[arg(long, conflicts_with = "environment")]
     pub(crate) follow: bool,
 
     /// Print the raw JSON responses
@@ -175,7 +175,7 @@ pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, SubmitCommandError> {
     }
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(SubmitCommandError::Usage)?;
     check_patterns(&args.job.take).map_err(SubmitCommandError::Usage)?;
-    args.job.prepare_conda().map_err(SubmitCommandError::Other)?;
+    args.job.prepare_software(&args.command).map_err(SubmitCommandError::Other)?;
     match &args.file {
         Some(file) => job_file::submit(&args, file),
         None => submit_one(&args, target.as_ref()),

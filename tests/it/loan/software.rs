@@ -63,7 +63,7 @@ fn workers_with_other_software_get_no_job_and_are_named_once() {
     let labs = TrustedNeighbours::start();
     let _workers = [labs.worker(&labs.home, "own", 98), labs.worker(&labs.lender, "helper", 99)];
     succeeds(labs.home.node.command("submit --wait --needs python3-98").args(["shell.run", "--", "true"]));
-    let note = "cannot run these jobs on workers whose python3 is Python 3.99, because yours is 3.98; with --conda";
+    let note = "cannot run these jobs on workers whose python3 is Python 3.99, because yours is 3.98; with --software";
     assert_eq!(labs.each_until_notes("--job-timeout 60s", &[note]), "98\n".repeat(4));
     let _other = labs.worker(&labs.home, "other", 97);
     let notes = ["3.99 instead of 3.98", "worker other cannot run these jobs: it has Python"];

@@ -32,7 +32,7 @@ fn a_solved_list_is_kept_shown_and_compared_until_the_user_asks_for_another() {
     says(1, update("").env("PATH", "").env_remove("MAMBA_EXE"), "micromamba is needed");
     let accepted = says(0, &mut update(""), "1 new");
     let show = format!("job show {}", accepted.split(' ').next().unwrap());
-    says(6, &mut node(&show), "conda packages: greet=1.0=0 words=1.0=0\n");
+    says(6, &mut node(&show), "packages: greet=1.0=0 words=1.0=0\n");
 
     configure("");
     says(0, update("").env("PATH", "").env_remove("MAMBA_EXE"), "1 kept");

@@ -12,7 +12,7 @@ use mutirao_wire::setup::{self, SetupSpec};
 use mutirao_wire::{InvalidInput, JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell, terminal};
 
 use super::terminal::InheritedEnv;
-use crate::files::bundle::CondaBundle;
+use crate::files::bundle::SoftwareBundle;
 use crate::files::datasets::JobDatasets;
 
 /// The options that become part of a command. The default adds nothing.
@@ -28,8 +28,8 @@ pub struct CommandOptions<'a> {
     pub checkpoints: &'a [String],
     /// The datasets of `--dataset`.
     pub datasets: Option<&'a JobDatasets>,
-    /// The bundle of `--conda`. Its files must also be [sent](CondaBundle::send_with).
-    pub conda: Option<&'a CondaBundle>,
+    /// The bundle of `--software` or `--conda`. Its files must also be [sent](SoftwareBundle::send_with).
+    pub conda: Option<&'a SoftwareBundle>,
     /// Whether the user gave the job inputs or outputs, so that it runs in a private directory even without `conda`.
     pub has_files: bool,
 }
@@ -142,9 +142,9 @@ impl CommandBuilder<'_> {
 
     /// Adds the conda environment. Call it last, because it depends on whether other options give the job a private
     /// directory.
-    fn add_conda(&mut self, bundle: &CondaBundle, has_files: bool) -> Result<(), String> {
+    fn add_conda(&mut self, bundle: &SoftwareBundle, has_files: bool) -> Result<(), String> {
         if !self.is_shell() || !self.spec.is_object() {
-            return Err("--conda is only for the commands of shell.run".to_owned());
+            return Err("--software and --conda are only for the commands of shell.run".to_owned());
         }
         let CommandBuilder { spec, options, .. } = self;
         let has_own_directory =
@@ -162,9 +162,9 @@ impl CommandBuilder<'_> {
         let named = named.map(|(name, count)| count.map_or(name.to_string(), |count| format!("{name}={count}")));
         options.needs = options.needs.clone().with_named(named)?;
         for name in &bundle.needs {
-            self.add_need(name, "too many --needs for a job with --conda")?;
+            self.add_need(name, "too many --needs for a job with --software or --conda")?;
         }
-        self.write_params("--conda")
+        self.write_params("--software or --conda")
     }
 
     fn is_shell(&self) -> bool {
@@ -231,7 +231,7 @@ mod tests {
         let path = dir.path().join(BUNDLE);
         std::fs::create_dir(&path).unwrap();
         std::fs::write(path.join(INSTALLER), "").unwrap();
-        let mut bundle = CondaBundle::open(&path, vec!["mutirao-conda".into()]).unwrap();
+        let mut bundle = SoftwareBundle::open(&path, vec!["mutirao-conda".into()]).unwrap();
         bundle.id = "i".into();
         let conda = CommandOptions { conda: Some(&bundle), ..Default::default() };
         let (params, _) = build("shell", r#"{"line":"ls"}"#, conda).unwrap();

@@ -15,6 +15,8 @@ use crate::question::question;
 /// The minimum interval between queries, except for the final one.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
+const SEND_ADVICE: &str = "Send missing packages with --software, and missing files with --input or --dataset";
+
 #[derive(Default)]
 pub(crate) struct FailingWorkers {
     /// The job to ask about next.
@@ -40,12 +42,12 @@ impl FailingWorkers {
         let answer = question::<WhyAnswer>(&mut exchange.client.duplicate(), query, Duration::ZERO);
         self.queried_at = Some(Instant::now());
         let Ok((lines, answer)) = answer else { return };
-        for worker in Facts::of_failing_workers(&answer.why.unwrap_or_default(), Facts::from_lines(&lines)) {
-            if let Some(reason) = &worker.why
-                && self.reported.insert(worker.of)
-            {
-                (exchange.show)(EngineEvent::Explanation(&format!("note: {}", printable(reason))));
-            }
+        let mut workers = Facts::of_failing_workers(&answer.why.unwrap_or_default(), Facts::from_lines(&lines));
+        workers.retain(|worker| worker.why.is_some() && self.reported.insert(worker.of.clone()));
+        let reasons = Vec::from_iter(workers.iter().filter_map(|worker| worker.why.as_deref()).map(printable));
+        if !reasons.is_empty() {
+            let note = format!("note: {}. {SEND_ADVICE}", reasons.join("; ").trim_end_matches('.'));
+            (exchange.show)(EngineEvent::Explanation(&note));
         }
     }
 }

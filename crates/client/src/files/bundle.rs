@@ -1,4 +1,4 @@
-//! Attaches a conda environment's package bundle to jobs, and lists the packages that a job received.
+//! Attaches a software environment's package bundle to jobs, and lists the packages that a job received.
 //!
 //! A job refers to its bundle only by a digest, so its packages are derived from the names of its input files.
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::connection::Connection;
 
-/// The program that installs a bundle.
+/// The program that installs the conda archives of a bundle.
 pub const INSTALLER: &str = "micromamba";
 /// The file that lists the archives in the order of installation.
 pub const ORDER_FILE: &str = "explicit.txt";
@@ -22,8 +22,8 @@ pub const PACKAGES: &str = "pkgs";
 /// The directory of the wheels.
 pub const WHEELS: &str = "wheels";
 
-/// A local bundle of conda packages, with its files hashed.
-pub struct CondaBundle {
+/// A local bundle of conda archives and wheels, with its files hashed.
+pub struct SoftwareBundle {
     pub path: PathBuf,
     /// A digest of everything that the bundle installs.
     pub id: String,
@@ -32,7 +32,7 @@ pub struct CondaBundle {
     files: InputFiles,
 }
 
-impl fmt::Debug for CondaBundle {
+impl fmt::Debug for SoftwareBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.fmt(f)
     }
@@ -43,13 +43,15 @@ pub(super) fn installer() -> TreePath {
     TreePath::default().child(BUNDLE.as_ref()).child(INSTALLER.as_ref())
 }
 
-impl CondaBundle {
-    /// Opens and hashes the bundle at `path`, which must end with [`BUNDLE`]. Fails if it cannot be read, or has no
-    /// installer.
-    pub fn open(path: &Path, needs: Vec<String>) -> io::Result<CondaBundle> {
-        path.join(INSTALLER).metadata()?;
+impl SoftwareBundle {
+    /// Opens and hashes the bundle at `path`, which must end with [`BUNDLE`]. Fails if it cannot be read, or has
+    /// conda archives but no installer.
+    pub fn open(path: &Path, needs: Vec<String>) -> io::Result<SoftwareBundle> {
+        if path.join(ORDER_FILE).exists() {
+            path.join(INSTALLER).metadata()?;
+        }
         let files = InputFiles::find(&[path.to_owned()], InputNaming::LastPart, &Exclusions::default())?;
-        Ok(CondaBundle { path: path.to_owned(), id: files.digest(), needs, files })
+        Ok(SoftwareBundle { path: path.to_owned(), id: files.digest(), needs, files })
     }
 
     /// The paths that the bundle's files have among a job's inputs.
@@ -65,7 +67,7 @@ impl CondaBundle {
     /// Adds the bundle's files to `inputs`. Fails if an input already has the bundle's name.
     pub fn send_with(&self, inputs: &mut InputFiles) -> io::Result<()> {
         if inputs.scan.tree.get(&installer().parent()).is_some() {
-            return Err(refused(format!("with --conda, no input may be named {BUNDLE}")));
+            return Err(refused(format!("with --software or --conda, no input may be named {BUNDLE}")));
         }
         inputs.root = None;
         inputs.scan.tree.merge_missing(&self.files.scan.tree);
@@ -74,7 +76,7 @@ impl CondaBundle {
     }
 }
 
-/// Lists a job's packages, like [`CondaBundle::packages`]. Fails if the master no longer has the job's inputs, or is
+/// Lists a job's packages, like [`SoftwareBundle::packages`]. Fails if the master no longer has the job's inputs, or is
 /// too old to list them.
 pub fn packages_of(master: &Connection, job: &JobId) -> io::Result<Vec<String>> {
     let mut answer = Vec::new();
@@ -88,7 +90,10 @@ pub fn packages_of(master: &Connection, job: &JobId) -> io::Result<Vec<String>> 
 
 /// `NAME=VERSION=BUILD`, if this input of a job is an archive or a wheel in its bundle.
 pub(super) fn package_at(path: &str) -> Option<String> {
-    let (_, file) = path.strip_prefix(BUNDLE)?.rsplit_once('/')?;
+    let (dir, file) = path.strip_prefix(BUNDLE)?.strip_prefix('/')?.rsplit_once('/')?;
+    if dir != PACKAGES && dir != WHEELS {
+        return None;
+    }
     let Some(wheel) = file.strip_suffix(".whl") else { return Some(parse_archive_name(file)?.join("=")) };
     let mut parts = wheel.split('-');
     Some(format!("{}={}=pypi_0", parts.next()?.replace('_', "-"), parts.next()?))

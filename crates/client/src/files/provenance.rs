@@ -100,7 +100,7 @@ impl Provenance {
         let variables =
             spec.env.keys().map(String::as_str).chain(spec.inherited.as_ref().map(|_| "those of --inherit-env"));
         let software = match (&spec.conda, &spec.python) {
-            (Some(conda), _) => format!("conda environment {}", conda.id),
+            (Some(conda), _) => format!("environment {}", conda.id),
             (None, Some(version)) => format!("Python {version}"),
             (None, None) => "as installed on the worker".to_owned(),
         };

@@ -56,6 +56,11 @@ impl HashCache {
         HashCache { file: Some(file), previous, ..HashCache::default() }
     }
 
+    /// Also uses the cached hashes of another input, which has some of the same files at the same relative paths.
+    pub(super) fn include(&mut self, other: HashCache) {
+        self.previous.extend(other.previous);
+    }
+
     /// Looks up the cached hash of the file with this relative path and stamp.
     pub(super) fn get(&mut self, file: &Path, path: &TreePath, stamp: FileStamp) -> Option<(Object, FileStamp)> {
         let key = self.file.as_ref().map(|_| cache_key(path, stamp))?;

@@ -1,11 +1,11 @@
 //! Caches a job's conda environment like a setup, keyed only by its package bundle and the job's owner. Bundles that
-//! differ only in their editable wheels belong to the same family, so they can reuse each other's directories.
+//! differ only in their editable packages belong to the same family, so they can reuse each other's directories.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use mutirao_wire::conda::CondaEnvironment;
+use mutirao_wire::conda::{BUNDLE, CondaEnvironment, PROJECTS};
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
 
@@ -53,7 +53,8 @@ impl JobCondaEnv {
 
     /// Sets the package bundle. `files` gives the path and hash of each of its files.
     pub fn set_bundle(&self, bundle: Arc<dyn LocalDataset>, files: impl Iterator<Item = (String, String)>) {
-        let packages = files.filter(|(path, _)| !path.ends_with("/micromamba"));
+        let projects = format!("{BUNDLE}/{PROJECTS}/");
+        let packages = files.filter(|(path, _)| !path.ends_with("/micromamba") && !path.starts_with(&projects));
         let lines = packages.map(|(path, hash)| match path.split_once("-0.editable-") {
             Some((release, _)) => format!("{}\n", release.rsplit_once('-').unwrap_or_default().0),
             None => format!("{path} {hash}\n"),

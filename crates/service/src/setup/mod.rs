@@ -414,10 +414,15 @@ impl SetupLease {
         if self.products.as_ref().is_none_or(|products| products.is_intact(is_sandboxed)) {
             return false;
         }
+        self.mark_modified();
+        true
+    }
+
+    /// Keeps the directory from being given to any further job.
+    pub(crate) fn mark_modified(&self) {
         if let Some(entry) = self.setups.table().dirs.iter_mut().find(|entry| entry.name == self.name) {
             entry.state = SetupState::Modified;
         }
-        true
     }
 
     /// The modified path as ` ("PATH")`, for a message. Empty if it cannot be determined.

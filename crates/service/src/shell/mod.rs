@@ -10,6 +10,7 @@ mod residents;
 mod sandbox_dirs;
 mod slurm;
 mod start;
+mod stubs;
 mod terminal;
 mod with_setup;
 
@@ -36,9 +37,10 @@ use self::outputs::OutputCollector;
 use self::residents::ResidentPool;
 use self::sandbox_dirs::SandboxDirs;
 use self::start::{PreparedCommand, build_command, build_run_command};
+use self::stubs::ProgramStubs;
 use super::{Context, Failure, STOP_GRACE, Service, parse_params};
 
-/// The bash script that installs a conda bundle. Its first lines say how it is used.
+/// The bash script that installs a software bundle. Its first lines say how it is used.
 pub const CONDA_INSTALLER: &str = include_str!("conda/install.sh");
 
 /// How long to delay reporting a job that SIGTERM killed. If the worker gets the signal too in that time, it hands the
@@ -205,6 +207,8 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     let denial =
         outputs.apply_violations(sandbox, end.denied.as_deref(), &[&prepared.violations[..], &end.violations].concat());
     outputs.finish(&end.left_behind);
+    let started = prepared.stubs.as_ref().map(ProgramStubs::started).unwrap_or_default();
+    outputs.differences.versions = started.other_versions;
     let status = end.status.filter(|_| !end.stopped && end.excess_memory.is_none() && end.exceeded_limit.is_none());
     let result = outputs.result(status, &end);
     let spill_error = outputs.spill_truncated(&result).filter(|_| context.files().is_some());
@@ -217,6 +221,12 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         // Omit an exit code of 0, because clients exit with the command's code and the job has failed.
         let result = if status.success() { outputs.result(None, &end) } else { result };
         return Err(overuse::oom_failure(why, context).with(result));
+    }
+    // A missing program overrides success, because a pipeline or a script may have ignored the stub's failure.
+    if let Some(why) = started.missing
+        && let Some(status) = status
+    {
+        return Err(Failure::refused(why).with(outputs.result(Some(status).filter(|it| !it.success()), &end)));
     }
     // A denial overrides success: `cat FILE | wc -l` exits with 0 even if it cannot read the file.
     if let Some(why) = denial

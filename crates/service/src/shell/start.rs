@@ -13,7 +13,7 @@ use mutirao_wire::command::{CommandSpec, SANDBOXED_VARIABLE};
 use mutirao_wire::quote;
 use mutirao_wire::terminal::{SEND_DIRECTORY, TerminalDifferences};
 
-use super::{SandboxDirs, ShellService, command_of, conda, slurm, terminal};
+use super::{ProgramStubs, SandboxDirs, ShellService, command_of, conda, slurm, terminal};
 use crate::{Context, Failure, SlurmAllocation, locale, set_pwd, set_unless_given};
 
 /// A command that is ready to start.
@@ -28,6 +28,8 @@ pub(super) struct PreparedCommand {
     pub(super) violations: Vec<SandboxViolation>,
     /// The job's private subdirectories in the scratch directories of a Slurm allocation.
     pub(super) scratch: Vec<tempfile::TempDir>,
+    /// The stubs on the command's `PATH`, if the worker's programs differ from those of the submitter's terminal.
+    pub(super) stubs: Option<ProgramStubs>,
 }
 
 impl PreparedCommand {
@@ -40,6 +42,7 @@ impl PreparedCommand {
             differences,
             violations: Vec::new(),
             scratch: Vec::new(),
+            stubs: None,
         }
     }
 
@@ -84,13 +87,22 @@ impl ShellService {
                 command.current_dir(&files.dir);
             }
         }
+        // The stubs come first, so that the programs of the job's own environment end up before them on the `PATH`.
+        let sandbox = sandbox_dirs.as_mut().map(|sandbox_dirs| &mut sandbox_dirs.spec);
+        let stubs = match &inherited {
+            Some(variables) if !spec.env.contains_key("PATH") => {
+                ProgramStubs::install(variables, &mut command, sandbox, spec.resident.is_some())
+                    .map_err(|error| Failure::broken(format!("cannot check the programs on the job's PATH: {error}")))?
+            }
+            _ => None,
+        };
         if let Some(installed) = conda::installed(context) {
             conda::activation::apply(
                 &installed.dir,
                 &mut command,
                 sandbox_dirs.as_mut().map(|sandbox_dirs| &mut sandbox_dirs.spec),
             )
-            .map_err(|error| Failure::broken(format!("cannot activate the conda environment: {error}")))?;
+            .map_err(|error| Failure::broken(format!("cannot activate the job's environment: {error}")))?;
         }
         let slots = context.0.grant.as_ref().map(|it| u64::from(it.needs.slots())).filter(|slots| *slots > 1);
         if let Some(threads) = slots.or(spec.threads) {
@@ -103,7 +115,7 @@ impl ShellService {
         set_pwd(&mut command);
         // Set this last and unconditionally, so that neither the job nor its conda environment can override it.
         command.env(SANDBOXED_VARIABLE, if sandbox_dirs.is_some() { "1" } else { "0" });
-        let mut prepared = PreparedCommand::new(command, sandbox_dirs);
+        let mut prepared = PreparedCommand { stubs, ..PreparedCommand::new(command, sandbox_dirs) };
         if let Some(allocation) = SlurmAllocation::current() {
             let entered = prepared.set_slurm_variables(allocation, spec, context);
             entered.map_err(|error| Failure::broken(format!("cannot create the job's scratch directory: {error}")))?;

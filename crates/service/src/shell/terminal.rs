@@ -12,7 +12,9 @@ use mutirao_conventions::variables::{is_inherited, setting_checksum};
 use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::terminal::{ENVIRONMENTS, InheritedVariables, MAX_NAMES, TerminalSnapshot, checksum};
+use mutirao_wire::terminal::{
+    ENVIRONMENTS, InheritedVariables, MAX_NAMES, PROGRAMS_PREFIX, TerminalSnapshot, checksum,
+};
 
 use super::PreparedCommand;
 use crate::{Context, Failure, locale, set_unless_given};
@@ -45,7 +47,7 @@ pub(super) fn inherit(
         variables.map_err(|error| Failure::broken(format!("cannot fetch the variables of --inherit-env: {error}")))?;
     for (name, kind) in ENVIRONMENTS {
         if variables.0.get(name).is_some_and(|dir| !is_usable(dir.as_ref())) {
-            let advice = "deactivate it, and install the packages with --setup or --conda";
+            let advice = format!("send it with --software \"${name}\", or deactivate it");
             return Err(environment_failure(context, format!("the worker does not have your active {kind}; {advice}")));
         }
     }
@@ -54,15 +56,17 @@ pub(super) fn inherit(
             command.env_remove(name);
         }
     }
-    for (name, value) in variables.0.iter().filter(|(name, _)| !locale::is_locale_variable(name)) {
-        set_unless_given(command, name, value);
+    for (name, value) in &variables.0 {
+        if !locale::is_locale_variable(name) && !name.starts_with(PROGRAMS_PREFIX) {
+            set_unless_given(command, name, value);
+        }
     }
     Ok(Some(variables))
 }
 
 /// Whether an environment is readable and its Python is not a broken or inaccessible symlink. A shell would skip such a
 /// link and silently run the next Python on the `PATH`.
-fn is_usable(environment: &Path) -> bool {
+pub(super) fn is_usable(environment: &Path) -> bool {
     let python = environment.join("bin/python");
     environment.read_dir().is_ok() && (python.exists() || !python.is_symlink())
 }

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mutirao_conventions::time_limits::max_setup_time;
+use mutirao_process::sandbox::SandboxPolicy;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::quote;
 use mutirao_wire::setup::{SETUP_FAILED, SetupSpec};
 use mutirao_wire::time::human_duration;
 use serde_json::Value;
@@ -31,6 +33,20 @@ pub(super) fn setup_failure(why: impl std::fmt::Display) -> Failure {
 
 pub(super) fn unusable_dir(error: io::Error) -> Failure {
     setup_failure(format!("cannot use the setup directory: {error}"))
+}
+
+/// An interpreter of this `version` that the sandbox `policy` allows. It prefers the path that the job has `named`.
+pub(super) fn usable_python(version: &str, named: &Path, policy: Option<&SandboxPolicy>) -> Result<PathBuf, Failure> {
+    let all = pythons::interpreters_for(version, named);
+    let version = quote(version, 16);
+    if all.is_empty() {
+        return Err(setup_failure(format!("the worker has no Python {version}")));
+    }
+    all.into_iter().find(|path| policy.is_none_or(|policy| policy.allows_run(path))).ok_or_else(|| {
+        setup_failure(format!(
+            "sandboxed commands cannot read the worker's Python {version}; the worker's owner can --share it"
+        ))
+    })
 }
 
 impl ShellService {
@@ -120,8 +136,8 @@ impl ShellService {
             let is_sandboxed = self.policy_for(method).is_some();
             if access.installed().is_some_and(|installed| !installed.products.is_intact(is_sandboxed)) {
                 return Err(setup_failure(
-                    "the setup command changed the conda environment, which other runs use too; install into \
-                     $SETUP_DIR, or add the package to the environment file",
+                    "the setup command changed the installed environment, which other runs use too; install into \
+                     $SETUP_DIR, or add the package to the environment before you submit",
                 ));
             }
             self.check_datasets_in_place(method, spec)
@@ -175,7 +191,8 @@ impl ShellService {
         let status = end.status.filter(|_| !end.stopped);
         let oom = super::overuse::oom_reason(&end, prepared.sandbox());
         hit_oom.set(oom.is_some());
-        let why = match (super::exceeded_limit(&end, prepared.sandbox(), context).or(oom), status) {
+        let missing = prepared.stubs.as_ref().and_then(|stubs| stubs.started().missing);
+        let why = match (super::exceeded_limit(&end, prepared.sandbox(), context).or(oom).or(missing), status) {
             (Some(why), _) => why,
             (None, Some(status)) if status.success() => {
                 match super::denial::explain(end.denied.as_deref(), &end.violations, outputs.denial_scanner.has_found) {
@@ -226,14 +243,7 @@ impl ShellService {
     /// Replaces the command's program with an accessible Python interpreter of this `version`.
     fn with_python(&self, command: Command, version: Option<&str>, method: &str) -> Result<Command, Failure> {
         let Some(version) = version else { return Ok(command) };
-        let all = pythons::interpreters_for(version, command.get_program().as_ref());
-        let is_usable = |path: &&PathBuf| self.policy_for(method).is_none_or(|policy| policy.allows_run(path));
-        let python = all.iter().find(is_usable).ok_or_else(|| match all.is_empty() {
-            true => setup_failure(format!("the worker has no Python {version}")),
-            false => setup_failure(format!(
-                "sandboxed commands cannot read the worker's Python {version}; the worker's owner can --share it"
-            )),
-        })?;
+        let python = usable_python(version, command.get_program().as_ref(), self.policy_for(method))?;
         let mut new = crate::child_command(python);
         new.args(command.get_args()).envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
         command.get_current_dir().into_iter().for_each(|dir| _ = new.current_dir(dir));

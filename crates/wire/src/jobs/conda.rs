@@ -1,11 +1,22 @@
-//! Conda environments for commands. An environment is sent with the job as a *bundle* of package archives and their
-//! installer. `docs/protocol/setup.md` describes the bundle, and its member in the `PARAMS` of `shell.run`.
+//! Software environments for commands. An environment is sent with the job as a *bundle* of conda archives, wheels and
+//! their installers. `docs/protocol/setup.md` describes the bundle, and its member in the `PARAMS` of `shell.run`. The
+//! protocol calls every such environment `conda`, even one that has only wheels.
 
 use serde::{Deserialize, Serialize};
 
 /// The named resource that a job with a conda environment requires. A worker that has it also supports setups and
 /// datasets.
 pub const NEED: &str = "mutirao-conda";
+
+/// The additional resource for a bundle that has its own pip, [`PROJECTS`] or no conda packages. Workers without it
+/// would ignore these parts.
+pub const NEED_PYTHON_PARTS: &str = "mutirao-software";
+
+/// The bundle's directory with the source files of editable packages. A worker updates it without reinstalling the rest.
+pub const PROJECTS: &str = "projects";
+
+/// The bundle's file with a version such as `3.12`, if the environment is built on the worker's own Python.
+pub const PYTHON_VERSION_FILE: &str = "python-version";
 
 /// The prefix of the resource name for a glibc version, such as `glibc-2-28`.
 pub const GLIBC: &str = "glibc-2-";

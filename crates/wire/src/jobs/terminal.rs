@@ -23,6 +23,10 @@ pub const DIFFERENCES: &str = "DIFFERENCES";
 /// The name of the folder in a file set, and of the file in it, that stores [`InheritedVariables`].
 pub const VARIABLES_FILE: &str = "variables";
 
+/// The prefix of the inherited variables that each hold a [`ProgramDirectory`] as JSON. They are for the worker, which
+/// does not pass them on. As variables, they are stored once for all jobs of a run, also by older masters.
+pub const PROGRAMS_PREFIX: &str = "MUTIRAO_PROGRAMS_";
+
 /// The maximum encoded size of [`InheritedVariables`]. Linux usually allows a process 2 MiB.
 pub const MAX_VARIABLES_BYTES: usize = 3 << 20;
 
@@ -96,12 +100,26 @@ pub struct TerminalDifferences {
     pub is_copy: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<String>,
+    /// The programs that the command has started, and of which the worker has another version at the same path.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub versions: Vec<String>,
     /// The requested time zone and locales that are not installed on the worker.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub locales: Vec<String>,
     /// Whether the command uses `SLURM_JOB_ID`, and got the same value as the other jobs of its allocation.
     #[serde(skip_serializing_if = "Not::not")]
     pub shares_slurm_id: bool,
+}
+
+/// A directory on the submitter's `PATH` that is not one of the system's.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct ProgramDirectory {
+    pub path: String,
+    /// Tells a worker whether it sees the same directory, and so need not compare the programs.
+    pub id: Option<DirectoryId>,
+    /// The programs that the submitter's shell finds in this directory, each with a checksum of its version.
+    pub programs: BTreeMap<String, u32>,
 }
 
 /// The variables of `--inherit-env`. They may hold secrets, so `Debug` does not show them.

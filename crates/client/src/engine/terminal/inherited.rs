@@ -6,16 +6,17 @@
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use mutirao_auth::nonce;
 use mutirao_conventions::variables::{exported_function_name, is_inherited, is_listed};
 use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
+use mutirao_os::fingerprints::{directory_id, is_system_directory, program_version, programs_in};
 use mutirao_os::{create_scratch_dir, state_directory};
 use mutirao_wire::ServiceName;
 use mutirao_wire::batch::digest;
-use mutirao_wire::terminal::{ENVIRONMENTS, InheritedVariables};
+use mutirao_wire::terminal::{ENVIRONMENTS, InheritedVariables, PROGRAMS_PREFIX, ProgramDirectory};
 use ring::hmac;
 
 use crate::connection::Connection;
@@ -29,6 +30,9 @@ const BOOKKEEPING: &str = "CONDA_SHLVL CONDA_PREFIX_* CONDA_PROMPT_MODIFIER VIRT
 /// The variables of the active Python or conda environment, which are dropped if the jobs have their own conda
 /// environment.
 const ACTIVE_ENV_VARIABLES: &str = "CONDA_* VIRTUAL_ENV PYTHONHOME";
+
+/// Older workers pass the lists of programs on to the command, and Linux limits each variable to 128 KiB.
+const MAX_PROGRAMS_PER_VARIABLE: usize = 400;
 
 /// The environment variables that the jobs of one run inherit.
 #[derive(Clone, Debug)]
@@ -77,7 +81,11 @@ impl InheritedEnv {
     pub(crate) fn upload(&self, master: &mut Connection) -> io::Result<ServiceName> {
         master.connect().map_err(io::Error::other)?;
         let set = nonce()[..24].to_owned();
-        let request = LinkRequest { variables: Some((set.clone(), self.variables.clone())), ..LinkRequest::default() };
+        let mut variables = self.variables.clone();
+        for (index, dir) in self.variables.0.get("PATH").into_iter().flat_map(|path| programs_on(path)).enumerate() {
+            variables.0.insert(format!("{PROGRAMS_PREFIX}{index}"), serde_json::to_string(&dir)?.into());
+        }
+        let request = LinkRequest { variables: Some((set.clone(), variables)), ..LinkRequest::default() };
         let connect = |_| open_link(master);
         TransferPeer::new(&LinkPool::default(), Some(&connect), request, &|| Ok(())).variables().map_err(|error| {
             let why = match error.kind() {
@@ -93,6 +101,31 @@ impl InheritedEnv {
         })?;
         Ok(ServiceName::new(set).expect("it has only letters and digits"))
     }
+}
+
+/// Lists the programs that a shell finds outside the system's directories, so that a worker can tell if it would run
+/// others.
+fn programs_on(search_path: &OsStr) -> Vec<ProgramDirectory> {
+    let mut found = Vec::new();
+    let mut seen = HashSet::new();
+    let mut system_dirs: Vec<PathBuf> = Vec::new();
+    for dir in env::split_paths(search_path).filter(|dir| dir.is_absolute()) {
+        if is_system_directory(&dir) {
+            system_dirs.push(dir);
+            continue;
+        }
+        let mut names = Vec::from_iter(programs_in(&dir));
+        names.retain(|name| seen.insert(name.clone()) && !system_dirs.iter().any(|it| it.join(name).exists()));
+        let programs =
+            Vec::from_iter(names.into_iter().filter_map(|it| Some((it.clone(), program_version(&dir.join(it))?))));
+        let entry = |part: &[(String, u32)]| ProgramDirectory {
+            path: dir.to_string_lossy().into_owned(),
+            id: directory_id(&dir),
+            programs: part.iter().cloned().collect(),
+        };
+        found.extend(programs.chunks(MAX_PROGRAMS_PER_VARIABLE).map(entry));
+    }
+    found
 }
 
 /// Detects the user's shell. The parent process takes precedence over `SHELL`, which only names the login shell.

@@ -11,7 +11,9 @@ use std::sync::Arc;
 
 use mutirao_conventions::variables::{exported_function_name, is_inherited, is_listed, setting_checksum};
 use mutirao_os::FileStamp;
-use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version, read_script};
+use mutirao_os::fingerprints::{
+    boot_id, directory_id, directory_of_program, file_version, is_system_directory, read_script,
+};
 use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{self, VariableUse, is_name_char};
@@ -262,8 +264,7 @@ impl TerminalSurvey {
             self.programs.insert(word.to_owned(), dir);
         }
         let Some(Some(dir)) = self.programs.get(word) else { return };
-        let is_system = is_listed("/bin /sbin /usr/bin /usr/sbin", &dir.to_string_lossy());
-        let matters = !is_system || is_listed(RUNNERS, word);
+        let matters = !is_system_directory(dir) || is_listed(RUNNERS, word);
         found.uses_software |= matters;
         found.programs.insert(word.to_owned(), matters.then(|| checksum(dir)));
     }

@@ -80,9 +80,15 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
             |name| format!("has a different PATH, and does not run your terminal's `{name}`; add --inherit-env");
         clauses.extend(found.programs.iter().map(clause));
     } else {
-        let advice = "add --inherit-env, or install the packages with --setup or --conda";
+        let advice = match ENVIRONMENTS.iter().find(|(name, _)| found.settings.iter().any(|it| it == name)) {
+            Some((name, _)) => format!("send it with --software \"${name}\", or add --inherit-env"),
+            None => "add --inherit-env, or send the packages with --software".to_owned(),
+        };
         clauses.push(format!("does not use your active {}; {advice}", active.join(" and ")));
     }
+    clauses.extend(found.versions.iter().map(|name| {
+        format!("has run its own `{name}`, which differs from your terminal's; send yours with --software or --input")
+    }));
     clauses.extend(found.locales.iter().map(|name| {
         format!(
             "does not have the locale or time zone {name}, so its results may differ; install it there, or add --env \

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::{env, fs, io};
 
 use mutirao_process::sandbox::SandboxSpec;
+use mutirao_wire::terminal::ENVIRONMENTS;
 use serde_json::{Map, Value};
 
 use super::PREFIX;
@@ -48,7 +49,7 @@ pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     let all = without_home.into_iter().chain(parts.filter_map(|part| part.split_once('=')));
     let mut variables = BTreeMap::new();
     variables.extend(all.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    if !variables.contains_key("CONDA_PREFIX") {
+    if !ENVIRONMENTS.iter().any(|(name, _)| variables.contains_key(*name)) {
         return Err(io::Error::other("a package's activation script exited early"));
     }
     for (name, value) in file_variables {

@@ -3,7 +3,7 @@
 # A worker runs the steps at the end one by one, and names each in STEP. Without that variable, all of them run.
 set -e
 # The worker watches the time from the first output on.
-echo "installing with micromamba"
+echo "installing the environment"
 shopt -s nullglob
 top=$PWD
 bundle=$top/.mutirao-conda
@@ -23,8 +23,23 @@ fail() {
     exit 1
 }
 
-# Installs the archives, and lists those with a post-link script in ./post-link.
+# Creates an empty venv, on the bundle's own Python or else on the one that the worker names in BASE_PYTHON.
+create_venv() {
+    if [ -e "$bundle/python.tar" ]; then
+        mkdir python
+        tar -xof "$bundle/python.tar" -C python
+        BASE_PYTHON=$top/python/bin/python3
+    fi
+    "${BASE_PYTHON:-python$(<"$bundle/python-version")}" -I -m venv --without-pip "$prefix"
+    printf 'export VIRTUAL_ENV=%q PATH=%q\n' "$prefix" "$prefix/bin:$system_path" >"$HOME/activate.sh"
+}
+
+# Creates the environment, and lists the conda archives with a post-link script in ./post-link.
 step_link() {
+    if [ -e "$bundle/explicit.txt" ]; then link_archives; else create_venv >post-link; fi
+}
+
+link_archives() {
     archives=()
     while read -r archive || [ -n "$archive" ]; do archives+=("$archive"); done <"$bundle/explicit.txt"
     place=./.mutirao-conda/pkgs
@@ -43,7 +58,9 @@ step_link() {
         --prefix "$prefix" --file "$HOME/list.txt" >/dev/null
     # It would reorder a real PATH, which then could not be told from what the activation adds.
     activation=$(PATH=/system-path "$micromamba" shell activate --shell bash --prefix "$prefix")
-    printf '%s\n' "${activation/":/system-path"/":$system_path"}" >"$HOME/activate.sh"
+    # In bash 3.2, the quotes of a replacement would become part of the result.
+    placeholder=:/system-path
+    printf '%s\n' "${activation%%"$placeholder"*}:$system_path${activation#*"$placeholder"}" >"$HOME/activate.sh"
 
     for record in "$prefix"/conda-meta/*.json; do
         # Names with JSON escapes are not checked.
@@ -100,27 +117,51 @@ step_post_link() (
     [ $status = 0 ] || fail "the post-link script of $PKG_NAME exited with status $status"
 )
 
-install_wheels() {
-    if [ $# -gt 0 ]; then
-        PIP_CONFIG_FILE=/dev/null PIP_ROOT_USER_ACTION=ignore "$prefix/bin/python" -m pip install --quiet --no-index \
-            --no-deps --force-reinstall --no-compile --no-warn-script-location "$@"
-    fi
-
-    # A confined job cannot save compiled modules, and would compile them at each start. Some packages have invalid files.
-    for library in "$prefix"/lib/python[0-9]*; do
+# A sandboxed job cannot save compiled modules, and would compile them at each start. Some packages have invalid files.
+compile() {
+    for library; do
         [ -L "$library" ] || "$prefix/bin/python" -W ignore -m compileall -qq \
-            -x '/env/lib/(.*/)?(tests?|idlelib|turtledemo)/' "$library" || true
+            -x '/(env|python)/lib/(.*/)?(tests?|idlelib|turtledemo)/' "$library" || true
     done
 }
 
-# Brings an installed environment up to date with a bundle that differs only in its editable wheels.
+install_wheels() {
+    if [ $# -gt 0 ]; then
+        pip=(-m pip)
+        # Without `ssl`, the pip of a Linux distribution does not look for certificates that this machine may lack.
+        [ ! -e "$bundle/pip.zip" ] || pip=(-c 'import runpy, sys
+sys.path[0] = sys.argv.pop(1)
+sys.modules["ssl"] = sys.modules["_ssl"] = None
+runpy.run_module("pip", run_name="__main__", alter_sys=True)' "$bundle/pip.zip")
+        # Without UNIXCONFDIR, pip lists /etc to name the distribution, which a sandbox denies.
+        UNIXCONFDIR=$HOME PIP_CONFIG_FILE=/dev/null PIP_ROOT_USER_ACTION=ignore "$prefix/bin/python" "${pip[@]}" install \
+            --quiet --no-index --no-deps --force-reinstall --no-compile --no-warn-script-location "$@"
+    fi
+    compile "$prefix"/lib/python[0-9]* "$top"/python/lib/python[0-9]*
+}
+
+# The wheels of editable packages point to these copies of their sources.
+install_projects() {
+    rm -rf "$prefix/projects"
+    [ -e "$bundle/projects" ] || return 0
+    cp -R "$bundle/projects" "$prefix/projects"
+    chmod -R u+w "$prefix/projects"
+    compile "$prefix/projects"
+}
+
+# Brings an installed environment up to date with a bundle that differs only in its editable packages.
 step_update() {
-    install_wheels "$bundle"/wheels/*-0.editable-*.whl
+    editables=("$bundle"/wheels/*-0.editable-*.whl)
+    [ ${#editables[@]} = 0 ] || install_wheels "${editables[@]}"
+    install_projects
     rm -rf "$HOME"
 }
 
 step_finish() {
     install_wheels "$bundle"/wheels/*.whl
+    # This wheel only carries files that belong to no package, so it must not appear among the installed ones.
+    rm -rf "$prefix"/lib*/python*/site-packages/mutirao_loose_files-0.dist-info
+    install_projects
     mkdir -p "$prefix/var/cache/fontconfig"
 
     {
@@ -131,8 +172,8 @@ step_finish() {
             temporary=$TMPDIR
             activate >&2
             [ "$TMPDIR" != "$temporary" ] || unset TMPDIR
-            PATH=${PATH/":$MAMBA_ROOT_PREFIX/condabin"/}
-            PATH=${PATH/":$system_path"/}
+            # bash 3.2 ends the pattern at a slash, even a quoted one, unless it comes from a variable.
+            for suffix in ":$MAMBA_ROOT_PREFIX/condabin" ":$system_path"; do PATH=${PATH/"$suffix"/}; done
             unset IFS
             for name in $(compgen -e); do
                 [[ $names_before == *" $name "* ]] || printf '%s=%s\0' "$name" "${!name}"

@@ -1,4 +1,4 @@
-//! Runs a job in its conda environment, which is installed first unless the worker has it.
+//! Runs a job in its conda environment or venv, which is installed first unless the worker has it.
 //!
 //! An installation is independent of its job: it has its own thread and limits, and continues if the job is stopped.
 
@@ -12,16 +12,18 @@ use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use mutirao_conventions::time_limits::max_setup_time;
-use mutirao_process::sandbox::SandboxViolation;
+use mutirao_process::sandbox::{SandboxPolicy, SandboxViolation};
 use mutirao_process::tree::{self, ProcessTree, TreeExit, TreeOptions};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::conda::{BUNDLE, PYTHON_VERSION_FILE};
 use mutirao_wire::quote;
 use mutirao_wire::time::human_duration;
 use serde_json::{Value, json};
 
 use super::overuse::oom_reason;
-use super::with_setup::{setup_failure, unusable_dir};
+use super::terminal::is_usable;
+use super::with_setup::{setup_failure, unusable_dir, usable_python};
 use super::{
     PreparedCommand, SandboxDirs, ShellService, build_run_command, command_of, datasets, denial, describe_exit,
     exceeded_guest_limit, tree_options,
@@ -74,7 +76,7 @@ pub(super) fn installed(context: &Context) -> Option<&CondaInstallation> {
 }
 
 fn install_failure(why: impl std::fmt::Display) -> Failure {
-    setup_failure(format!("cannot install the conda environment: {why}"))
+    setup_failure(format!("cannot install the job's environment: {why}"))
 }
 
 impl ShellService {
@@ -108,14 +110,14 @@ impl ShellService {
         let is_modified = lease.is_modified(false);
         if is_modified && self.policy_for(method).is_some() {
             return Err(Failure::broken(format!(
-                "the conda environment has changed during the job{}",
+                "the installed environment has changed during the job{}",
                 lease.describe_change()
             )));
         }
         if is_modified && lease.stop_sharing() {
             return Err(Failure::broken(format!(
-                "a job has changed the conda environment while several jobs used it{}; add missing packages to the \
-                 environment file",
+                "a job has changed the installed environment while several jobs used it{}; add missing packages to \
+                 the environment before you submit",
                 lease.describe_change()
             )));
         }
@@ -137,6 +139,8 @@ impl ShellService {
                 // A sandboxed job cannot change the environment, but the owner or a cleanup program may have deleted
                 // files.
                 Some(lease) if lease.is_modified(false) => {}
+                // The worker's Python was removed or upgraded, so a venv that was built on it must be built again.
+                Some(lease) if !is_usable(&lease.dir().join(PREFIX)) => lease.mark_modified(),
                 ready => return Ok(ready),
             }
         };
@@ -148,10 +152,8 @@ impl ShellService {
         drop(job);
         // The bundle is missing if this attempt relied on an installation that has since changed. The next attempt
         // fetches it.
-        let bundle = environment
-            .bundle
-            .get()
-            .ok_or_else(|| Failure::broken("the job's conda packages are missing on the worker"))?;
+        let bundle =
+            environment.bundle.get().ok_or_else(|| Failure::broken("the job's packages are missing on the worker"))?;
         self.install(lease, Arc::clone(bundle), download_variables, &environment.method, context)
             .inspect_err(blame_setup)
     }
@@ -179,6 +181,7 @@ impl ShellService {
         let time_limit = max_setup_time(context.0.run.timeout);
         let installation = CondaInstaller {
             prepared,
+            policy: self.policy_for(method).cloned(),
             download_variables,
             setups: Arc::clone(&lease.setups),
             started_at: Instant::now(),
@@ -203,6 +206,7 @@ impl ShellService {
 
 struct CondaInstaller {
     prepared: PreparedCommand,
+    policy: Option<SandboxPolicy>,
     download_variables: Vec<(String, OsString)>,
     setups: Arc<SetupCache>,
     started_at: Instant,
@@ -217,7 +221,9 @@ impl CondaInstaller {
     /// Installs the environment, unless that was done before a restart. Returns `None` if the installation was
     /// cancelled.
     fn complete(mut self, mut lease: SetupLease, bundle: Arc<dyn LocalDataset>) -> Result<Option<SetupLease>, Failure> {
-        let is_done = lease.is_current() || lease.is_untouched() && self.attempt(&lease, &bundle, true).is_ok();
+        let is_reusable = is_usable(&lease.dir().join(PREFIX));
+        let is_done =
+            is_reusable && (lease.is_current() || lease.is_untouched() && self.attempt(&lease, &bundle, true).is_ok());
         let mut outcome = if is_done { Ok(()) } else { self.attempt(&lease, &bundle, false) };
         if self.is_disk_full && self.setups.clear_caches() {
             outcome = self.attempt(&lease, &bundle, false);
@@ -229,7 +235,7 @@ impl CondaInstaller {
         lease.finish(outcome, &SetupJobFiles::default(), unusable_dir).map(|()| Some(lease))
     }
 
-    /// Installs all packages or, with `is_edit`, only the editable wheels. A failure leaves the directory empty.
+    /// Installs all packages or, with `is_edit`, only the editable ones. A failure leaves the directory empty.
     fn attempt(&mut self, lease: &SetupLease, bundle: &Arc<dyn LocalDataset>, is_edit: bool) -> Result<(), Failure> {
         lease.update(None, &SetupJobFiles::default(), is_edit).map_err(unusable_dir)?;
         let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir)?;
@@ -239,7 +245,7 @@ impl CondaInstaller {
                  --data-dir"
             )));
         }
-        log::info!("{} a conda environment in {}", if is_edit { "updating" } else { "installing" }, dir.display());
+        log::info!("{} an environment in {}", if is_edit { "updating" } else { "installing" }, dir.display());
         let mut work = || self.run_in(&dir, is_edit).map(|()| Value::Null);
         let outcome = datasets::with_datasets_in(&dir, std::slice::from_ref(bundle), &mut work).map(drop);
         if outcome.is_err() {
@@ -253,6 +259,9 @@ impl CondaInstaller {
         self.prepared.set_dir(dir);
         if is_edit {
             return self.step(dir, "update", None);
+        }
+        if let Ok(version) = activation::read_record(&dir.join(BUNDLE).join(PYTHON_VERSION_FILE)) {
+            self.prepared.command.env("BASE_PYTHON", usable_python(&version, "".as_ref(), self.policy.as_ref())?);
         }
         self.step(dir, "link", None)?;
         // Run each script as a separate command, so that a sandbox denial can be attributed to it.

@@ -1,5 +1,6 @@
 //! Runs the programs that build an environment, and reports their progress.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::process::{Command, Output, Stdio};
 use std::thread;
@@ -11,9 +12,12 @@ use serde_json::Value;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The maximum number of names in a message.
+const MAX_LISTED: usize = 10;
+
 /// The callbacks through which the caller shows progress to the user.
 #[derive(Clone, Copy)]
-pub struct CondaReporter {
+pub struct SoftwareReporter {
     /// Shows a complete line.
     pub line: fn(&str),
     /// Called with a step's name when it starts. The returned display is dropped when the step ends.
@@ -32,14 +36,14 @@ pub struct DownloadProgress {
     pub total: u64,
 }
 
-impl CondaReporter {
+impl SoftwareReporter {
     /// Runs a program, and returns its output. The error includes the program's own message.
-    pub(super) fn run(self, what: &str, command: &mut Command) -> io::Result<String> {
+    pub(crate) fn run(self, what: &str, command: &mut Command) -> io::Result<String> {
         self.run_with_progress(what, command, &|| None)
     }
 
-    /// Like [`CondaReporter::run`], for a program that downloads.
-    pub(super) fn run_with_progress(
+    /// Like [`SoftwareReporter::run`], for a program that downloads.
+    pub(crate) fn run_with_progress(
         self,
         what: &str,
         command: &mut Command,
@@ -61,6 +65,12 @@ impl CondaReporter {
             Err(error) => Err(io::Error::other(format!("cannot run {}: {error}", command.get_program().display()))),
         }
     }
+}
+
+/// The first few of these names, for a message.
+pub(crate) fn listed(names: &BTreeSet<String>) -> String {
+    let list = Vec::from_iter(names.iter().take(MAX_LISTED).map(|name| printable(name))).join(", ");
+    if names.len() > MAX_LISTED { format!("{list} and {} more", names.len() - MAX_LISTED) } else { list }
 }
 
 /// The error message of a failed program. micromamba puts it in its JSON, and pip explains conflicts on standard

@@ -13,10 +13,10 @@ use mutirao_wire::text::to_utf8;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::requirements::PipRequirements;
+use crate::requirements::PipRequirements;
 
 /// The first line of a list of archives.
-pub(super) const EXPLICIT: &str = "@EXPLICIT";
+pub(crate) const EXPLICIT: &str = "@EXPLICIT";
 
 /// The limit for each file that describes an environment. Lists with hashes for all platforms reach about 1 MiB.
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -33,20 +33,20 @@ const OS_SPECIFIC_PACKAGES: [(&str, &str, &[&str]); 3] = [
 
 /// The packages, channels and variables that an environment file requests.
 #[derive(Debug, Default)]
-pub(super) struct EnvironmentFile {
+pub(crate) struct EnvironmentFile {
     /// The cache key of the solved list. It changes with the file, and with any requirements files that it names.
-    pub(super) key: String,
+    pub(crate) key: String,
     /// The directory of the file.
-    pub(super) dir: PathBuf,
-    pub(super) channels: Vec<String>,
+    pub(crate) dir: PathBuf,
+    pub(crate) channels: Vec<String>,
     /// Package specs such as `r-base=4.4`, and micromamba selectors such as `{"sel(linux)":"gcc"}`.
-    pub(super) specs: Vec<Value>,
+    pub(crate) specs: Vec<Value>,
     /// The lines of an explicit list, which is not solved.
-    pub(super) archives: Vec<String>,
-    pub(super) pip: PipRequirements,
-    pub(super) variables: BTreeMap<String, String>,
+    pub(crate) archives: Vec<String>,
+    pub(crate) pip: PipRequirements,
+    pub(crate) variables: BTreeMap<String, String>,
     /// The Python version that the caller requires.
-    pub(super) python: Option<String>,
+    pub(crate) python: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -59,7 +59,7 @@ struct Sections {
 
 impl EnvironmentFile {
     /// Fails if a file cannot be read, is malformed, or names no package.
-    pub(super) fn read(path: &Path, python: Option<&str>) -> io::Result<EnvironmentFile> {
+    pub(crate) fn read(path: &Path, python: Option<&str>) -> io::Result<EnvironmentFile> {
         let text = read_text(path)?;
         let path = std::path::absolute(path)?;
         let dir = path.parent().unwrap_or(&path).to_owned();
@@ -123,12 +123,12 @@ impl EnvironmentFile {
     }
 
     /// Whether the file requests this conda package. `name` must be normalised by [`package_name`].
-    pub(super) fn requests(&self, name: &str) -> bool {
+    pub(crate) fn requests(&self, name: &str) -> bool {
         self.specs.iter().filter_map(|spec| spec.as_str()?.rsplit("::").next()).any(|spec| package_name(spec) == name)
     }
 
     /// Adds the likely cause to an error of the solver, if the file seems to be from another system.
-    pub(super) fn explain(&self, error: io::Error) -> io::Error {
+    pub(crate) fn explain(&self, error: io::Error) -> io::Error {
         let mut others = OS_SPECIFIC_PACKAGES.iter().filter(|(os, ..)| *os != OS);
         let Some((_, system, _)) = others.find(|(.., names)| names.iter().any(|name| self.requests(name))) else {
             return error;
@@ -140,20 +140,20 @@ impl EnvironmentFile {
     }
 
     /// Generates the environment file for the solver, with additional specs. It is JSON, which is valid YAML.
-    pub(super) fn for_solver(&self, more: impl IntoIterator<Item = String>) -> String {
+    pub(crate) fn for_solver(&self, more: impl IntoIterator<Item = String>) -> String {
         let specs = Vec::from_iter(self.specs.iter().cloned().chain(more.into_iter().map(Value::from)));
         json!({"channels": self.channels, "dependencies": specs}).to_string()
     }
 }
 
 /// The name with which a spec or a requirement begins, in lower case and with `-` between its words.
-pub(super) fn package_name(spec: &str) -> String {
+pub(crate) fn package_name(spec: &str) -> String {
     let name = spec.chars().take_while(|letter| letter.is_alphanumeric() || "-_.".contains(*letter));
     String::from_iter(name).to_lowercase().replace(['_', '.'], "-")
 }
 
 /// Reads a UTF-8 or UTF-16 text file, and converts its line endings to LF.
-pub(super) fn read_text(path: &Path) -> io::Result<String> {
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     if fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
         return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_FILE_BYTES >> 20)));
@@ -162,14 +162,14 @@ pub(super) fn read_text(path: &Path) -> io::Result<String> {
 }
 
 /// Fills in each `${NAME}` that is set, as conda and pip do.
-pub(super) fn expand_variables(text: &str) -> String {
+pub(crate) fn expand_variables(text: &str) -> String {
     std::env::vars_os().fold(text.to_owned(), |text, (name, value)| {
         text.replace(&format!("${{{}}}", name.display()), &value.to_string_lossy())
     })
 }
 
 /// The non-empty lines, without their comments.
-pub(super) fn lines(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn lines(text: &str) -> impl Iterator<Item = &str> {
     let bare = text.lines().filter_map(|line| line.split(" #").next()?.split("\t#").next()).map(str::trim);
     bare.filter(|line| !line.is_empty() && !line.starts_with('#'))
 }

@@ -1,56 +1,50 @@
-//! Builds the package bundle for a conda environment file, which the engine in `client` then adds to jobs. This crate
-//! prints nothing.
-//!
-//! It may use `client` and the crates below that.
+//! Solves a conda environment file, and builds its bundle.
 //!
 //! ```text
-//!   environment_file  parses the user's file;  requirements: its `pip:` section
+//!   environment_file  parses the user's file
 //!   mamba             solves and downloads;  wheels: collects the pip packages
-//!   solved_list       the solved packages and their needs;  cache: stores lists and bundles
+//!   solved_list       the solved packages and their needs
 //!   installer         checks that micromamba can run on other machines
 //!   editable          keeps the wheel of a `-e` project up to date
-//!   step              runs a program, and reports its progress
 //! ```
 //!
-//! A bundle contains package archives, wheels and variables, but no channel URLs, because those may include tokens.
+//! The identities of stored jobs depend on the bytes of these bundles, so the same file must keep giving the same ones.
 
-mod cache;
-mod editable;
-mod environment_file;
-mod installer;
-mod mamba;
-mod requirements;
-mod solved_list;
-mod step;
+pub(crate) mod editable;
+pub(crate) mod environment_file;
+pub(crate) mod installer;
+pub(crate) mod mamba;
+pub(crate) mod solved_list;
 #[cfg(test)]
 mod tests;
 mod wheels;
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
-use cache::BundleCache;
 use environment_file::EnvironmentFile;
 use mamba::Micromamba;
-use mutirao_client::files::bundle::{CondaBundle, INSTALLER, ORDER_FILE, PACKAGES, WHEELS};
+use mutirao_client::files::bundle::{INSTALLER, ORDER_FILE, PACKAGES, SoftwareBundle, WHEELS};
 use mutirao_os::CommitMode;
 use mutirao_wire::conda::BUNDLE;
-use solved_list::SolvedList;
-pub use step::{CondaReporter, DownloadProgress, StepDisplay};
+use solved_list::{Package, SolvedList};
+
+use crate::SoftwareReporter;
+use crate::cache::{BundleCache, link_all, set_fixed_times};
 
 /// Returns the bundle for an environment file. If it is cached, nothing is solved or downloaded. Errors do not name the
 /// file.
-pub fn prepare(
+pub(crate) fn prepare(
     path: &Path,
     python: Option<&str>,
     solve_again: bool,
-    reporter: CondaReporter,
-) -> io::Result<CondaBundle> {
+    reporter: SoftwareReporter,
+) -> io::Result<SoftwareBundle> {
     let environment = EnvironmentFile::read(path, python)?;
     let cache = BundleCache::for_current_user()?;
     let cached_list = || if solve_again { Ok(None) } else { cache.list(&environment.key) };
-    let ready = || -> io::Result<Option<CondaBundle>> {
+    let ready = || -> io::Result<Option<SoftwareBundle>> {
         let bundle =
             cached_list()?.filter(|list| list.pip.is_current(&environment.pip)).and_then(|list| cache.bundle(&list));
         bundle.map(|bundle| with_best_installer(bundle, reporter)).transpose()
@@ -70,7 +64,7 @@ pub fn prepare(
         link_all(&with_best_installer(earlier, reporter)?.path, &staging)?;
         if let Some(pip) = list.pip.refreshed(&staging.join(WHEELS), &environment.pip, reporter)? {
             set_fixed_times(&staging)?;
-            let id = CondaBundle::open(&staging, Vec::new())?.id;
+            let id = SoftwareBundle::open(&staging, Vec::new())?.id;
             return cache.store(&environment.key, &SolvedList { id, pip, ..list }, &staging);
         }
     }
@@ -89,7 +83,7 @@ pub fn prepare(
 }
 
 /// Replaces a cached installer that depends on shared libraries, if the user now has a self-contained one.
-fn with_best_installer(bundle: CondaBundle, reporter: CondaReporter) -> io::Result<CondaBundle> {
+fn with_best_installer(bundle: SoftwareBundle, reporter: SoftwareReporter) -> io::Result<SoftwareBundle> {
     let cached = bundle.path.join(INSTALLER);
     if installer::is_self_contained(&cached) {
         return Ok(bundle);
@@ -101,7 +95,7 @@ fn with_best_installer(bundle: CondaBundle, reporter: CondaReporter) -> io::Resu
     fs::copy(better, &copy)?;
     set_fixed_times(copy.path())?;
     CommitMode::DURABLE.persist(copy, &cached)?;
-    CondaBundle::open(&bundle.path, bundle.needs)
+    SoftwareBundle::open(&bundle.path, bundle.needs)
 }
 
 /// Builds the bundle for a solved list in `dir`. Returns the list with its wheels, needs and id filled in.
@@ -113,44 +107,35 @@ fn build_bundle(
     cache: &BundleCache,
 ) -> io::Result<SolvedList> {
     list.check(environment.python.as_deref())?;
-    fs::create_dir_all(dir.join(PACKAGES))?;
-    fs::copy(&mamba.program, dir.join(INSTALLER))?;
-    installer::check(&dir.join(INSTALLER), mamba.reporter)?;
+    add_installer(dir, mamba)?;
     mamba.fetch(&mut list.packages, environment, &cache.bundles(), &dir.join(PACKAGES))?;
     // Check again, because the platform of an archive in an explicit list is known only after it is fetched.
     list.check(None)?;
-    fs::write(
-        dir.join(ORDER_FILE),
-        String::from_iter(list.packages.iter().map(|package| package.file.clone() + "\n")),
-    )?;
-    if !environment.variables.is_empty() {
-        fs::write(dir.join("variables.json"), serde_json::to_vec(&environment.variables)?)?;
-    }
+    write_order(dir, &list.packages)?;
+    write_variables(dir, &environment.variables)?;
     if !environment.pip.wanted.is_empty() {
         list.pip = wheels::collect(dir, &list, environment, mamba)?;
     }
     set_fixed_times(dir)?;
-    let bundle = CondaBundle::open(dir, Vec::new())?;
+    let bundle = SoftwareBundle::open(dir, Vec::new())?;
     list.needs = solved_list::needs(&list.packages, &bundle.paths(), mamba.glibc());
     list.id = bundle.id;
     Ok(list)
 }
 
-/// Copies a directory tree, using hard links if the file system supports them.
-fn link_all(from: &Path, to: &Path) -> io::Result<()> {
-    if !from.is_dir() {
-        return fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop));
-    }
-    fs::create_dir_all(to)?;
-    fs::read_dir(from)?.try_for_each(|entry| entry.and_then(|it| link_all(&it.path(), &to.join(it.file_name()))))
+/// Prepares the bundle in `dir` for conda archives.
+pub(crate) fn add_installer(dir: &Path, mamba: &Micromamba) -> io::Result<()> {
+    fs::create_dir_all(dir.join(PACKAGES))?;
+    fs::copy(&mamba.program, dir.join(INSTALLER))?;
+    installer::check(&dir.join(INSTALLER), mamba.reporter)
 }
 
-/// Gives all files a fixed modification time, because a worker shares a file among bundles only if its time is the same
-/// in each.
-fn set_fixed_times(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        return fs::read_dir(path)?.try_for_each(|entry| set_fixed_times(&entry?.path()));
-    }
-    let file = fs::File::options().read(true).write(cfg!(windows)).open(path)?;
-    file.set_modified(UNIX_EPOCH + Duration::from_secs(1_000_000_000))
+/// Lists a bundle's archives in the order of their installation.
+pub(crate) fn write_order(dir: &Path, packages: &[Package]) -> io::Result<()> {
+    fs::write(dir.join(ORDER_FILE), String::from_iter(packages.iter().map(|package| package.file.clone() + "\n")))
+}
+
+/// Adds the variables that the environment sets for each job, if there are any.
+pub(crate) fn write_variables(dir: &Path, variables: &BTreeMap<String, String>) -> io::Result<()> {
+    if variables.is_empty() { Ok(()) } else { fs::write(dir.join("variables.json"), serde_json::to_vec(variables)?) }
 }

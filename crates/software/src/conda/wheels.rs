@@ -11,19 +11,19 @@ use mutirao_client::files::bundle::{PACKAGES, WHEELS};
 use mutirao_os::remove_all;
 use serde::{Deserialize, Serialize};
 
-use super::CondaReporter;
 use super::editable::EditableProject;
 use super::environment_file::{EnvironmentFile, lines, package_name};
 use super::mamba::Micromamba;
-use super::requirements::{PipRequirements, SourceHashes, local_path};
 use super::solved_list::SolvedList;
+use crate::SoftwareReporter;
+use crate::requirements::{PipRequirements, SourceHashes, local_path};
 
 /// The fixed timestamp (in 1980) for files in locally built wheels, which makes the builds reproducible.
 const BUILT_AT: &str = "315619200";
 
 /// The packages that pip has resolved, and the local source files that they were built from.
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub(super) struct PipResolution {
+pub(crate) struct PipResolution {
     /// Lines of `pip freeze`.
     pins: Vec<String>,
     /// The names of the files that local packages have installed, without their directories.
@@ -35,18 +35,18 @@ pub(super) struct PipResolution {
 
 impl PipResolution {
     /// Whether the local packages are unchanged.
-    pub(super) fn is_current(&self, requirements: &PipRequirements) -> bool {
+    pub(crate) fn is_current(&self, requirements: &PipRequirements) -> bool {
         let sources = requirements.sources(&self.shipped);
         let is_traced = self.editables.is_some() || requirements.editable.is_empty();
         is_traced && sources == self.sources && self.editables.iter().flatten().all(|it| it.is_current(&sources))
     }
 
     /// Updates the editable wheels in `dir` without pip. `None` if a change needs a new build.
-    pub(super) fn refreshed(
+    pub(crate) fn refreshed(
         &self,
         dir: &Path,
         requirements: &PipRequirements,
-        reporter: CondaReporter,
+        reporter: SoftwareReporter,
     ) -> io::Result<Option<PipResolution>> {
         let sources = requirements.sources(&self.shipped);
         let needs_no_rebuild = |key: &String| {
@@ -77,7 +77,7 @@ impl PipResolution {
         &self,
         dir: &Path,
         requirements: &PipRequirements,
-        reporter: CondaReporter,
+        reporter: SoftwareReporter,
     ) -> io::Result<Vec<EditableProject>> {
         let mut found = Vec::new();
         for wheel in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -92,7 +92,7 @@ impl PipResolution {
 }
 
 /// Adds the wheels to a bundle that already has its conda archives. Errors contain pip's own message.
-pub(super) fn collect(
+pub(crate) fn collect(
     bundle: &Path,
     list: &SolvedList,
     environment: &EnvironmentFile,

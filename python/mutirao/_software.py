@@ -1,4 +1,4 @@
-"""`conda=` of one executor. The program solves the file, and its bundle of archives travels beside the kit."""
+"""`software=` and `conda=` of one executor. The program collects the bundle, which is sent beside the kit."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 import zipfile
 from pathlib import Path
 
@@ -16,14 +17,15 @@ from ._errors import SetupError
 from ._keywords import with_keywords
 from ._program import program
 
-# A worker that takes conda environments understands these too, and a job has room for only a few needs.
+# A worker that installs environments understands these too, and a job has room for only a few needs.
 IMPLIED_NEEDS = ("mutirao-setup", "mutirao-datasets")
 
 
 class Environment:
-    def __init__(self, file: str, solve_again: bool) -> None:
-        """Solves the file for this version of Python, or takes the kept list. Raises `SetupError`."""
-        solved = solve(file, solve_again, f"--python={_packages.VERSION}")
+    def __init__(self, file: str, solve_again: bool, is_conda_file: bool = True) -> None:
+        """Collects the software for this version of Python, or takes the cached bundle. Raises `SetupError`."""
+        options = [f"--python={_packages.VERSION}", *([] if is_conda_file else [f"--interpreter={sys.executable}"])]
+        solved = collect("conda" if is_conda_file else "software", file, solve_again, *options)
         self._file = file
         self.bundle = Path(solved["PATH"])
         self.id: str = solved["CONDA"]["id"]
@@ -32,7 +34,7 @@ class Environment:
     def own_variables(self) -> set[str]:
         """The names of those that the caller's must not replace."""
         path = self.bundle / "variables.json"
-        return {"CONDA_PREFIX", *(json.loads(path.read_bytes()) if path.exists() else ())}
+        return {"CONDA_PREFIX", "VIRTUAL_ENV", *(json.loads(path.read_bytes()) if path.exists() else ())}
 
     def lacks(self, wheels: list[Path], packages: list[str], requirements: Path | None) -> list[Path]:
         """Leaves out the wheels that are mere dependencies, and would hide a package of the environment."""
@@ -51,7 +53,8 @@ class Environment:
     def _python_packages(self) -> dict[str, str]:
         """The versions, by the names that pip probably has for them."""
         versions = {}
-        for archive in (self.bundle / "explicit.txt").read_text().split():
+        archives = self.bundle / "explicit.txt"
+        for archive in archives.read_text().split() if archives.exists() else ():
             name, version, build = archive.rsplit("-", 2)
             # Others, such as tzdata, only share their name with a package of Python.
             if "py" in build:
@@ -67,9 +70,9 @@ def spellings_of(file: str | os.PathLike[str]) -> set[str]:
     return {f"conda={path}" for path in (os.path.normpath(file), whole, whole.removeprefix(os.getcwd() + os.sep))}
 
 
-def solve(file: str, again: bool, *options: str) -> Fields:
-    """Makes the bundle, and shows the progress. Raises `SetupError`."""
-    command = [program(), "tool", "conda", *options, *(["--solve-again"] if again else []), "--", file]
+def collect(tool: str, file: str, again: bool, *options: str) -> Fields:
+    """Makes the bundle with `mutirao tool conda` or `software`, and shows the progress. Raises `SetupError`."""
+    command = [program(), "tool", tool, *options, *(["--solve-again"] if again else []), "--", file]
     error: list[str] = []
     answer = ""
     # A notebook shows only what passes through `sys.stderr`.
@@ -96,7 +99,7 @@ def solve(file: str, again: bool, *options: str) -> Fields:
             raise
     if solver.returncode != 0:
         words = with_keywords("".join(error).removeprefix("error: ").strip())
-        raise SetupError(words or f"solving {file} failed with exit status {solver.returncode}; nothing was submitted")
+        raise SetupError(words or f"collecting {file} failed with exit code {solver.returncode}; nothing was submitted")
     return dict(json.loads(answer))
 
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use super::CondaReporter;
+use crate::SoftwareReporter;
 
 /// The libraries that every machine with glibc has.
 const COMMON_LIBRARIES: &str = "libc libm libdl librt libresolv libpthread libutil libgcc_s";
@@ -26,12 +26,12 @@ fn uncommon(listing: &str) -> Vec<(String, bool)> {
 }
 
 /// Whether a program needs only the C library, as far as `ldd` can tell.
-pub(super) fn is_self_contained(program: &Path) -> bool {
+pub(crate) fn is_self_contained(program: &Path) -> bool {
     libraries(program).is_empty()
 }
 
 /// Fails if the copied installer cannot run anywhere. Warns if it needs system libraries that workers may not have.
-pub(super) fn check(copy: &Path, reporter: CondaReporter) -> io::Result<()> {
+pub(crate) fn check(copy: &Path, reporter: SoftwareReporter) -> io::Result<()> {
     let libraries = libraries(copy);
     if let Some((name, _)) = libraries.iter().find(|(_, is_found)| !is_found) {
         return Err(io::Error::other(format!(

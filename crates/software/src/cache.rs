@@ -9,17 +9,17 @@ use std::env;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mutirao_client::files::bundle::{CondaBundle, INSTALLER};
+use mutirao_client::files::bundle::{INSTALLER, SoftwareBundle};
 use mutirao_files::local::with_path;
 use mutirao_os::{CommitMode, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
 
-use super::CondaReporter;
-use super::installer::is_self_contained;
-use super::solved_list::SolvedList;
+use super::SoftwareReporter;
+use crate::conda::installer::is_self_contained;
+use crate::conda::solved_list::SolvedList;
 
 const MAX_LISTS: usize = 1000;
 const MAX_BUNDLES: usize = 8;
@@ -28,19 +28,19 @@ const MAX_BUNDLES: usize = 8;
 const IN_USE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The user's cache of solved package lists and bundles.
-pub(super) struct BundleCache {
+pub(crate) struct BundleCache {
     lists: PathBuf,
     dir: PathBuf,
 }
 
 /// The exclusive lock for building a bundle, with a scratch directory.
-pub(super) struct BuildLock {
-    pub(super) dir: PathBuf,
+pub(crate) struct BuildLock {
+    pub(crate) dir: PathBuf,
     _lock: File,
 }
 
 impl BundleCache {
-    pub(super) fn for_current_user() -> io::Result<BundleCache> {
+    pub(crate) fn for_current_user() -> io::Result<BundleCache> {
         let state = state_directory().map_err(io::Error::other)?;
         let named = ["XDG_CACHE_HOME", "LOCALAPPDATA"].into_iter().filter_map(env::var_os).map(PathBuf::from);
         let base = named.chain(env::home_dir().map(|home| home.join(".cache"))).find(|path| path.is_absolute());
@@ -51,8 +51,17 @@ impl BundleCache {
     }
 
     /// The directory of all bundles.
-    pub(super) fn bundles(&self) -> PathBuf {
+    pub(crate) fn bundles(&self) -> PathBuf {
         self.dir.join("bundles")
+    }
+
+    /// The directory for an environment that is installed only in order to be collected. Old ones are evicted.
+    pub(crate) fn private_environment(&self, key: &str) -> io::Result<PathBuf> {
+        let all = self.dir.join("environments");
+        create_scratch_dir(&all.join(key)).map_err(with_path(&all))?;
+        drop(NamedTempFile::new_in(all.join(key)));
+        trim(&all, MAX_BUNDLES)?;
+        Ok(all.join(key).join("env"))
     }
 
     /// The leftovers of the last unfinished build. They are kept among the bundles, so that their archives are reused.
@@ -61,7 +70,7 @@ impl BundleCache {
     }
 
     /// Loads a solved list, if there is one. A damaged list is an error, because solving again might change results.
-    pub(super) fn list(&self, key: &str) -> io::Result<Option<SolvedList>> {
+    pub(crate) fn list(&self, key: &str) -> io::Result<Option<SolvedList>> {
         let path = self.lists.join(key);
         let text = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -75,20 +84,20 @@ impl BundleCache {
     }
 
     /// The cached bundle for a list. `None` if it is missing or damaged.
-    pub(super) fn bundle(&self, list: &SolvedList) -> Option<CondaBundle> {
+    pub(crate) fn bundle(&self, list: &SolvedList) -> Option<SoftwareBundle> {
         let dir = self.bundles().join(&list.id);
         // Mark the bundle as used: creating a file updates the directory's modification time on every system.
         drop(NamedTempFile::new_in(&dir));
-        CondaBundle::open(&dir.join(BUNDLE), list.needs.clone()).ok().filter(|bundle| bundle.id == list.id)
+        SoftwareBundle::open(&dir.join(BUNDLE), list.needs.clone()).ok().filter(|bundle| bundle.id == list.id)
     }
 
     /// Takes the build lock, waiting for any other command that is building a bundle.
-    pub(super) fn lock_for_build(&self, reporter: CondaReporter) -> io::Result<BuildLock> {
+    pub(crate) fn lock_for_build(&self, reporter: SoftwareReporter) -> io::Result<BuildLock> {
         create_scratch_dir(&self.bundles()).map_err(with_path(&self.dir))?;
         let lock = File::create(self.dir.join("lock")).map_err(with_path(&self.dir))?;
         // Ignore other errors, because some network file systems do not support locks.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
-            (reporter.line)("conda: waiting for another command that prepares an environment");
+            (reporter.line)("software: waiting for another command that prepares an environment");
             lock.lock()?;
         }
         let work = self.dir.join("work");
@@ -99,7 +108,7 @@ impl BundleCache {
     }
 
     /// Stores a list and the bundle built from it at `made`. The caller must hold the [`BuildLock`].
-    pub(super) fn store(&self, key: &str, list: &SolvedList, made: &Path) -> io::Result<CondaBundle> {
+    pub(crate) fn store(&self, key: &str, list: &SolvedList, made: &Path) -> io::Result<SoftwareBundle> {
         let dir = self.bundles().join(&list.id);
         // The bundle's id does not cover its installer, so replace a cached bundle whose installer needs extra
         // libraries.
@@ -118,16 +127,35 @@ impl BundleCache {
         let _: io::Result<()> = remove_all(&self.dir.join("work")).and(remove_all(&self.unfinished()));
         trim(&self.lists, MAX_LISTS)?;
         trim(&self.bundles(), MAX_BUNDLES)?;
-        CondaBundle::open(&dir.join(BUNDLE), list.needs.clone())
+        SoftwareBundle::open(&dir.join(BUNDLE), list.needs.clone())
     }
 }
 
 /// Evicts all but the `limit` most recently used entries, sparing any that may still be in use.
-pub(super) fn trim(dir: &Path, limit: usize) -> io::Result<()> {
+pub(crate) fn trim(dir: &Path, limit: usize) -> io::Result<()> {
     let with_age = |entry: fs::DirEntry| {
         Some((entry.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default(), entry.path()))
     };
     let mut entries = Vec::from_iter(fs::read_dir(dir)?.flatten().filter_map(with_age));
     entries.sort();
     entries.iter().skip(limit).filter(|(age, _)| *age > IN_USE_PERIOD).try_for_each(|(_, path)| remove_all(path))
+}
+
+/// Copies a directory tree, using hard links if the file system supports them.
+pub(crate) fn link_all(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.is_dir() {
+        return fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop));
+    }
+    fs::create_dir_all(to)?;
+    fs::read_dir(from)?.try_for_each(|entry| entry.and_then(|it| link_all(&it.path(), &to.join(it.file_name()))))
+}
+
+/// Gives all files a fixed modification time, because a worker shares a file among bundles only if its time is the same
+/// in each.
+pub(crate) fn set_fixed_times(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| set_fixed_times(&entry?.path()));
+    }
+    let file = fs::File::options().read(true).write(cfg!(windows)).open(path)?;
+    file.set_modified(UNIX_EPOCH + Duration::from_secs(1_000_000_000))
 }

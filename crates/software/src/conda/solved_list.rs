@@ -11,41 +11,45 @@ use serde::{Deserialize, Serialize};
 
 use super::environment_file::package_name;
 use super::wheels::PipResolution;
+use crate::installed::InstalledState;
 
 /// micromamba itself needs glibc 2.17.
 const OLDEST_GLIBC: u32 = 17;
 
 /// The result of solving an environment, with everything needed to rebuild the same bundle.
 #[derive(Default, Deserialize, Serialize)]
-pub(super) struct SolvedList {
+pub(crate) struct SolvedList {
     /// The id of the bundle.
-    pub(super) id: String,
-    pub(super) needs: Vec<String>,
+    pub(crate) id: String,
+    pub(crate) needs: Vec<String>,
     /// The packages, in installation order.
-    pub(super) packages: Vec<Package>,
-    pub(super) pip: PipResolution,
+    pub(crate) packages: Vec<Package>,
+    pub(crate) pip: PipResolution,
+    /// Set if the bundle was collected from an installed environment, instead of being solved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) installed: Option<InstalledState>,
 }
 
 /// A package, as micromamba describes it. Fields that are not known yet are empty.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Package {
-    pub(super) name: String,
-    pub(super) version: String,
-    pub(super) build: String,
+pub(crate) struct Package {
+    pub(crate) name: String,
+    pub(crate) version: String,
+    pub(crate) build: String,
     #[serde(rename = "fn")]
-    pub(super) file: String,
-    pub(super) url: String,
-    pub(super) sha256: String,
-    pub(super) md5: String,
-    pub(super) size: u64,
-    pub(super) subdir: String,
-    pub(super) depends: Vec<String>,
+    pub(crate) file: String,
+    pub(crate) url: String,
+    pub(crate) sha256: String,
+    pub(crate) md5: String,
+    pub(crate) size: u64,
+    pub(crate) subdir: String,
+    pub(crate) depends: Vec<String>,
 }
 
 impl Package {
     /// Reads a line of an explicit list.
-    pub(super) fn parse_line(line: &str) -> io::Result<Package> {
+    pub(crate) fn parse_line(line: &str) -> io::Result<Package> {
         let (url, hash) = line.split_once('#').unwrap_or((line, ""));
         let file = percent_decode_str(url.rsplit(['/', '\\']).next().unwrap_or(url)).decode_utf8_lossy().into_owned();
         let wrong = || {
@@ -64,7 +68,7 @@ impl Package {
 
     /// The package's line in an explicit list. It has only the MD5: this crate checks SHA-256 itself, because not every
     /// micromamba does.
-    pub(super) fn line(&self) -> String {
+    pub(crate) fn line(&self) -> String {
         if self.md5.is_empty() { self.url.clone() } else { format!("{}#{}", self.url, self.md5) }
     }
 }
@@ -72,7 +76,7 @@ impl Package {
 impl SolvedList {
     /// Fails if the packages are for another platform than this machine, whose micromamba will install them, or if they
     /// lack the required Python version.
-    pub(super) fn check(&self, python: Option<&str>) -> io::Result<()> {
+    pub(crate) fn check(&self, python: Option<&str>) -> io::Result<()> {
         let here = subdir();
         for Package { file, subdir, .. } in &self.packages {
             if !["", "noarch", &here].contains(&subdir.as_str()) {
@@ -110,7 +114,7 @@ fn subdir() -> String {
 }
 
 /// Sorts each package after its dependencies, because its scripts may use them.
-pub(super) fn in_install_order(mut packages: Vec<Package>) -> Vec<Package> {
+pub(crate) fn in_install_order(mut packages: Vec<Package>) -> Vec<Package> {
     fn place(package: Package, rest: &mut Vec<Package>, placed: &mut Vec<Package>) {
         // Break the cycle: the solver makes Python depend on pip, which cannot be installed first.
         for needed in package.depends.iter().map(|spec| package_name(spec)) {
@@ -132,7 +136,7 @@ pub(super) fn in_install_order(mut packages: Vec<Package>) -> Vec<Package> {
 
 /// The capabilities that a worker needs for these packages, and for the wheels among `files`. `own_glibc` is this
 /// machine's glibc minor version.
-pub(super) fn needs(packages: &[Package], files: &[String], own_glibc: Option<u32>) -> Vec<String> {
+pub(crate) fn needs(packages: &[Package], files: &[String], own_glibc: Option<u32>) -> Vec<String> {
     let mut names = vec![NEED.to_owned(), format!("{OS}-{ARCH}")];
     if OS == "linux" {
         let specs = packages.iter().flat_map(|package| &package.depends).filter_map(|spec| min_glibc(spec));
@@ -146,7 +150,7 @@ pub(super) fn needs(packages: &[Package], files: &[String], own_glibc: Option<u3
 }
 
 /// The lowest minor version that a spec such as `__glibc >=2.28,<3` allows.
-pub(super) fn min_glibc(spec: &str) -> Option<u32> {
+pub(crate) fn min_glibc(spec: &str) -> Option<u32> {
     let bounds = spec.strip_prefix("__glibc")?.split(',');
     bounds.filter_map(|bound| first_number(bound.trim_start_matches([' ', '>', '=', '~']).strip_prefix("2.")?)).max()
 }

@@ -15,16 +15,17 @@ use serde_json::Value;
 
 use super::environment_file::{EXPLICIT, EnvironmentFile, expand_variables, read_text};
 use super::solved_list::{Package, in_install_order, min_glibc};
-use super::{CondaReporter, DownloadProgress};
+use crate::managers::tool;
+use crate::{DownloadProgress, SoftwareReporter};
 
 const MISSING: &str = "micromamba is needed on this machine: put it on PATH or name it in MAMBA_EXE. To get it, see \
     https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html";
 
 /// The user's micromamba, with the scratch directory in which it works.
-pub(super) struct Micromamba {
-    pub(super) program: PathBuf,
-    pub(super) scratch: PathBuf,
-    pub(super) reporter: CondaReporter,
+pub(crate) struct Micromamba {
+    pub(crate) program: PathBuf,
+    pub(crate) scratch: PathBuf,
+    pub(crate) reporter: SoftwareReporter,
     info: MicromambaInfo,
 }
 
@@ -42,7 +43,7 @@ struct MicromambaInfo {
 }
 
 /// Locates the user's micromamba executable.
-pub(super) fn program() -> Option<PathBuf> {
+pub(crate) fn program() -> Option<PathBuf> {
     // Miniforge sets `MAMBA_EXE` to its `mamba`, which cannot be sent to workers without its libraries.
     let named = env::var_os("MAMBA_EXE").map(PathBuf::from);
     let named = named.filter(|path| path.file_stem().is_some_and(|stem| stem != "mamba"));
@@ -51,8 +52,23 @@ pub(super) fn program() -> Option<PathBuf> {
     named.into_iter().chain(on_path).find(|path| path.is_file())
 }
 
+/// Has the user's pixi or conda download micromamba, and returns its path. `None` if there is neither.
+fn download(scratch: &Path, reporter: SoftwareReporter) -> Option<io::Result<PathBuf>> {
+    let what = "getting micromamba, which installs the packages on workers";
+    if let Some(pixi) = tool("pixi") {
+        let mut command = Command::new(pixi);
+        command.args(["exec", "--spec", "micromamba", "--", "sh", "-c", "command -v micromamba"]);
+        return Some(reporter.run(what, &mut command).map(|path| path.trim().into()));
+    }
+    let mut command = Command::new(tool("conda")?);
+    let prefix = scratch.join("installer");
+    command.args(["create", "--yes", "--no-deps", "--channel", "conda-forge", "--prefix"]).arg(&prefix);
+    command.arg("micromamba").env("CONDA_REGISTER_ENVS", "false");
+    Some(reporter.run(what, &mut command).map(|_| prefix.join("bin/micromamba")))
+}
+
 /// Parses micromamba's JSON output. Up to version 2.5, it prints `null` for an empty list.
-pub(super) fn parse<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
+pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     fn drop_nulls(value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(drop_nulls),
@@ -70,7 +86,7 @@ pub(super) fn parse<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
 
 /// Restores a masked path from the `known` paths. micromamba mistakes whatever follows `/t/` for a token and prints
 /// asterisks, even in `/home/t/name`.
-pub(super) fn unmasked(path: &str, known: &[String]) -> String {
+pub(crate) fn unmasked(path: &str, known: &[String]) -> String {
     let Some((before, after)) = path.split_once("/t/*****") else { return path.to_owned() };
     let dir = format!("{before}/t/");
     let name = known.iter().find_map(|known| known.strip_prefix(&dir)?.split('/').next());
@@ -80,8 +96,10 @@ pub(super) fn unmasked(path: &str, known: &[String]) -> String {
 
 impl Micromamba {
     /// Finds micromamba and queries its configuration. If it is missing, the error says how to install it.
-    pub(super) fn find(scratch: &Path, reporter: CondaReporter) -> io::Result<Micromamba> {
-        let program = std::path::absolute(program().ok_or_else(|| io::Error::other(MISSING))?)?;
+    pub(crate) fn find(scratch: &Path, reporter: SoftwareReporter) -> io::Result<Micromamba> {
+        let program =
+            program().map(Ok).or_else(|| download(scratch, reporter)).ok_or_else(|| io::Error::other(MISSING))?;
+        let program = std::path::absolute(program.map_err(|error| io::Error::other(format!("{MISSING}\n{error}")))?)?;
         let info = reporter.run("starting micromamba", Command::new(&program).args(["info", "--json"]))?;
         let invalid =
             |_| io::Error::other(format!("unexpected output from {}; check that it is micromamba", program.display()));
@@ -95,13 +113,20 @@ impl Micromamba {
     }
 
     /// The minor version of the C library of this machine.
-    pub(super) fn glibc(&self) -> Option<u32> {
+    pub(crate) fn glibc(&self) -> Option<u32> {
         self.info.system.iter().find_map(|spec| min_glibc(spec))
+    }
+
+    /// Also looks for archives in this directory before it downloads them.
+    pub(crate) fn add_cache(&mut self, dir: &Path) {
+        if !self.info.caches.iter().any(|known| dir.starts_with(known)) {
+            self.info.caches.push(dir.to_owned());
+        }
     }
 
     /// Solves the environment, and returns the packages in installation order. A conflict fails with the solver's own
     /// message.
-    pub(super) fn solve(&self, environment: &EnvironmentFile) -> io::Result<Vec<Package>> {
+    pub(crate) fn solve(&self, environment: &EnvironmentFile) -> io::Result<Vec<Package>> {
         if !environment.archives.is_empty() {
             return environment.archives.iter().map(|line| Package::parse_line(line)).collect();
         }
@@ -125,7 +150,7 @@ impl Micromamba {
 
     /// Puts the package archives in `dir`, and fills in missing metadata. It downloads only those that are in neither
     /// the earlier `bundles` nor the user's caches.
-    pub(super) fn fetch(
+    pub(crate) fn fetch(
         &self,
         packages: &mut [Package],
         environment: &EnvironmentFile,
@@ -179,7 +204,7 @@ impl Micromamba {
     }
 
     /// Installs these archives for [`Micromamba::pip`].
-    pub(super) fn install(&self, archives: impl Iterator<Item = PathBuf>) -> io::Result<()> {
+    pub(crate) fn install(&self, archives: impl Iterator<Item = PathBuf>) -> io::Result<()> {
         let lines: io::Result<Vec<_>> = archives.map(|path| self.line_for(&path)).collect();
         let list = explicit(lines?.into_iter());
         let mut command = self.with_own_cache(self.install_command("all.txt", &list)?)?;
@@ -211,7 +236,7 @@ impl Micromamba {
     }
 
     /// The pip of the installed environment. It neither sees nor changes the user's own packages.
-    pub(super) fn pip(&self) -> Command {
+    pub(crate) fn pip(&self) -> Command {
         let mut command = Command::new(&self.program);
         let python = self.prefix().join(if cfg!(windows) { "python.exe" } else { "bin/python" });
         command.args(["run", "--prefix"]).arg(self.prefix()).arg(python).args(["-m", "pip"]);
@@ -273,7 +298,7 @@ impl Micromamba {
 
 /// Restores the token or password that the solver has masked in a URL, from the same channel in the user's
 /// configuration.
-pub(super) fn with_login(url: String, channels: &str) -> String {
+pub(crate) fn with_login(url: String, channels: &str) -> String {
     let Some((before, after)) = url.split_once("*****") else { return url };
     let mut words = channels.split(|letter: char| letter.is_whitespace() || "\"',[]".contains(letter));
     let complete = words.find_map(|word| {
@@ -305,7 +330,7 @@ fn explicit(lines: impl Iterator<Item = String>) -> String {
     format!("{EXPLICIT}\n{}\n", Vec::from_iter(lines).join("\n"))
 }
 
-fn sha256(path: &Path) -> io::Result<String> {
+pub(crate) fn sha256(path: &Path) -> io::Result<String> {
     Ok(hash_file(path)?.0.to_string()[..64].to_owned())
 }
 

@@ -91,7 +91,7 @@ fn the_cache_keeps_what_was_used_last_or_may_be_in_use() {
         path
     });
     for (most, left) in [(2, [true, true, false]), (0, [true, false, false])] {
-        cache::trim(dir.path(), most).unwrap();
+        crate::cache::trim(dir.path(), most).unwrap();
         assert_eq!(paths.each_ref().map(|path| path.exists()), left);
     }
 }
@@ -137,7 +137,7 @@ fn an_editable_wheel_follows_its_import_packages_and_keeps_what_was_built() {
     }
     packed.finish().unwrap();
     let sources = read(&top, "dependencies: [{pip: [-e .]}]").unwrap().pip.sources(&BTreeSet::new());
-    let reporter = CondaReporter { line: |_| {}, step: |_| Box::new(|_| {}) };
+    let reporter = SoftwareReporter { line: |_| {}, step: |_| Box::new(|_| {}) };
     let mut project = editable::EditableProject::trace(&top, &wheel, &sources, reporter).unwrap();
     fs::remove_file(top.join("src/ns/lib/gone.py")).unwrap();
     project.repack(&top, &sources, reporter).unwrap();

@@ -9,25 +9,22 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
-use ignore::WalkBuilder;
 use mutirao_files::local::{hash_file, with_path};
-use mutirao_files::scan::IGNORE_FILE;
 use mutirao_os::FileStamp;
 use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{ZipArchive, ZipWriter};
 
-use super::CondaReporter;
-use super::requirements::{SourceHashes, is_code};
-
-/// The maximum number of files listed in a note.
-const MAX_LISTED: usize = 10;
+use crate::SoftwareReporter;
+use crate::installed::sources::source_walker;
+use crate::requirements::{SourceHashes, is_code};
+use crate::step::listed;
 
 /// A project and its wheel. A *name* is a path inside the wheel.
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub(super) struct EditableProject {
-    pub(super) project: PathBuf,
+pub(crate) struct EditableProject {
+    pub(crate) project: PathBuf,
     wheel: String,
     /// The source paths of the project's import packages and top-level modules, by name.
     roots: BTreeMap<String, PathBuf>,
@@ -36,16 +33,16 @@ pub(super) struct EditableProject {
     /// The source path and hash of each file that is copied from the project.
     files: BTreeMap<String, (PathBuf, String)>,
     /// The names that have already been reported to the user.
-    pub(super) reported: BTreeSet<String>,
+    pub(crate) reported: BTreeSet<String>,
 }
 
 impl EditableProject {
     /// Traces the contents of a wheel that pip has built to its `sources`. Warns about code without a clear origin.
-    pub(super) fn trace(
+    pub(crate) fn trace(
         project: &Path,
         wheel: &Path,
         sources: &SourceHashes,
-        reporter: CondaReporter,
+        reporter: SoftwareReporter,
     ) -> io::Result<EditableProject> {
         let mut archive = ZipArchive::new(File::open(wheel)?)?;
         let mut sums = BTreeMap::new();
@@ -95,14 +92,10 @@ impl EditableProject {
     fn walk(&self, ignores: bool) -> io::Result<BTreeMap<String, PathBuf>> {
         let mut found = BTreeMap::new();
         for (name, root) in self.roots.iter().filter(|(_, root)| root.exists()) {
-            let mut walk = WalkBuilder::new(root);
-            walk.standard_filters(ignores).ignore(false).hidden(true).follow_links(true);
-            walk.require_git(root.ancestors().any(|dir| dir.join(".git").exists()));
-            if ignores {
-                walk.add_custom_ignore_filename(IGNORE_FILE);
-            }
             // Skip errors, because Python cannot follow a broken symlink or enter an unreadable directory either.
-            for entry in walk.filter_entry(|entry| entry.file_name() != "__pycache__").build().flatten() {
+            for entry in
+                source_walker(root, ignores).filter_entry(|entry| entry.file_name() != "__pycache__").build().flatten()
+            {
                 let within = entry.path().strip_prefix(root).map_err(io::Error::other)?.to_string_lossy();
                 let name = format!("{name}/{}", within.replace(MAIN_SEPARATOR, "/")).trim_end_matches('/').to_owned();
                 if entry.path().is_file() && !self.built.contains(&name) {
@@ -122,12 +115,12 @@ impl EditableProject {
     }
 
     /// Whether the wheel has the current files.
-    pub(super) fn is_current(&self, sources: &SourceHashes) -> bool {
+    pub(crate) fn is_current(&self, sources: &SourceHashes) -> bool {
         self.current_files(sources).is_ok_and(|files| files == self.files)
     }
 
     /// Whether repacking is enough after a change of this file, because nothing seems to be built from it.
-    pub(super) fn can_repack_for(&self, path: &Path) -> bool {
+    pub(crate) fn can_repack_for(&self, path: &Path) -> bool {
         self.roots.iter().any(|(name, root)| {
             let Ok(within) = path.strip_prefix(root) else { return false };
             let stem = Path::new(name).join(within).with_extension("").to_string_lossy().replace(MAIN_SEPARATOR, "/");
@@ -138,7 +131,7 @@ impl EditableProject {
     }
 
     /// Repacks the project's wheel in `dir` with the current files, and reports newly added or omitted ones.
-    pub(super) fn repack(&mut self, dir: &Path, sources: &SourceHashes, reporter: CondaReporter) -> io::Result<()> {
+    pub(crate) fn repack(&mut self, dir: &Path, sources: &SourceHashes, reporter: SoftwareReporter) -> io::Result<()> {
         let files = self.current_files(sources)?;
         let mut archive = ZipArchive::new(File::open(dir.join(&self.wheel))?)?;
         let mut packed = ZipWriter::new(File::create_new(dir.join("new"))?);
@@ -178,13 +171,9 @@ impl EditableProject {
         Ok(())
     }
 
-    fn report(&self, reporter: CondaReporter, level: &str, what: &str, names: &BTreeSet<String>) {
-        let mut list = Vec::from_iter(names.iter().take(MAX_LISTED).cloned()).join(", ");
-        if names.len() > MAX_LISTED {
-            list += &format!(" and {} more", names.len() - MAX_LISTED);
-        }
+    fn report(&self, reporter: SoftwareReporter, level: &str, what: &str, names: &BTreeSet<String>) {
         if !names.is_empty() {
-            (reporter.line)(&printable(&format!("{level}: -e {} {what}: {list}", self.project.display())));
+            (reporter.line)(&printable(&format!("{level}: -e {} {what}: {}", self.project.display(), listed(names))));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{fs, io};
 use mutirao_files::local::{hash_file, with_path};
 use percent_encoding::percent_decode_str;
 
-use super::environment_file::{expand_variables, lines, read_text};
+use crate::conda::environment_file::{expand_variables, lines, read_text};
 
 /// The maximum nesting of requirements files. Anything deeper is treated as a cycle.
 const MAX_DEPTH: usize = 20;
@@ -18,29 +18,29 @@ const SOURCE_SUFFIXES: &str = ".py .pyx .pxd .pxi .c .cc .cpp .cxx .cu .h .hpp .
 
 /// The lines for pip, which runs in the directory of the environment file.
 #[derive(Debug, Default)]
-pub(super) struct PipRequirements {
+pub(crate) struct PipRequirements {
     /// The requirements to install. `-e` is dropped, because workers do not have the sources.
-    pub(super) wanted: Vec<String>,
-    pub(super) constraints: Vec<String>,
+    pub(crate) wanted: Vec<String>,
+    pub(crate) constraints: Vec<String>,
     /// Options for pip, such as `--index-url`.
-    pub(super) options: Vec<String>,
+    pub(crate) options: Vec<String>,
     /// The directories and archives among `wanted`.
-    pub(super) local: Vec<PathBuf>,
+    pub(crate) local: Vec<PathBuf>,
     /// The local packages that had `-e`.
-    pub(super) editable: Vec<PathBuf>,
+    pub(crate) editable: Vec<PathBuf>,
     /// The directory in which pip runs.
     dir: PathBuf,
     /// The concatenated text of the section and all included files.
-    pub(super) text: String,
+    pub(crate) text: String,
 }
 
 /// The hashes of files, by their paths.
-pub(super) type SourceHashes = BTreeMap<String, String>;
+pub(crate) type SourceHashes = BTreeMap<String, String>;
 
 impl PipRequirements {
     /// Parses a `pip:` section. `dir` is the directory of the environment file. The error names any file that cannot be
     /// read.
-    pub(super) fn read(section: &str, dir: &Path) -> io::Result<PipRequirements> {
+    pub(crate) fn read(section: &str, dir: &Path) -> io::Result<PipRequirements> {
         let mut found = PipRequirements { dir: dir.to_owned(), ..PipRequirements::default() };
         found.add(section, dir, false, 0)?;
         found.local = found.wanted.iter().filter_map(|line| local_path(line, dir)).collect();
@@ -83,7 +83,7 @@ impl PipRequirements {
 
     /// Hashes the source files of the local packages: code, everything inside a Python package, and files with one of
     /// the `shipped` names. Other files are ignored, because with `-e .` job results are in the same directory.
-    pub(super) fn sources(&self, shipped: &BTreeSet<String>) -> SourceHashes {
+    pub(crate) fn sources(&self, shipped: &BTreeSet<String>) -> SourceHashes {
         let mut sources = SourceHashes::new();
         let mut seen = BTreeSet::new();
         let mut pending = Vec::from_iter(self.local.iter().map(|path| (path.clone(), path.is_file())));
@@ -115,7 +115,7 @@ impl PipRequirements {
 }
 
 /// Whether a file with this name is a source or build file.
-pub(super) fn is_code(name: &str) -> bool {
+pub(crate) fn is_code(name: &str) -> bool {
     let lower = name.to_lowercase();
     SOURCE_SUFFIXES.split(' ').any(|end| lower.ends_with(end))
 }
@@ -133,7 +133,7 @@ fn without_scheme(location: &str) -> String {
 }
 
 /// The real path in a requirement such as `./lib[fast]` or `lib @ file:///src/lib`.
-pub(super) fn local_path(line: &str, dir: &Path) -> Option<PathBuf> {
+pub(crate) fn local_path(line: &str, dir: &Path) -> Option<PathBuf> {
     let location = line.find("file:").map_or(line, |start| &line[start..]);
     let location = expand_variables(location.split(['[', ';', '#']).next()?.split(" --").next()?.trim());
     if location.contains(['/', '\\', '.']) { dir.join(without_scheme(&location)).canonicalize().ok() } else { None }

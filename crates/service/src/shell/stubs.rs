@@ -1,0 +1,235 @@
+//! Notices when a command with `--inherit-env` starts another program than the submitter's terminal would.
+//!
+//! The client lists the programs that its `PATH` has outside the system's directories. Each one that differs on this
+//! worker gets a *stub*: a script of the same name, at the front of the command's `PATH`, which records that it was
+//! started. So a launcher, a variable or a subprocess cannot hide a program, and one that is never started does no
+//! harm.
+//!
+//! | the worker would run | the stub |
+//! |---|---|
+//! | the same file, or an equal one | is not created |
+//! | another version at the terminal's path | runs it, and the user gets a warning |
+//! | a program from another directory, or none | fails, and so does the job |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+use mutirao_os::fingerprints::{directory_id, find_program, is_system_directory, program_version, programs_in};
+use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec};
+use mutirao_wire::quote;
+use mutirao_wire::shell::quoted;
+use mutirao_wire::terminal::{InheritedVariables, MAX_NAMES, PROGRAMS_PREFIX, ProgramDirectory};
+use tempfile::TempDir;
+
+/// How much of the record of started stubs is read.
+const MAX_RECORD_BYTES: u64 = 64 << 10;
+
+const ADVICE: &str = "install it there, or send it with --software or --input";
+
+/// How the program that this worker has for a name differs from the terminal's.
+#[derive(Clone, Debug, PartialEq)]
+enum Mismatch {
+    /// The worker lacks the terminal's program, which is in this directory.
+    Missing(PathBuf),
+    /// The worker's program at this path is not the one that the terminal runs, but may be what the user expects.
+    OtherVersion(PathBuf),
+}
+
+/// The stubs of one command. Dropping it deletes them.
+pub(super) struct ProgramStubs {
+    mismatches: BTreeMap<String, Mismatch>,
+    /// The open file to which the stubs append their names. A sandboxed command cannot redirect it with a link.
+    record: fs::File,
+    _dirs: [TempDir; 2],
+}
+
+/// What a command's stubs have recorded.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct StartedStubs {
+    /// Why the job must fail, if it has started a program that this worker lacks.
+    pub(super) missing: Option<String>,
+    /// The programs of which it has run another version.
+    pub(super) other_versions: Vec<String>,
+}
+
+impl ProgramStubs {
+    /// Puts stubs at the front of the command's `PATH`. `None` if no program differs. With `is_resident`, the stubs of
+    /// other versions print their own warning, because the process serves many jobs.
+    pub(super) fn install(
+        variables: &InheritedVariables,
+        command: &mut Command,
+        sandbox: Option<&mut SandboxSpec>,
+        is_resident: bool,
+    ) -> io::Result<Option<ProgramStubs>> {
+        let lists = variables.0.iter().filter(|(name, _)| name.starts_with(PROGRAMS_PREFIX));
+        let lists = Vec::from_iter(lists.filter_map(|(_, json)| serde_json::from_slice(json.as_encoded_bytes()).ok()));
+        let Some(search_path) = variables.0.get("PATH") else { return Ok(None) };
+        if lists.is_empty() || cfg!(windows) {
+            return Ok(None);
+        }
+        // A sandboxed job chooses its `PATH`, and must learn nothing about the directories of the owner.
+        let policy = sandbox.as_ref().map(|it| SandboxPolicy { shared: it.shared.clone(), ..SandboxPolicy::default() });
+        let is_visible = |dir: &PathBuf| {
+            policy.as_ref().is_none_or(|policy| dir.canonicalize().is_ok_and(|real| policy.allows_read(&real)))
+        };
+        let visible = env::join_paths(env::split_paths(search_path).filter(is_visible)).map_err(io::Error::other)?;
+        let mismatches = mismatches(&lists, &visible);
+        if mismatches.is_empty() {
+            return Ok(None);
+        }
+        let base = mutirao_os::local_directory().unwrap_or_else(env::temp_dir);
+        let stubs = tempfile::Builder::new().prefix("stubs-").tempdir_in(&base)?;
+        let record_dir =
+            tempfile::Builder::new().prefix(".stubs-").tempdir_in(sandbox.as_ref().map_or(&base, |it| &it.home))?;
+        let record_path = record_dir.path().join("started");
+        let record = fs::File::options().read(true).write(true).create_new(true).open(&record_path)?;
+        let bin = write_stubs(stubs.path(), &record_path, &mismatches, is_resident)?;
+        command.env("PATH", [bin.as_os_str(), search_path].join(OsStr::new(":")));
+        sandbox.into_iter().for_each(|sandbox| sandbox.allow_read(stubs.path()));
+        Ok(Some(ProgramStubs { mismatches, record, _dirs: [stubs, record_dir] }))
+    }
+
+    /// Reads which stubs were started. Call it once, after the command has exited.
+    pub(super) fn started(&self) -> StartedStubs {
+        let mut bytes = Vec::new();
+        // A record that cannot be read has no entries. The stubs of missing programs have failed in any case.
+        let _: io::Result<_> = (&self.record).take(MAX_RECORD_BYTES).read_to_end(&mut bytes);
+        let mut started = StartedStubs::default();
+        for name in BTreeSet::from_iter(String::from_utf8_lossy(&bytes).lines()) {
+            match self.mismatches.get(name) {
+                Some(Mismatch::Missing(dir)) => {
+                    let path = quote(&dir.join(name).to_string_lossy(), 200);
+                    started.missing =
+                        Some(format!("the worker does not have your terminal's program {path}; {ADVICE}"));
+                }
+                Some(Mismatch::OtherVersion(_)) => started.other_versions.push(name.to_owned()),
+                None => {}
+            }
+        }
+        started.other_versions.truncate(MAX_NAMES);
+        started
+    }
+}
+
+/// Compares the terminal's programs with those that this worker finds on the same `search_path`.
+fn mismatches(lists: &[ProgramDirectory], search_path: &OsStr) -> BTreeMap<String, Mismatch> {
+    let is_shared = |dir: &Path| {
+        let id = lists.iter().find(|list| Path::new(&list.path) == dir).and_then(|list| list.id);
+        id.zip(directory_id(dir)).is_some_and(|(theirs, own)| own.is_same(theirs) == Some(true))
+    };
+    let dirs = Vec::from_iter(env::split_paths(search_path).filter(|dir| dir.is_absolute()));
+    let mut found = BTreeMap::new();
+    for list in lists.iter().filter(|list| !dirs.contains(&PathBuf::from(&list.path)) || !is_shared(list.path.as_ref()))
+    {
+        let dir = Path::new(&list.path);
+        for (name, version) in
+            list.programs.iter().filter(|(name, _)| Path::new(name).file_name() == Some(name.as_ref()))
+        {
+            match find_program(name, search_path) {
+                Some(own) if program_version(&own) == Some(*version) => {}
+                Some(own) if own.parent() == Some(dir) => _ = found.insert(name.clone(), Mismatch::OtherVersion(own)),
+                _ => _ = found.insert(name.clone(), Mismatch::Missing(dir.to_owned())),
+            }
+        }
+    }
+    // A program that only this worker has may hide the one that the terminal runs, further down the `PATH`.
+    for dir in dirs.iter().filter(|dir| !is_system_directory(dir) && !is_shared(dir)) {
+        for name in programs_in(dir) {
+            let terminal_dir = match lists.iter().find(|list| list.programs.contains_key(&name)) {
+                Some(list) => Some(Path::new(&list.path)).filter(|it| is_shared(it)),
+                None => dirs.iter().map(PathBuf::as_path).find(|it| is_system_directory(it) && it.join(&name).exists()),
+            };
+            let own = dir.join(&name);
+            if let Some(hidden) = terminal_dir
+                && find_program(&name, search_path).as_ref() == Some(&own)
+                && program_version(&hidden.join(&name)) != program_version(&own)
+            {
+                found.entry(name).or_insert(Mismatch::OtherVersion(own));
+            }
+        }
+    }
+    found
+}
+
+/// Writes the stubs into a new subdirectory of `dir`, and returns it.
+fn write_stubs(dir: &Path, record: &Path, mismatches: &BTreeMap<String, Mismatch>, warns: bool) -> io::Result<PathBuf> {
+    let word = |path: &Path| quoted(path.as_os_str().as_encoded_bytes());
+    let write_script = |path: &Path, rest: &str| {
+        write_program(path, &format!("#!/bin/sh\nprintf '%s\\n' \"${{0##*/}}\" >>{}\n{rest}\n", word(record)))
+    };
+    let complaint = |text: &str| format!("printf '%s: {text}\\n' \"${{0##*/}}\" >&2");
+    let missing = complaint("this worker does not have the program that your terminal runs");
+    let failing_stub = dir.join("missing");
+    write_script(&failing_stub, &format!("{missing}\nexit 127"))?;
+    let warning =
+        if warns { complaint("warning: this worker runs another version than your terminal") } else { String::new() };
+    let bin = dir.join("bin");
+    fs::create_dir(&bin)?;
+    for (name, mismatch) in mismatches {
+        let created = match mismatch {
+            Mismatch::Missing(_) => fs::hard_link(&failing_stub, bin.join(name)),
+            Mismatch::OtherVersion(own) => {
+                write_script(&bin.join(name), &format!("{warning}\nexec {} \"$@\"", word(own)))
+            }
+        };
+        // On a disk that ignores case, one stub serves all spellings.
+        created.or_else(|error| if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })?;
+    }
+    Ok(bin)
+}
+
+/// Creates an executable file. It fails if the path exists.
+fn write_program(path: &Path, text: &str) -> io::Result<()> {
+    let mut options = fs::File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o700);
+    options.write(true).create_new(true).open(path)?.write_all(text.as_bytes())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_started_program_that_differs_is_reported() {
+        let place = tempfile::tempdir().unwrap();
+        let install = |dir: &str, name: &str, text: &str| {
+            let path = place.path().join(dir).join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            mutirao_os::remove_all(&path).unwrap();
+            write_program(&path, &format!("echo {text}\n")).unwrap();
+            (name.to_owned(), program_version(&path).unwrap())
+        };
+        let list = |dir: &str, programs: Vec<(String, u32)>| {
+            let path = place.path().join(dir).display().to_string();
+            ProgramDirectory { path, id: None, programs: programs.into_iter().collect() }
+        };
+        let lists = [
+            list("private", vec![install("gone", "sort", "mine"), install("both", "moved", "equal")]),
+            list("both", vec![install("both", "same", "equal"), install("both", "newer", "1")]),
+        ];
+        install("both", "newer", "2");
+        install("both", "uniq", "hiding");
+        install("late", "cat", "hidden");
+        let path = format!("{}:{}:/bin:{}/late:/usr/bin:/bin", lists[0].path, lists[1].path, place.path().display());
+        let mut variables = InheritedVariables([("PATH".to_owned(), path.into())].into());
+        for (index, list) in lists.iter().enumerate() {
+            variables.0.insert(format!("{PROGRAMS_PREFIX}{index}"), serde_json::to_string(list).unwrap().into());
+        }
+        let run = |line: &str| {
+            let mut command = Command::new("/bin/sh");
+            let stubs = ProgramStubs::install(&variables, command.args(["-c", line]), None, false).unwrap().unwrap();
+            assert_eq!(Vec::from_iter(stubs.mismatches.keys()), ["newer", "sort", "uniq"]);
+            let printed = String::from_utf8(command.output().unwrap().stdout).unwrap();
+            (printed, stubs.started())
+        };
+        assert_eq!(run("same; moved; echo sort"), ("equal\nequal\nsort\n".to_owned(), StartedStubs::default()));
+        let (printed, started) = run("name=sort; echo a | env $name | cat; newer");
+        assert_eq!((&*printed, &started.other_versions[..]), ("2\n", &["newer".to_owned()][..]));
+        assert!(started.missing.unwrap().contains("private/sort"));
+    }
+}

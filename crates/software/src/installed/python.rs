@@ -1,0 +1,157 @@
+//! Collects the Python side of an installed environment: wheels of its packages, and the interpreter of a venv.
+//!
+//! The wheels are made by the same modules that serve `packages=` in the Python package, which this program embeds.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mutirao_client::files::bundle::WHEELS;
+use mutirao_wire::conda::PYTHON_VERSION_FILE;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::archives::write_tar;
+use super::sources::SourceRoot;
+use super::{InstalledEnvironment, names_in};
+use crate::SoftwareReporter;
+use crate::cache::link_all;
+
+const COLLECTOR: [(&str, &str); 5] = [
+    ("_errors.py", include_str!("../../../../python/mutirao/_errors.py")),
+    ("_installed.py", include_str!("../../../../python/mutirao/_installed.py")),
+    ("_platforms.py", include_str!("../../../../python/mutirao/_platforms.py")),
+    ("_wheels.py", include_str!("../../../../python/mutirao/_wheels.py")),
+    ("_snapshot.py", include_str!("../../../../python/mutirao/_snapshot.py")),
+];
+
+/// The oldest minor version of Python 3 that can run the collector, and that workers advertise.
+const OLDEST_MINOR: u32 = 9;
+
+/// What the build settings of uv's Pythons contain. They come from python-build-standalone, and run from any directory.
+const STANDALONE_MARKS: [&str; 2] = ["PYTHON_BUILD_STANDALONE", "/tools/deps/"];
+
+/// The interpreter with which a venv was created.
+#[derive(Debug, PartialEq)]
+pub(super) enum BasePython {
+    /// It belongs to the conda environment with this prefix, and is sent as packages.
+    Conda(PathBuf),
+    /// It is sent as an archive of this directory.
+    Standalone(PathBuf),
+    /// It depends on this machine's libraries, so workers need their own Python of this version.
+    System(String),
+}
+
+fn is_supported(version: &str) -> bool {
+    let minor = version.strip_prefix("3.").and_then(|minor| minor.trim_end_matches('t').parse::<u32>().ok());
+    minor.is_some_and(|minor| minor >= OLDEST_MINOR)
+}
+
+impl BasePython {
+    /// Fails if the venv is broken, has an old Python, or also uses packages outside its directory.
+    pub(super) fn of(venv: &InstalledEnvironment) -> io::Result<BasePython> {
+        let settings = fs::read_to_string(venv.prefix.join("pyvenv.cfg"))?;
+        let setting = |key: &str| {
+            settings
+                .lines()
+                .filter_map(|line| line.split_once('='))
+                .find(|(it, _)| it.trim() == key)
+                .map(|(_, it)| it.trim())
+        };
+        if setting("include-system-site-packages").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            return Err(io::Error::other(
+                "the venv also uses the packages of its base Python, which workers cannot reproduce; create it without \
+                 --system-site-packages",
+            ));
+        }
+        let program = venv.prefix.join("bin/python").canonicalize();
+        let program =
+            program.map_err(|_| io::Error::other("the venv's Python no longer exists; create the venv again"))?;
+        let version = venv.python.clone().filter(|version| is_supported(version));
+        let version = version.ok_or_else(|| io::Error::other("the venv needs CPython 3.9 or later"))?;
+        // A venv that was created with `--copies` names its base only in its settings.
+        let bin = if program.starts_with(&venv.prefix) { setting("home").map(Path::new) } else { program.parent() };
+        let base = bin.and_then(Path::parent).unwrap_or("/".as_ref());
+        let library = base.join(format!("lib/python{version}"));
+        let is_standalone = names_in(&library).iter().filter(|name| name.starts_with("_sysconfigdata")).any(|name| {
+            fs::read_to_string(library.join(name)).is_ok_and(|text| STANDALONE_MARKS.iter().any(|it| text.contains(it)))
+        });
+        Ok(if base.join("conda-meta").exists() {
+            BasePython::Conda(base.to_owned())
+        } else if is_standalone {
+            BasePython::Standalone(base.to_owned())
+        } else {
+            BasePython::System(version)
+        })
+    }
+
+    /// Adds the interpreter or its version to the bundle in `dir`. Returns the minor version if workers must have it.
+    pub(super) fn add_to(&self, dir: &Path) -> io::Result<Option<String>> {
+        match self {
+            BasePython::Conda(_) => Ok(None),
+            BasePython::Standalone(base) => {
+                let wanted = |name: &Path| !name.iter().any(|part| part == "__pycache__" || part == "site-packages");
+                write_tar(BufWriter::new(File::create(dir.join("python.tar"))?), base, wanted)?.flush().map(|()| None)
+            }
+            BasePython::System(version) => {
+                fs::write(dir.join(PYTHON_VERSION_FILE), version)?;
+                Ok(version.strip_prefix("3.").map(str::to_owned))
+            }
+        }
+    }
+}
+
+/// The answer of `_snapshot.py`.
+#[derive(Default, Deserialize)]
+pub(super) struct CollectedWheels {
+    wheels: Vec<PathBuf>,
+    pip: Option<PathBuf>,
+    /// The names of the files that the wheels install in `bin`.
+    pub(super) programs: BTreeSet<String>,
+    pub(super) roots: Vec<SourceRoot>,
+    /// The minor version of this machine's C library.
+    pub(super) glibc: Option<u32>,
+}
+
+impl CollectedWheels {
+    /// Whether the bundle has its own pip.
+    pub(super) fn has_pip(&self) -> bool {
+        self.pip.is_some()
+    }
+}
+
+/// Adds wheels with these `files` of site-packages to the bundle in `dir`, and with `needs_pip` their installer.
+pub(super) fn collect_wheels(
+    environment: &InstalledEnvironment,
+    files: &[&PathBuf],
+    needs_pip: bool,
+    dir: &Path,
+    scratch: &Path,
+    reporter: SoftwareReporter,
+) -> io::Result<CollectedWheels> {
+    let python = match environment.python.as_deref().is_some_and(is_supported) {
+        true => environment.prefix.join("bin/python"),
+        false if needs_pip => {
+            return Err(io::Error::other("with a Python before 3.9, the environment needs conda's pip"));
+        }
+        false => "python3".into(),
+    };
+    fs::create_dir(scratch.join("collector"))?;
+    COLLECTOR.iter().try_for_each(|(name, text)| fs::write(scratch.join("collector").join(name), text))?;
+    let request = json!({"sites": environment.sites(), "files": files, "needs_pip": needs_pip});
+    fs::write(scratch.join("request.json"), request.to_string())?;
+    // `-S` keeps the environment's `.pth` files from running.
+    let start = "import sys; sys.path.insert(0, '.'); from collector._snapshot import main; main()";
+    let mut command = Command::new(python);
+    let answer = reporter
+        .run("packing the Python packages", command.args(["-I", "-S", "-B", "-c", start]).current_dir(scratch))?;
+    let collected: CollectedWheels = serde_json::from_str(&answer)?;
+    fs::create_dir(dir.join(WHEELS))?;
+    for wheel in &collected.wheels {
+        link_all(wheel, &dir.join(WHEELS).join(wheel.file_name().unwrap_or_default()))?;
+    }
+    collected.pip.iter().try_for_each(|pip| link_all(pip, &dir.join("pip.zip")))?;
+    Ok(collected)
+}

@@ -1,0 +1,176 @@
+//! Adds the source files of editable packages to a bundle, as separate files, so that an edit transfers only the edited
+//! ones.
+//!
+//! It sends what Python could import from a project, and the data files inside its packages. Hidden and ignored files
+//! stay on this machine, except for what a build generates: compiled modules and version files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use ignore::WalkBuilder;
+use mutirao_client::files::bundle::SoftwareBundle;
+use mutirao_files::local::{create_symlink, with_path};
+use mutirao_files::project::is_environment;
+use mutirao_files::scan::IGNORE_FILE;
+use mutirao_os::FileStamp;
+use mutirao_wire::batch::digest;
+use mutirao_wire::conda::{BUNDLE, PROJECTS};
+use serde::{Deserialize, Serialize};
+
+use super::names_in;
+use crate::SoftwareReporter;
+use crate::cache::{set_fixed_times, trim};
+use crate::step::listed;
+
+/// How many versions of the sources are kept beside a bundle.
+const MAX_VERSIONS: usize = 4;
+
+/// A file or directory from which an editable package is imported.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct SourceRoot {
+    path: PathBuf,
+    /// Its path below the bundle's `projects`.
+    target: PathBuf,
+    /// If it is a project's top directory, which also has data and results: the name of the project's import package.
+    top_package: Option<String>,
+}
+
+/// Walks a directory of sources without its hidden files and, with `ignores`, without its ignored ones.
+pub(crate) fn source_walker(root: &Path, ignores: bool) -> WalkBuilder {
+    let mut walk = WalkBuilder::new(root);
+    walk.standard_filters(ignores).ignore(false).hidden(true).follow_links(true);
+    walk.require_git(root.ancestors().any(|dir| dir.join(".git").exists()));
+    if ignores {
+        walk.add_custom_ignore_filename(IGNORE_FILE);
+    }
+    walk
+}
+
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    path.extension().is_some_and(|own| extensions.iter().any(|extension| own == *extension))
+}
+
+fn is_compiled(path: &Path) -> bool {
+    has_extension(path, &["so", "dylib"])
+}
+
+impl SourceRoot {
+    /// Whether a directory is an import package or inside one, so that all its files belong to the software.
+    fn is_in_package(&self, dir: &Path) -> bool {
+        let Some(name) = &self.top_package else { return true };
+        let mut above = dir.ancestors().take_while(|above| *above != self.path);
+        dir.starts_with(self.path.join(name)) || above.any(|above| above.join("__init__.py").exists())
+    }
+
+    /// The files that could be imported or are inside a package. Outside packages, only `searched` directories count.
+    fn walk(&self, ignores: bool, searched: Option<BTreeSet<PathBuf>>) -> BTreeSet<PathBuf> {
+        let root = self.clone();
+        let mut walk = source_walker(&self.path, ignores);
+        walk.filter_entry(move |entry| {
+            let path = entry.path();
+            if entry.file_type().is_some_and(|kind| kind.is_file()) {
+                let is_module = has_extension(path, &["py"]) || is_compiled(path);
+                return is_module || path.parent().is_some_and(|dir| root.is_in_package(dir));
+            }
+            let name = entry.file_name().to_string_lossy();
+            let is_importable = name.chars().all(|letter| letter.is_alphanumeric() || letter == '_');
+            let is_searched = is_importable && searched.as_ref().is_none_or(|dirs| dirs.contains(path));
+            let is_generated = name == "__pycache__" || name.ends_with(".egg-info") || is_environment(path);
+            !is_generated && (is_searched || root.is_in_package(path))
+        });
+        // Skip errors, because Python cannot follow a broken symlink or enter an unreadable directory either.
+        walk.build().flatten().map(ignore::DirEntry::into_path).collect()
+    }
+
+    /// The files to send, and those that are left out because they are ignored.
+    fn files(&self) -> (Vec<PathBuf>, Vec<PathBuf>) {
+        let kept = self.walk(true, None);
+        let is_built = |path: &Path| {
+            let names_version = path.file_name().is_some_and(|name| name.to_string_lossy().contains("version"));
+            is_compiled(path) || names_version && has_extension(path, &["py"])
+        };
+        let all = self.walk(false, Some(kept.clone())).into_iter().filter(|path| path.is_file());
+        all.partition(|path| kept.contains(path) || is_built(path))
+    }
+}
+
+/// Returns a bundle that links to the entries of `base`, and also has copies of the current sources.
+pub(super) fn add_to(
+    base: SoftwareBundle,
+    roots: &[SourceRoot],
+    reporter: SoftwareReporter,
+) -> io::Result<SoftwareBundle> {
+    if roots.is_empty() {
+        return Ok(base);
+    }
+    let mut files = BTreeMap::new();
+    let mut ignored = BTreeSet::new();
+    for root in roots {
+        root.path.metadata().map_err(with_path(&root.path))?;
+        let target =
+            |path: &Path| root.target.iter().chain(path.strip_prefix(&root.path).unwrap_or(path)).collect::<PathBuf>();
+        let (sent, omitted) = root.files();
+        ignored.extend(omitted.iter().map(|path| target(path).display().to_string()));
+        files.extend(sent.into_iter().map(|path| (target(&path), path)));
+    }
+    let versions = base.path.with_file_name("edited");
+    fs::create_dir_all(&versions)?;
+    let reported = base.path.with_file_name(format!("ignored-{:016x}", digest(&ignored)));
+    if !ignored.is_empty() && fs::File::create_new(reported).is_ok() {
+        let what = "jobs do not get these ignored files of editable packages (!NAME in .mutiraoignore sends one)";
+        (reporter.line)(&format!("note: {what}: {}", listed(&ignored)));
+    }
+
+    let stamps = files.iter().map(|(target, path)| Ok((target, FileStamp::at(path).map_err(with_path(path))?)));
+    let stamps = stamps.collect::<io::Result<Vec<_>>>()?;
+    // A file that was written just now may be written again without a change of its stamp.
+    std::thread::sleep(stamps.iter().map(|(_, stamp)| stamp.settles_in()).max().unwrap_or_default());
+    let key = digest(stamps.iter().map(|(target, stamp)| format!("{} {}", target.display(), stamp.digest(true))));
+    let dir = versions.join(format!("{key:016x}"));
+    if !dir.exists() {
+        let staging = tempfile::tempdir_in(&versions)?;
+        let bundle = staging.path().join(BUNDLE);
+        fs::create_dir_all(bundle.join(PROJECTS))?;
+        for (target, path) in &files {
+            let copy = bundle.join(PROJECTS).join(target);
+            fs::create_dir_all(copy.parent().unwrap_or(&bundle))?;
+            fs::copy(path, copy).map_err(with_path(path))?;
+        }
+        set_fixed_times(&bundle)?;
+        for name in names_in(&base.path) {
+            create_symlink(base.path.join(&name).as_os_str().as_encoded_bytes(), &bundle.join(name))?;
+        }
+        // Another command may have been quicker.
+        fs::rename(staging.path(), &dir).or_else(|error| if dir.exists() { Ok(()) } else { Err(error) })?;
+    }
+    drop(tempfile::NamedTempFile::new_in(&dir));
+    trim(&versions, MAX_VERSIONS)?;
+    SoftwareBundle::open(&dir.join(BUNDLE), base.needs)
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flat_project_sends_its_modules_and_package_data_but_no_results_or_secrets() {
+        let dir = tempfile::tempdir().unwrap();
+        let sent =
+            "lib/__init__.py lib/_version.py lib/data/table.csv lib/fast.so own/words.txt tools/plot.py train.py";
+        let ignored = "lib/secrets.py";
+        let others = "results/a.csv notes.md wandb/run/code.py env/pyvenv.cfg env/a.py lib/.env my-old/b.py";
+        for name in [sent, ignored, others].join(" ").split(' ') {
+            fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        fs::write(dir.path().join(".gitignore"), "wandb\nsecrets.py\n*.so\n_version.py\n").unwrap();
+        let root = SourceRoot { path: dir.path().into(), target: "own".into(), top_package: Some("own".into()) };
+        let names = |paths: Vec<PathBuf>| {
+            Vec::from_iter(paths.iter().map(|path| path.strip_prefix(dir.path()).unwrap().display().to_string()))
+                .join(" ")
+        };
+        let found = root.files();
+        assert_eq!((&*names(found.0), &*names(found.1)), (sent, ignored));
+    }
+}

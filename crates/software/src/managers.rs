@@ -1,0 +1,219 @@
+//! Has the user's own package manager install a project, a script or a requirements file, with the user's configuration
+//! and credentials. No lock file is interpreted or changed here, and neither is a project's `.venv`.
+//!
+//! An outdated lock file is an error that includes the tool's message.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs, io};
+
+use mutirao_os::fingerprints::find_program;
+use mutirao_os::remove_all;
+use mutirao_wire::batch::digest;
+use serde::Deserialize;
+
+use crate::cache::BundleCache;
+use crate::conda::environment_file::{package_name, read_text};
+use crate::installed::InstalledEnvironment;
+use crate::requirements::PipRequirements;
+use crate::source::uv_workspace;
+use crate::step::listed;
+use crate::{SoftwareReporter, SoftwareRequest};
+
+/// Prints the interpreter, whether it has pip, and its packages as `NAME==VERSION`.
+const DESCRIBE_PYTHON: &str = "
+import glob, importlib.util, os, sys
+print(sys.executable)
+print(bool(importlib.util.find_spec('pip')))
+for entry in sys.path[1:]:
+    for info in sorted(glob.glob(os.path.join(glob.escape(entry), '*-*.dist-info'))):
+        print(os.path.basename(info)[:-10].replace('-', '==', 1))
+";
+
+/// Locates one of the user's tools. An activated environment names its tool in a variable such as `PIXI_EXE`.
+pub(crate) fn tool(name: &str) -> Option<PathBuf> {
+    let named = env::var_os(format!("{}_EXE", name.to_uppercase())).map(PathBuf::from);
+    named.filter(|path| path.is_file()).or_else(|| find_program(name, &env::var_os("PATH")?))
+}
+
+fn command_for(name: &str, dir: &Path) -> io::Result<Command> {
+    let missing = format!("{name} is not on the PATH; install it, or name the directory of an installed environment");
+    let mut command = Command::new(tool(name).ok_or_else(|| io::Error::other(missing))?);
+    // Another active environment has no part in it.
+    command.current_dir(dir).env_remove("VIRTUAL_ENV").env_remove("UV_FROZEN").env_remove("PIXI_FROZEN");
+    Ok(command)
+}
+
+fn key_of(parts: &[&Path]) -> String {
+    format!("{:016x}", digest(parts.iter().map(|part| part.as_os_str().as_encoded_bytes())))
+}
+
+/// The environment that `uv run` would use. If that must be created or updated first, a private one takes its place.
+pub(crate) fn uv_project(
+    dir: &Path,
+    cache: &BundleCache,
+    reporter: SoftwareReporter,
+) -> io::Result<InstalledEnvironment> {
+    let name = env::var_os("UV_PROJECT_ENVIRONMENT").unwrap_or(".venv".into());
+    let own = uv_workspace(dir).unwrap_or(dir).join(name);
+    let uv = |prefix: &Path, what: &str, arguments: &[&str]| {
+        reporter.run(what, command_for("uv", dir)?.args(arguments).env("UV_PROJECT_ENVIRONMENT", prefix))
+    };
+    // `--inexact` accepts extras and other packages that the user has added, as `uv run` does.
+    if own.exists() && uv(&own, "checking the environment", &["sync", "--locked", "--inexact", "--check"]).is_ok() {
+        return InstalledEnvironment::at(&own);
+    }
+    let private = cache.private_environment(&key_of(&[dir]))?;
+    uv(&own, "checking that uv.lock is up to date", &["lock", "--locked"])?;
+    uv(&private, "installing the locked packages", &["sync", "--locked"])?;
+    let mut environment = InstalledEnvironment::at(&private)?;
+    if own.exists() {
+        let advice = "run `uv sync`, or name that directory to send it as it is";
+        environment
+            .warnings
+            .push(format!("jobs get the packages of uv.lock, which differ from {}; {advice}", own.display()));
+    }
+    Ok(environment)
+}
+
+/// The environment that `uv run` would use for a script with inline metadata.
+pub(crate) fn script(file: &Path, solve_again: bool, reporter: SoftwareReporter) -> io::Result<InstalledEnvironment> {
+    let dir = file.parent().unwrap_or(file);
+    let mut sync = command_for("uv", dir)?;
+    sync.args(["sync", "--script"]).arg(file);
+    if Path::new(&[file.as_os_str(), "lock".as_ref()].join(".".as_ref())).exists() {
+        sync.arg("--locked");
+    } else if solve_again {
+        sync.arg("--upgrade");
+    }
+    reporter.run("installing the script's packages", &mut sync)?;
+    let python = reporter
+        .run("finding the environment", command_for("uv", dir)?.args(["python", "find", "--script"]).arg(file))?;
+    InstalledEnvironment::at(Path::new(python.trim()).ancestors().nth(2).unwrap_or(dir))
+}
+
+#[derive(Deserialize)]
+struct PixiActivation {
+    environment_variables: BTreeMap<String, String>,
+}
+
+/// The environment that `pixi run` would use, with the constant variables of its manifest.
+pub(crate) fn pixi_project(manifest: &Path, reporter: SoftwareReporter) -> io::Result<InstalledEnvironment> {
+    let mut hook = command_for("pixi", manifest.parent().unwrap_or(manifest))?;
+    hook.args(["shell-hook", "--json", "--locked", "--manifest-path"]).arg(manifest);
+    let printed = reporter.run("installing the packages of pixi.lock", &mut hook)?;
+    let active = serde_json::from_str::<PixiActivation>(&printed)?.environment_variables;
+    let prefix = active.get("CONDA_PREFIX").cloned().or(env::var("CONDA_PREFIX").ok());
+    let prefix = prefix.ok_or_else(|| io::Error::other("pixi did not name its environment"))?;
+    let mut environment = InstalledEnvironment::at(prefix.as_ref())?;
+
+    let table: toml::Table = read_text(manifest)?.parse().map_err(io::Error::other)?;
+    let mut omitted = BTreeSet::new();
+    let mut tables = vec![&table];
+    // Features and platforms have `activation` tables of their own. Only pixi knows which of them apply.
+    while let Some(table) = tables.pop() {
+        tables.extend(table.values().filter_map(toml::Value::as_table));
+        let section = |key: &str| table.get("activation")?.get(key);
+        let scripts = section("scripts").and_then(toml::Value::as_array).into_iter().flatten();
+        omitted.extend(scripts.filter_map(toml::Value::as_str).map(str::to_owned));
+        for (name, value) in section("env").and_then(toml::Value::as_table).into_iter().flatten() {
+            let Some((declared, value)) = value.as_str().zip(active.get(name)) else { continue };
+            // An expanded value may be a secret, or a path of this machine.
+            if declared.contains(['$', '`']) {
+                omitted.insert(format!("${name}"));
+            } else if declared == value {
+                environment.variables.insert(name.clone(), value.clone());
+            }
+        }
+    }
+    if !omitted.is_empty() {
+        let what = "jobs do not get pixi's activation scripts and computed variables";
+        environment.warnings.push(format!("{what} ({}); set what they need with --env", listed(&omitted)));
+    }
+    Ok(environment)
+}
+
+/// A private venv with a requirements file. It has the versions that the user's Python has, if they satisfy the file.
+pub(crate) fn requirements(
+    file: &Path,
+    request: SoftwareRequest<'_>,
+    cache: &BundleCache,
+    reporter: SoftwareReporter,
+) -> io::Result<InstalledEnvironment> {
+    let dir = file.parent().unwrap_or(file);
+    let wanted = PipRequirements::read(&read_text(file)?, dir)?;
+    let mut describe = Command::new(request.interpreter.unwrap_or("python3".as_ref()));
+    let described = reporter.run("listing your Python's packages", describe.args(["-c", DESCRIBE_PYTHON]))?;
+    let mut lines = described.lines();
+    let python = Path::new(lines.next().unwrap_or_default());
+    let has_pip = lines.next() == Some("True");
+    // Of two packages with one name, Python imports the first.
+    let own = BTreeMap::from_iter(lines.rev().map(|pin| (package_name(pin), pin)));
+
+    let mut sources = wanted.sources(&BTreeSet::new());
+    // The modules of an editable package are sent as they are, so editing one needs no new installation.
+    sources
+        .retain(|path, _| !wanted.editable.iter().any(|dir| Path::new(path).starts_with(dir)) || is_build_file(path));
+    let inputs = format!("{:016x}", digest([&wanted.text, &described, &serde_json::to_string(&sources)?]));
+    let prefix = cache.private_environment(&key_of(&[file, python]))?;
+    let record = prefix.with_file_name("inputs");
+    let is_current =
+        || fs::read_to_string(&record).is_ok_and(|known| known == inputs) && prefix.join("bin/python").exists();
+    if request.solve_again || !is_current() {
+        let _lock = cache.lock_for_build(reporter)?;
+        if request.solve_again || !is_current() {
+            remove_all(&record)?;
+            let pins = Vec::from_iter(own.values().copied()).join("\n");
+            install(file, &prefix, python, !has_pip && tool("uv").is_some(), &pins, reporter)?;
+            fs::write(&record, &inputs)?;
+        }
+    }
+    let mut environment = InstalledEnvironment::at(&prefix)?;
+    let differs =
+        |pin: &String| own.get(&package_name(pin)).is_some_and(|own| own.rsplit('=').next() != pin.rsplit('=').next());
+    let others = BTreeSet::from_iter(environment.python_pins().filter(differs));
+    if !others.is_empty() {
+        environment.warnings.push(format!(
+            "jobs get {}, while {} has other versions",
+            listed(&others),
+            python.display()
+        ));
+    }
+    Ok(environment)
+}
+
+/// Whether a change of this file in an editable project may change what the build installs.
+fn is_build_file(path: &str) -> bool {
+    path.ends_with("setup.py") || !path.ends_with(".py") && crate::requirements::is_code(path)
+}
+
+/// Creates a venv, and installs a requirements file in it. It gives up the `pins` if they cannot be met.
+fn install(
+    file: &Path,
+    prefix: &Path,
+    python: &Path,
+    with_uv: bool,
+    pins: &str,
+    reporter: SoftwareReporter,
+) -> io::Result<()> {
+    let dir = file.parent().unwrap_or(file);
+    remove_all(prefix)?;
+    let venv = ["-I", "-m", "venv", "--without-pip"];
+    reporter.run("creating a venv", Command::new(python).args(venv).arg(prefix))?;
+    let constraints = prefix.with_file_name("constraints.txt");
+    let attempt = |pins: &str| {
+        fs::write(&constraints, pins)?;
+        let mut command = if with_uv { command_for("uv", dir)? } else { Command::new(python) };
+        let start: &[&str] = if with_uv { &["pip", "install", "--python"] } else { &["-m", "pip", "--python"] };
+        command.current_dir(dir).args(start).arg(prefix.join("bin/python"));
+        if !with_uv {
+            command.args(["install", "--no-input", "--no-compile", "--disable-pip-version-check"]).env("PIP_USER", "0");
+        }
+        for name in ["PYTHONPATH", "PIP_TARGET", "PIP_PREFIX", "PIP_ROOT"] {
+            command.env_remove(name);
+        }
+        reporter.run("installing the requirements", command.arg("-r").arg(file).arg("-c").arg(&constraints)).map(drop)
+    };
+    attempt(pins).or_else(|error| if pins.is_empty() { Err(error) } else { attempt("") })
+}

@@ -1,0 +1,150 @@
+"""Makes wheels of the files in an installed environment's site-packages, for `--software` and `software=`.
+
+The program `mutirao` embeds this module and runs `main` with the environment's Python, so it imports only the standard
+library and embedded modules. It reads `request.json`, and prints its answer as JSON.
+
+An editable package keeps the *hooks* that make it importable: `.pth` files and import finders. Their paths are
+rewritten to point below the environment's directory `projects`, to which workers copy the sources.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Any, Union
+
+from . import _wheels
+from ._errors import SetupError
+from ._installed import BY_ADDRESS, OF_THE_INSTALLER, Package
+from ._platforms import HERE
+
+Files = dict[str, Union[Path, bytes]]
+
+# The package for the files that belong to no other, such as a module that was copied there or edited by hand.
+_LOOSE = "mutirao_loose_files-0"
+
+_QUOTED_PATH = re.compile(r"""(['"])(/[^'"\n\\]+)\1""")
+_PATH_LINE = re.compile(r"(?m)^/.*\S")
+
+# Loose files that are not sent: those of every venv, the path of an old editable install, and hidden ones such as the
+# `.git` and `.env` of a linked checkout. Hidden directories of shared libraries are needed.
+_NOT_SENT = re.compile(r"_virtualenv\.(py|pth)|.*\.egg-link|(.*/)?\.(?!(dy)?libs/).*")
+
+
+class Snapshot:
+    def __init__(self) -> None:
+        self.wheels: list[Path] = []
+        self.programs: set[str] = set()
+        self.roots: list[dict[str, Any]] = []
+
+    def add_site(self, site: Path, wanted: set[Path]) -> Files:
+        """Packs each package that has some of the `wanted` files. Returns those that belong to no package."""
+        loose = {path for path in wanted if site in path.parents}
+        for package in map(Package, sorted(site.glob("*.dist-info"))):
+            if package.info / "RECORD" in wanted and package.version and package.text("WHEEL"):
+                files = package.files()
+                loose.difference_update(files.values())
+                self._add_package(package, files)
+        named: Files = {path.relative_to(site).as_posix(): path for path in loose}
+        named = {name: it for name, it in named.items() if not OF_THE_INSTALLER.search(name)}
+        named = {name: it for name, it in named.items() if not _NOT_SENT.fullmatch(name)}
+        for name in sorted(named):
+            if name.endswith(".pth") and "/" not in name:
+                self._relocate(named, [name], name.removesuffix(".pth"), None)
+        return _without_urls(named)
+
+    def _add_package(self, package: Package, files: Files) -> None:
+        if any(name.endswith("_editable_loader.py") for name in files):
+            raise SetupError(f"{package.name} rebuilds itself when it is imported; install it without -e")
+        wheel = package.wheel_name()
+        if package.project:
+            hooks = [name for name in files if "/" not in name and name.endswith((".pth", ".py"))]
+            self._relocate(files, hooks, package.name, package.project)
+        scripts = f"{package.stem()}.data/scripts/"
+        self.programs.update(name.removeprefix(scripts) for name in files if name.startswith(scripts))
+        self.wheels.append(_wheels.packed(wheel, _without_urls(files)))
+
+    def _relocate(self, files: Files, hooks: list[str], name: str, project: Path | None) -> None:
+        """Rewrites the paths in these hooks, and records the sources that they point to."""
+        texts = {hook: os.fsdecode(_content(files[hook])) for hook in hooks}
+        named = {path for text in texts.values() for _, path in _QUOTED_PATH.findall(text)}
+        named.update(path for hook in hooks if hook.endswith(".pth") for path in _PATH_LINE.findall(texts[hook]))
+        places = {path: found for path in named if (found := _sources_at(path))}
+        if not places:
+            return
+        real = {path: Path(path).parent.resolve() / Path(path).name for path in places}
+        top = os.path.commonpath([*real.values(), *([project] if project else [])])
+        targets = {path: os.path.normpath(os.path.join(name, os.path.relpath(real[path], top))) for path in places}
+        for path, found in sorted(places.items()):
+            for source in found:
+                is_top = source.resolve() == project if project else source.name != "src"
+                target = targets[path] + source.name.removeprefix(Path(path).name)
+                package = name.replace("-", "_") if is_top and source.is_dir() else None
+                self.roots.append({"path": str(source), "target": target, "top_package": package})
+
+        def in_code(found: re.Match[str]) -> str:
+            target = targets.get(found[2])
+            return f"(__import__('sys').prefix + {f'/projects/{target}'!a})" if target else found[0]
+
+        def in_list(found: re.Match[str]) -> str:
+            return f"../../../projects/{targets[found[0]]}" if found[0] in targets else found[0]
+
+        for hook, text in texts.items():
+            text = _QUOTED_PATH.sub(in_code, text)
+            files[hook] = os.fsencode(_PATH_LINE.sub(in_list, text) if hook.endswith(".pth") else text)
+
+
+def _sources_at(text: str) -> list[Path]:
+    """The directory or files for a path in a hook. setuptools names a single module without its extension."""
+    path = Path(text)
+    if len(path.parts) < 2 or text.startswith(("/usr/lib", "/usr/local/lib")):
+        return []
+    if path.exists():
+        return [path]
+    modules = (file for file in path.parent.glob(f"{path.name}.*") if file.suffix in (".py", ".so"))
+    return sorted(modules) if path.name.isidentifier() else []
+
+
+def _content(file: Path | bytes) -> bytes:
+    return file.read_bytes() if isinstance(file, Path) else file
+
+
+def _without_urls(files: Files) -> Files:
+    """Removes the URLs of dependencies from the metadata, because they may have a token."""
+    for name, file in files.items():
+        if name.endswith((".dist-info/METADATA", ".egg-info/PKG-INFO")):
+            text = os.fsdecode(_content(file))
+            if BY_ADDRESS.search(text):
+                files[name] = os.fsencode(BY_ADDRESS.sub(r"\1", text))
+    return files
+
+
+def _answer(request: dict[str, Any]) -> dict[str, Any]:
+    snapshot = Snapshot()
+    wanted = set(map(Path, request["files"]))
+    loose = {name: file for site in request["sites"] for name, file in snapshot.add_site(Path(site), wanted).items()}
+    if loose:
+        files: Files = {f"{_LOOSE}.data/purelib/{name}": file for name, file in loose.items()}
+        files[f"{_LOOSE}.dist-info/METADATA"] = b"Metadata-Version: 2.1\nName: mutirao-loose-files\nVersion: 0\n"
+        files[f"{_LOOSE}.dist-info/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\n"
+        files[f"{_LOOSE}.dist-info/RECORD"] = b""
+        snapshot.wheels.append(_wheels.packed(f"{_LOOSE}-py3-none-any.whl", files))
+    # pip may be among the environment's own packages.
+    sys.path += request["sites"]
+    return {
+        "wheels": list(map(str, snapshot.wheels)),
+        "pip": str(_wheels.installer()) if request["needs_pip"] and snapshot.wheels else None,
+        "programs": sorted(snapshot.programs),
+        "roots": snapshot.roots,
+        "glibc": HERE.glibc or None,
+    }
+
+
+def main() -> None:
+    try:
+        print(json.dumps(_answer(json.loads(Path("request.json").read_bytes()))))
+    except SetupError as error:
+        sys.exit(str(error))

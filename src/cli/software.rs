@@ -1,0 +1,140 @@
+//! `node tool software` and `node tool conda`, and progress reporting for `--software` and `--conda`. Long steps are
+//! shown on standard error, as a spinner on a terminal and as periodic lines otherwise.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
+
+use clap::Args;
+use indicatif::{DecimalBytes, ProgressBar, ProgressFinish};
+use mutirao_client::files::bundle::SoftwareBundle;
+use mutirao_software::{DownloadProgress, SoftwareReporter, SoftwareRequest, StepDisplay};
+use serde_json::json;
+
+use super::exit;
+use super::output::command_output::CommandOutput;
+
+/// Whether this command uploads a software bundle, in which case its transfers are reported as steps too.
+pub(crate) static SENDS_BUNDLE: AtomicBool = AtomicBool::new(false);
+
+/// The delay before a step's first progress line, and the interval between later ones.
+const FIRST_LINE_SECS: u64 = 1;
+const LINE_INTERVAL_SECS: u64 = 10;
+
+/// Options of `node tool conda`.
+#[derive(Args, Debug)]
+pub(crate) struct CondaArgs {
+    /// An environment.yml, or a list of conda packages
+    #[arg(value_name = "FILE", value_parser = crate::cli::path::parser())]
+    file: PathBuf,
+
+    /// Add this version of Python, such as 3.11
+    #[arg(long, value_name = "VERSION")]
+    python: Option<String>,
+
+    /// Solve the conda environment again, even if its file is unchanged
+    #[arg(long)]
+    solve_again: bool,
+}
+
+/// Options of `node tool software`.
+#[derive(Args, Debug)]
+pub(crate) struct SoftwareArgs {
+    /// A project, a file of requirements, a script, or an installed environment, as for --software
+    #[arg(value_name = "PATH", value_parser = crate::cli::path::parser())]
+    path: PathBuf,
+
+    /// Require this version of Python, such as 3.11
+    #[arg(long, value_name = "VERSION")]
+    python: Option<String>,
+
+    /// Install a requirements file for this Python [default: python3]
+    #[arg(long, value_name = "PROGRAM", value_parser = crate::cli::path::parser())]
+    interpreter: Option<PathBuf>,
+
+    /// Give an installed environment the variables of this environment.yml
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
+    variables_from: Option<PathBuf>,
+
+    /// Choose the versions again, unless they are locked or installed
+    #[arg(long)]
+    solve_again: bool,
+}
+
+pub(crate) fn run_conda(args: &CondaArgs) -> u8 {
+    print_bundle(SoftwareRequest { python: args.python.as_deref(), ..request(&args.file, true, args.solve_again) })
+}
+
+pub(crate) fn run(args: &SoftwareArgs) -> u8 {
+    print_bundle(SoftwareRequest {
+        python: args.python.as_deref(),
+        interpreter: args.interpreter.as_deref(),
+        variables_from: args.variables_from.as_deref(),
+        ..request(&args.path, false, args.solve_again)
+    })
+}
+
+/// The request of `--software`, or with `is_conda_file` that of `--conda`.
+pub(crate) fn request(path: &Path, is_conda_file: bool, solve_again: bool) -> SoftwareRequest<'_> {
+    SoftwareRequest { path, is_conda_file, python: None, interpreter: None, variables_from: None, solve_again }
+}
+
+/// Prepares a bundle, and prints its path, packages and requirements. Returns the exit code.
+fn print_bundle(request: SoftwareRequest<'_>) -> u8 {
+    match prepare(request) {
+        Ok(bundle) => {
+            let line = json!({"PATH": bundle.path.to_string_lossy(), "CONDA": {"id": bundle.id},
+                "NEEDS": bundle.needs, "PACKAGES": bundle.packages()});
+            CommandOutput::line(line.to_string(), exit::OK).print()
+        }
+        Err(error) => exit::error(exit::FAILURE, format!("{}: {error}", request.path.display())),
+    }
+}
+
+/// Calls [`mutirao_software::prepare`] with progress reporting.
+pub(crate) fn prepare(request: SoftwareRequest<'_>) -> io::Result<SoftwareBundle> {
+    mutirao_software::prepare(request, SoftwareReporter { line: |line| eprintln!("{line}"), step: show_step })
+}
+
+fn show_step(what: &str) -> StepDisplay<'_> {
+    let lines = ProgressLines::begin();
+    let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+    Box::new(move |measure| {
+        let text = || match measure() {
+            None => format!("software: {what}"),
+            Some(DownloadProgress { bytes, total: 0 }) => format!("software: {what}, {}", DecimalBytes(bytes)),
+            Some(DownloadProgress { bytes, total }) => {
+                format!("software: {what}, {} of {}", DecimalBytes(bytes), DecimalBytes(total))
+            }
+        };
+        if bar.is_hidden() {
+            lines.print_if_due(text);
+        } else {
+            bar.set_message(text());
+            bar.tick();
+        }
+    })
+}
+
+/// Prints a step's progress as periodic lines, for use without a terminal.
+pub(crate) struct ProgressLines {
+    start: Instant,
+    /// When the next line is due, in seconds since the start.
+    due: AtomicU64,
+}
+
+impl ProgressLines {
+    pub(crate) fn begin() -> ProgressLines {
+        ProgressLines { start: Instant::now(), due: FIRST_LINE_SECS.into() }
+    }
+
+    /// Prints the text if a line is due.
+    pub(crate) fn print_if_due(&self, text: impl FnOnce() -> String) {
+        let seconds = self.start.elapsed().as_secs();
+        if seconds >= self.due.load(Ordering::Relaxed) {
+            self.due.store(seconds + LINE_INTERVAL_SECS, Ordering::Relaxed);
+            eprintln!("{} ({seconds} s)", text());
+        }
+    }
+}
