@@ -8,10 +8,12 @@
 //! changes are not applied when the old command is used, so `OLD --help` stays accurate.
 
 use std::ffi::OsString;
+use std::io::IsTerminal;
 use std::mem;
 
 use clap::builder::UnknownArgumentValueParser;
 use clap::{Arg, Command};
+use mutirao_os::PROGRAM;
 
 use OptionChange::{Always, Hidden, Moved, Renamed, Required};
 
@@ -158,6 +160,12 @@ impl Spelling {
 /// Replaces an old spelling at the beginning of `arguments`, and returns its row.
 pub(super) fn rewrite(arguments: &mut Vec<OsString>, tree: &Command) -> Option<&'static Spelling> {
     let row = SPELLINGS.iter().find(|row| row.matches_args(arguments, tree))?;
+    if row.old == "join" && std::io::stderr().is_terminal() {
+        eprintln!(
+            "note: an address alone moves a running master to another group. To join a lab, paste the whole \
+             HOST:PORT/CODE that `{PROGRAM} invite` prints"
+        );
+    }
     arguments.splice(..row.old.split(' ').count(), row.new.split(' ').map(OsString::from));
     Some(row)
 }
