@@ -108,6 +108,9 @@ class Package:
         """The content of its wheel. An editable package has only the files that point to its sources."""
         files: dict[str, Path | bytes] = {}
         for name in (row[0].replace("\\", "/") for row in csv.reader(self.text("RECORD").splitlines()) if row):
+            if os.path.isabs(name) and self.project:
+                # Poetry lists the files of its own project by their absolute paths.
+                name = os.path.relpath(Path(name).parent.resolve() / Path(name).name, self.info.parent.resolve())
             path = self.info.parent / name
             inside = re.sub(r"^(\.\./)+", "", name)
             if inside != name and (self.info.parent / inside).is_file():

@@ -35,7 +35,8 @@ _NOT_SENT = re.compile(r"_virtualenv\.(py|pth)|.*\.egg-link|(.*/)?\.(?!(dy)?libs
 
 
 class Snapshot:
-    def __init__(self) -> None:
+    def __init__(self, has_python_2: bool) -> None:
+        self._python_tag = "py2" if has_python_2 else "py3"
         self.wheels: list[Path] = []
         self.programs: set[str] = set()
         self.roots: list[dict[str, Any]] = []
@@ -44,7 +45,7 @@ class Snapshot:
         """Packs each package that has some of the `wanted` files. Returns those that belong to no package."""
         loose = {path for path in wanted if site in path.parents}
         for package in map(Package, sorted(site.glob("*.dist-info"))):
-            if package.info / "RECORD" in wanted and package.version and package.text("WHEEL"):
+            if package.info / "RECORD" in wanted and package.version and (package.text("WHEEL") or package.project):
                 files = package.files()
                 loose.difference_update(files.values())
                 self._add_package(package, files)
@@ -59,31 +60,38 @@ class Snapshot:
     def _add_package(self, package: Package, files: Files) -> None:
         if any(name.endswith("_editable_loader.py") for name in files):
             raise SetupError(f"{package.name} rebuilds itself when it is imported; install it without -e")
-        wheel = package.wheel_name()
         if package.project:
             hooks = [name for name in files if "/" not in name and name.endswith((".pth", ".py"))]
             self._relocate(files, hooks, package.name, package.project)
         scripts = f"{package.stem()}.data/scripts/"
         self.programs.update(name.removeprefix(scripts) for name in files if name.startswith(scripts))
-        self.wheels.append(_wheels.packed(wheel, _without_urls(files)))
+        self.add_wheel(package.wheel_name(), _without_urls(files))
+
+    def add_wheel(self, name: str, files: Files) -> None:
+        self.wheels.append(_wheels.packed(name.replace("-py3-none-", f"-{self._python_tag}-none-"), files))
 
     def _relocate(self, files: Files, hooks: list[str], name: str, project: Path | None) -> None:
         """Rewrites the paths in these hooks, and records the sources that they point to."""
         texts = {hook: os.fsdecode(_content(files[hook])) for hook in hooks}
         named = {path for text in texts.values() for _, path in _QUOTED_PATH.findall(text)}
-        named.update(path for hook in hooks if hook.endswith(".pth") for path in _PATH_LINE.findall(texts[hook]))
-        places = {path: found for path in named if (found := _sources_at(path))}
+        search_path = {path for hook in hooks if hook.endswith(".pth") for path in _PATH_LINE.findall(texts[hook])}
+        places = {path: found for path in named | search_path if (found := _sources_at(path))}
         if not places:
             return
         real = {path: Path(path).parent.resolve() / Path(path).name for path in places}
         top = os.path.commonpath([*real.values(), *([project] if project else [])])
         targets = {path: os.path.normpath(os.path.join(name, os.path.relpath(real[path], top))) for path in places}
+        package = name.replace("-", "_")
         for path, found in sorted(places.items()):
-            for source in found:
-                is_top = source.resolve() == project if project else source.name != "src"
+            for source in (real[path].with_name(file.name) for file in found):
+                # setuptools links the files of a strict editable install below `build`, which is usually ignored.
+                is_in_project = project in source.parents and not source.name.startswith("__editable__.")
+                is_package = source.name.startswith("__editable__.") or source.name in (package, "src")
+                is_package |= (source / "__init__.py").exists()
+                has_only_code = source != project and (is_package or is_in_project and path in search_path)
+                root = {"path": str(source), "project": str(project if is_in_project else source)}
                 target = targets[path] + source.name.removeprefix(Path(path).name)
-                package = name.replace("-", "_") if is_top and source.is_dir() else None
-                self.roots.append({"path": str(source), "target": target, "top_package": package})
+                self.roots.append({**root, "target": target, "top_package": None if has_only_code else package})
 
         def in_code(found: re.Match[str]) -> str:
             target = targets.get(found[2])
@@ -119,11 +127,13 @@ def _without_urls(files: Files) -> Files:
             text = os.fsdecode(_content(file))
             if BY_ADDRESS.search(text):
                 files[name] = os.fsencode(BY_ADDRESS.sub(r"\1", text))
+        elif name.endswith((".egg-info/requires.txt", ".egg-info/dependency_links.txt")):
+            files[name] = re.sub(rb"(@ *)?[\w+]+://\S+", b"", _content(file))
     return files
 
 
 def _answer(request: dict[str, Any]) -> dict[str, Any]:
-    snapshot = Snapshot()
+    snapshot = Snapshot(any(Path(site).parent.name.startswith("python2") for site in request["sites"]))
     wanted = set(map(Path, request["files"]))
     loose = {name: file for site in request["sites"] for name, file in snapshot.add_site(Path(site), wanted).items()}
     if loose:
@@ -131,7 +141,7 @@ def _answer(request: dict[str, Any]) -> dict[str, Any]:
         files[f"{_LOOSE}.dist-info/METADATA"] = b"Metadata-Version: 2.1\nName: mutirao-loose-files\nVersion: 0\n"
         files[f"{_LOOSE}.dist-info/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\n"
         files[f"{_LOOSE}.dist-info/RECORD"] = b""
-        snapshot.wheels.append(_wheels.packed(f"{_LOOSE}-py3-none-any.whl", files))
+        snapshot.add_wheel(f"{_LOOSE}-py3-none-any.whl", files)
     # pip may be among the environment's own packages.
     sys.path += request["sites"]
     return {

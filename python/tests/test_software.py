@@ -165,6 +165,25 @@ def test_a_workspace_member_needs_no_venv_and_gets_none(everywhere, index, monke
     assert_nodes_lack_the_token()
 
 
+def test_a_flat_setuptools_project_sends_its_packages_but_not_the_directories_beside_them(everywhere):
+    find = "[tool.setuptools.packages.find]\nwhere = ['.']\nexclude = ['docs*']"
+    write(
+        {
+            "pyproject.toml": manifest("study", "setuptools", more=find),
+            "tools/__init__.py": "WORD = open(__file__[:-11] + 'word.txt').read()",
+            "tools/word.txt": "packaged",
+            "plain/step.py": "WORD = 'namespace'",
+            "plain/results.csv": TOKEN,
+            "keys/__init__.py": f"KEY = '{TOKEN}'",
+            ".gitignore": "keys/",
+            "main.py": "import tools, plain.step; print(tools.WORD, plain.step.WORD)",
+        }
+    )
+    sh("uv sync")
+    assert everywhere(".") == "packaged namespace\n"
+    assert_nodes_lack_the_token()
+
+
 def test_a_script_gets_its_inline_dependencies_including_one_without_a_wheel(everywhere):
     header = "# /// script\n# dependencies = ['docopt==0.6.2', 'markupsafe']\n# ///\n"
     write({"main.py": header + VERSIONS + "import docopt, markupsafe._speedups"})
@@ -237,12 +256,15 @@ MOOD = 'glad'
 
 
 @large
-def test_a_conda_environment_and_a_venv_on_its_python_need_no_python_on_workers(everywhere, monkeypatch):
+def test_a_conda_environment_and_a_venv_on_its_python_need_no_python_on_workers(everywhere, program, monkeypatch):
     monkeypatch.delenv("UV_PYTHON")
     sh("micromamba create -qy -p ../conda -c conda-forge python=3.13 pip six && ../conda/bin/pip install docopt")
     write({"../conda/conda-meta/state": f'{{"env_vars": {{"KEY": "{TOKEN}"}}}}'})
     write({"main.py": VERSIONS + "import sys; print(sys.version)"})
     assert everywhere("../conda") == sh("../conda/bin/python main.py")
+    with open("../conda/lib/python3.13/json/tool.py", "a") as file:
+        file.write("# edited")
+    assert "json/tool.py" in sh(f"{program} tool software ../conda", code=1)
     sh("uv venv --python ../conda/bin/python && uv pip install markupsafe")
     assert everywhere(".venv") == sh(".venv/bin/python main.py")
     assert_nodes_lack_the_token()

@@ -169,11 +169,18 @@ fn write_stubs(dir: &Path, record: &Path, mismatches: &BTreeMap<String, Mismatch
         if warns { complaint("warning: this worker runs another version than your terminal") } else { String::new() };
     let bin = dir.join("bin");
     fs::create_dir(&bin)?;
+    // A shim, such as pyenv's, searches the `PATH` for its own name. On that second visit, the stubs leave the `PATH`.
+    let break_loop = format!(
+        r#"stubs={}:
+case "$MUTIRAO_STUB:$PATH" in "$0":*"$stubs"*) PATH=${{PATH%%"$stubs"*}}${{PATH#*"$stubs"}} ;; esac
+export MUTIRAO_STUB="$0""#,
+        word(&bin)
+    );
     for (name, mismatch) in mismatches {
         let created = match mismatch {
             Mismatch::Missing(_) => fs::hard_link(&failing_stub, bin.join(name)),
             Mismatch::OtherVersion(own) => {
-                write_script(&bin.join(name), &format!("{warning}\nexec {} \"$@\"", word(own)))
+                write_script(&bin.join(name), &format!("{warning}\n{break_loop}\nexec {} \"$@\"", word(own)))
             }
         };
         // On a disk that ignores case, one stub serves all spellings.
@@ -213,7 +220,7 @@ mod tests {
             list("both", vec![install("both", "same", "equal"), install("both", "newer", "1")]),
         ];
         install("both", "newer", "2");
-        install("both", "uniq", "hiding");
+        install("both", "uniq", "shim >&2; PATH=$(echo $PATH | sed 's|:[^:]*/both||') exec uniq");
         install("late", "cat", "hidden");
         let path = format!("{}:{}:/bin:{}/late:/usr/bin:/bin", lists[0].path, lists[1].path, place.path().display());
         let mut variables = InheritedVariables([("PATH".to_owned(), path.into())].into());
@@ -230,6 +237,7 @@ mod tests {
         assert_eq!(run("same; moved; echo sort"), ("equal\nequal\nsort\n".to_owned(), StartedStubs::default()));
         let (printed, started) = run("name=sort; echo a | env $name | cat; newer");
         assert_eq!((&*printed, &started.other_versions[..]), ("2\n", &["newer".to_owned()][..]));
+        assert_eq!(run("printf 'a\\na\\n' | uniq").0, "a\n");
         assert!(started.missing.unwrap().contains("private/sort"));
     }
 }

@@ -82,12 +82,12 @@ impl CondaPackages {
                 None => prefix.join(path),
             };
             files.iter().for_each(|file| _ = found.files.entry(installed(file)).or_default());
-            // A post-link script may rewrite the programs of its package, and does so on workers too.
+            // A post-link script may rewrite the files of its package, and does so on workers too.
             let has_script = files.contains(&format!("bin/.{}-post-link.sh", package.name).into());
-            let is_fixed =
-                |it: &PathEntry| it.prefix_placeholder.is_empty() && !(has_script && it.path.starts_with("bin"));
-            for entry in paths_data.paths.into_iter().filter(is_fixed) {
-                let hashes = [entry.sha256, entry.sha256_in_prefix].into_iter().filter(|hash| !hash.is_empty());
+            for entry in paths_data.paths.into_iter().filter(|it| !has_script || it.path.ends_with("RECORD")) {
+                // The installer replaces a placeholder with the prefix, so the archive's hash does not apply then.
+                let original = if entry.prefix_placeholder.is_empty() { entry.sha256 } else { String::new() };
+                let hashes = [original, entry.sha256_in_prefix].into_iter().filter(|hash| !hash.is_empty());
                 found.files.entry(installed(&entry.path)).or_default().extend(hashes);
                 found.recorded.insert(installed(&entry.path), stamp);
             }
@@ -144,14 +144,22 @@ impl CondaPackages {
         programs: &BTreeSet<String>,
         declared: &BTreeMap<String, String>,
     ) -> io::Result<Vec<String>> {
-        let mut edited = names_in(&prefix.join("bin"));
-        edited.retain(|name| {
-            let path = prefix.join("bin").join(name);
-            self.lists(&path) && !self.has_installed(&path) && !programs.contains(name)
-        });
+        let is_code = |path: &Path| {
+            let is_script =
+                path.extension().is_some_and(|end| ["py", "pl", "pm", "R", "sh"].iter().any(|it| end == *it));
+            is_script || FileStamp::at(path).is_ok_and(|stamp| stamp.mode & 0o111 != 0)
+        };
+        // Edits in site-packages are sent, and activation scripts rewrite settings in `etc`.
+        let is_checked = |name: &Path| {
+            let is_from_wheel = name.strip_prefix("bin").is_ok_and(|it| programs.contains(&*it.to_string_lossy()));
+            !is_from_wheel && !name.iter().any(|part| part == "site-packages" || part == "etc")
+        };
+        let names = self.files.keys().filter_map(|path| path.strip_prefix(prefix).ok()).filter(|name| is_checked(name));
+        let edited = names.filter(|name| !self.has_installed(&prefix.join(name)) && is_code(&prefix.join(name)));
+        let edited = BTreeSet::from_iter(edited.map(|name| name.display().to_string()));
         if !edited.is_empty() {
             return Err(io::Error::other(format!(
-                "these programs were changed after conda installed them, so workers cannot reproduce them: {}; reinstall \
+                "these files were changed after conda installed them, so workers cannot reproduce them: {}; reinstall \
                  their packages",
                 listed(&edited)
             )));

@@ -16,7 +16,7 @@ pub(crate) mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::{env, fs, io};
 
 use conda_packages::CondaPackages;
 use ignore::WalkBuilder;
@@ -63,6 +63,11 @@ fn names_in(dir: &Path) -> BTreeSet<String> {
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
+/// The packages in a site-packages directory, as `NAME==VERSION`.
+fn pins_in(site: &Path) -> impl Iterator<Item = String> + use<> {
+    names_in(site).into_iter().filter_map(|name| Some(name.strip_suffix(".dist-info")?.replacen('-', "==", 1)))
+}
+
 impl InstalledEnvironment {
     /// Fails if the directory is missing, or on Windows, whose environments no worker can install.
     pub(crate) fn at(prefix: &Path) -> io::Result<InstalledEnvironment> {
@@ -103,8 +108,7 @@ impl InstalledEnvironment {
 
     /// The Python packages, as `NAME==VERSION`.
     pub(crate) fn python_pins(&self) -> impl Iterator<Item = String> + use<> {
-        let names = self.sites().into_iter().flat_map(|site| names_in(&site));
-        names.filter_map(|name| Some(name.strip_suffix(".dist-info")?.replacen('-', "==", 1)))
+        self.sites().into_iter().flat_map(|site| pins_in(&site))
     }
 
     /// The stamps of all files in site-packages, except compiled modules.
@@ -127,11 +131,40 @@ impl InstalledEnvironment {
             Vec::from_iter(dirs.iter().flat_map(|dir| names_in(dir).into_iter().map(|name| dir.join(name))));
         // pixi rewrites its own records on each run.
         others.retain(|path| !path.ends_with("conda-meta/pixi") && !path.ends_with("conda-meta/history"));
+        for dir in ["lib", "libexec", "opt", "share"] {
+            let mut walk = WalkBuilder::new(self.prefix.join(dir));
+            walk.standard_filters(false).sort_by_file_name(Ord::cmp);
+            walk.filter_entry(|it| ["__pycache__", "site-packages", "etc"].iter().all(|name| it.file_name() != *name));
+            others.extend(walk.build().flatten().map(ignore::DirEntry::into_path));
+        }
         let others = others.iter().filter_map(|path| Some((path, FileStamp::at(path).ok()?)));
         let files = site_files.iter().map(|(path, stamp)| (path, *stamp)).chain(others);
         let lines = files.map(|(path, stamp)| format!("{} {}", path.display(), stamp.digest(false)));
         let settings = fs::read_to_string(self.prefix.join("pyvenv.cfg")).unwrap_or_default();
         digest(lines.chain([settings, format!("{} {:?}", env!("CARGO_PKG_VERSION"), self.variables)]))
+    }
+
+    /// Warnings about the packages that the environment's Python imports from elsewhere in the user's terminal.
+    fn outside_packages(&self) -> Vec<String> {
+        let Some(version) = &self.python else { return Vec::new() };
+        let is_set = |name: &str| env::var_os(name).is_some_and(|value| !value.is_empty());
+        let mut warnings = Vec::new();
+        if is_set("PYTHONPATH") {
+            warnings.push("the modules on your PYTHONPATH are not sent; install them in the environment".to_owned());
+        }
+        let base = env::var_os("PYTHONUSERBASE").map(PathBuf::from).or(env::home_dir().map(|home| home.join(".local")));
+        let user_site = base.unwrap_or_default().join(format!("lib/python{version}/site-packages"));
+        let own = BTreeSet::from_iter(pins_in(&user_site));
+        // Unlike a venv, a conda environment prefers what `pip install --user` has installed.
+        if !own.is_empty() && !is_set("PYTHONNOUSERSITE") && self.prefix.join("conda-meta").exists() {
+            let advice = "install them in the environment, or set PYTHONNOUSERSITE=1 to work without them too";
+            let site = user_site.display();
+            warnings.push(format!(
+                "your terminal prefers the packages in {site} ({}), but jobs do not; {advice}",
+                listed(&own)
+            ));
+        }
+        warnings
     }
 
     /// Returns the bundle, and reports the warnings. Fails if a package cannot be reproduced on a worker.
@@ -158,7 +191,9 @@ impl InstalledEnvironment {
             Ok((cache.store(&key, &list, &staging)?, state))
         };
         let (bundle, state) = cached().map_or_else(build, Ok)?;
-        self.warnings.iter().chain(&state.warnings).for_each(|text| (reporter.line)(&format!("warning: {text}")));
+        for text in self.warnings.iter().chain(&state.warnings).chain(&self.outside_packages()) {
+            (reporter.line)(&format!("warning: {text}"));
+        }
         sources::add_to(bundle, &state.roots, reporter)
     }
 

@@ -32,7 +32,9 @@ pub(crate) struct SourceRoot {
     path: PathBuf,
     /// Its path below the bundle's `projects`.
     target: PathBuf,
-    /// If it is a project's top directory, which also has data and results: the name of the project's import package.
+    /// The directory at or above `path` from which ignore rules apply, usually that of the project.
+    project: PathBuf,
+    /// If it may also have data and results, like a project's top directory: the name of the project's import package.
     top_package: Option<String>,
 }
 
@@ -63,34 +65,39 @@ impl SourceRoot {
         dir.starts_with(self.path.join(name)) || above.any(|above| above.join("__init__.py").exists())
     }
 
-    /// The files that could be imported or are inside a package. Outside packages, only `searched` directories count.
-    fn walk(&self, ignores: bool, searched: Option<BTreeSet<PathBuf>>) -> BTreeSet<PathBuf> {
+    /// The files that could be imported or are inside a package, and their directories. Without `kept`, it skips hidden
+    /// and ignored ones. With `kept`, the result of such a walk, it also finds those, but searches no further
+    /// directories outside packages.
+    fn walk(&self, kept: Option<BTreeSet<PathBuf>>) -> BTreeSet<PathBuf> {
         let root = self.clone();
-        let mut walk = source_walker(&self.path, ignores);
-        walk.filter_entry(move |entry| {
+        let mut walk = source_walker(&self.project, kept.is_none());
+        walk.hidden(kept.is_none()).filter_entry(move |entry| {
             let path = entry.path();
-            if entry.file_type().is_some_and(|kind| kind.is_file()) {
-                let is_module = has_extension(path, &["py"]) || is_compiled(path);
-                return is_module || path.parent().is_some_and(|dir| root.is_in_package(dir));
+            if root.path.starts_with(path) || !path.starts_with(&root.path) {
+                return root.path.starts_with(path);
             }
             let name = entry.file_name().to_string_lossy();
+            if entry.file_type().is_some_and(|kind| kind.is_file()) {
+                let is_module = (has_extension(path, &["py"]) || is_compiled(path)) && !name.starts_with('.');
+                return is_module || path.parent().is_some_and(|dir| root.is_in_package(dir));
+            }
             let is_importable = name.chars().all(|letter| letter.is_alphanumeric() || letter == '_');
-            let is_searched = is_importable && searched.as_ref().is_none_or(|dirs| dirs.contains(path));
-            let is_generated = name == "__pycache__" || name.ends_with(".egg-info") || is_environment(path);
-            !is_generated && (is_searched || root.is_in_package(path))
+            let is_searched = is_importable && kept.as_ref().is_none_or(|kept| kept.contains(path));
+            let is_generated = name == "__pycache__" || name == ".git" || name.ends_with(".egg-info");
+            !is_generated && !is_environment(path) && (is_searched || root.is_in_package(path))
         });
         // Skip errors, because Python cannot follow a broken symlink or enter an unreadable directory either.
         walk.build().flatten().map(ignore::DirEntry::into_path).collect()
     }
 
-    /// The files to send, and those that are left out because they are ignored.
+    /// The files to send, and those that are left out because they are hidden or ignored.
     fn files(&self) -> (Vec<PathBuf>, Vec<PathBuf>) {
-        let kept = self.walk(true, None);
+        let kept = self.walk(None);
         let is_built = |path: &Path| {
-            let names_version = path.file_name().is_some_and(|name| name.to_string_lossy().contains("version"));
-            is_compiled(path) || names_version && has_extension(path, &["py"])
+            let is_version = path.file_stem().is_some_and(|stem| stem.to_string_lossy().trim_matches('_') == "version");
+            is_compiled(path) || is_version && has_extension(path, &["py"])
         };
-        let all = self.walk(false, Some(kept.clone())).into_iter().filter(|path| path.is_file());
+        let all = self.walk(Some(kept.clone())).into_iter().filter(|path| path.is_file());
         all.partition(|path| kept.contains(path) || is_built(path))
     }
 }
@@ -118,7 +125,8 @@ pub(super) fn add_to(
     fs::create_dir_all(&versions)?;
     let reported = base.path.with_file_name(format!("ignored-{:016x}", digest(&ignored)));
     if !ignored.is_empty() && fs::File::create_new(reported).is_ok() {
-        let what = "jobs do not get these ignored files of editable packages (!NAME in .mutiraoignore sends one)";
+        let what =
+            "jobs do not get these hidden or ignored files of editable packages (!NAME in .mutiraoignore sends one)";
         (reporter.line)(&format!("note: {what}: {}", listed(&ignored)));
     }
 
@@ -156,21 +164,25 @@ mod tests {
     #[test]
     fn a_flat_project_sends_its_modules_and_package_data_but_no_results_or_secrets() {
         let dir = tempfile::tempdir().unwrap();
-        let sent =
-            "lib/__init__.py lib/_version.py lib/data/table.csv lib/fast.so own/words.txt tools/plot.py train.py";
-        let ignored = "lib/secrets.py";
-        let others = "results/a.csv notes.md wandb/run/code.py env/pyvenv.cfg env/a.py lib/.env my-old/b.py";
+        let sent = "lib/.table lib/__init__.py lib/_version.py lib/data/table.csv lib/fast.so own/words.txt tools/plot.py \
+            train.py";
+        let ignored = "lib/.env lib/conversion_keys.py";
+        let others = "results/a.csv notes.md wandb/run/code.py env/pyvenv.cfg env/a.py my-old/b.py keys/key.json";
         for name in [sent, ignored, others].join(" ").split(' ') {
             fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
             fs::write(dir.path().join(name), "").unwrap();
         }
-        fs::write(dir.path().join(".gitignore"), "wandb\nsecrets.py\n*.so\n_version.py\n").unwrap();
-        let root = SourceRoot { path: dir.path().into(), target: "own".into(), top_package: Some("own".into()) };
-        let names = |paths: Vec<PathBuf>| {
-            Vec::from_iter(paths.iter().map(|path| path.strip_prefix(dir.path()).unwrap().display().to_string()))
-                .join(" ")
+        fs::write(dir.path().join(".gitignore"), "wandb\n/keys/\n*_keys.py\n*.so\n_version.py\n").unwrap();
+        fs::write(dir.path().join(IGNORE_FILE), "!.table\n").unwrap();
+        let files_of = |path: PathBuf, top_package: Option<&str>| {
+            let top_package = top_package.map(str::to_owned);
+            let (sent, ignored) =
+                SourceRoot { path, target: "own".into(), project: dir.path().into(), top_package }.files();
+            let name = |path: &PathBuf| path.strip_prefix(dir.path()).unwrap().display().to_string();
+            [sent, ignored].map(|paths| Vec::from_iter(paths.iter().map(name)).join(" "))
         };
-        let found = root.files();
-        assert_eq!((&*names(found.0), &*names(found.1)), (sent, ignored));
+        assert_eq!(files_of(dir.path().into(), Some("own")), [sent, ignored]);
+        assert_eq!(files_of(dir.path().join("keys"), None), ["", "keys/key.json"]);
+        assert_eq!(files_of(dir.path().join("train.py"), None), ["train.py", ""]);
     }
 }
