@@ -81,8 +81,9 @@ impl AnyClaims {
     pub(super) fn read(mut json: Value, complete: impl FnOnce(Claims) -> Claims) -> Result<AnyClaims, TokenError> {
         let common = |json| serde_json::from_value(json).map(complete).map_err(|_| malformed());
         if json["role"] == user::ROLE {
-            let prefixes: Option<Vec<String>> = serde_json::from_value(json["prefixes"].take())
-                .map_err(|_| TokenError("the claim `prefixes` is invalid; expected a list of strings".into()))?;
+            let prefixes: Option<Vec<String>> = serde_json::from_value(json["prefixes"].take()).map_err(|_| {
+                TokenError("the token's claim `prefixes` is invalid; expected a list of strings".into())
+            })?;
             json["role"] = serde_json::json!(TokenRole::Client);
             return UserClaims::new(common(json)?, prefixes.unwrap_or_default()).map(AnyClaims::User);
         }
@@ -90,20 +91,22 @@ impl AnyClaims {
             (Some(ROLE), _) => None,
             (Some(CIRCLE_ROLE), Some(circle)) if is_valid_name(circle) => Some(circle.to_owned()),
             (Some(CIRCLE_ROLE), _) => {
-                return Err(TokenError("the claim `circle` is invalid; expected a name".into()));
+                return Err(TokenError("the token's claim `circle` is invalid; expected a name".into()));
             }
             _ => return common(json).map(AnyClaims::Own),
         };
         let slots = serde_json::from_value(json["slots"].take());
-        let slots = slots.map_err(|_| TokenError("the claim `slots` is invalid; expected a whole number".into()))?;
+        let slots =
+            slots.map_err(|_| TokenError("the token's claim `slots` is invalid; expected a whole number".into()))?;
         let sandboxed: Option<bool> = serde_json::from_value(json["confined"].take())
-            .map_err(|_| TokenError("the claim `confined` is invalid; expected true or false".into()))?;
+            .map_err(|_| TokenError("the token's claim `confined` is invalid; expected true or false".into()))?;
         json["role"] = serde_json::json!(TokenRole::Client);
         let sandboxed = sandboxed == Some(true) || circle.is_some();
         let claims = NeighbourClaims { common: common(json)?, slots, sandboxed, circle };
         if !is_valid_name(claims.name()) {
             return Err(TokenError(
-                "the claim `sub` is invalid; expected 1 to 64 bytes without control characters".into(),
+                "the token's claim `sub` (its name) is invalid; expected 1 to 64 bytes without control characters"
+                    .into(),
             ));
         }
         Ok(AnyClaims::Neighbour(claims))

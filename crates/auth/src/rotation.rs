@@ -66,7 +66,9 @@ impl Secret {
             (used, others) if before[0] == keys[0] => {
                 log::info!("secret: still using the secret with fingerprint {used:016x}, and accepting {others} more")
             }
-            (used, others) => log::info!("secret: switched to {used:016x}, and accepts {others} more"),
+            (used, others) => {
+                log::info!("secret: switched to the secret with fingerprint {used:016x}, and accepting {others} more")
+            }
         }
         Ok(())
     }

@@ -226,7 +226,9 @@ impl MqttJobs {
             return Err(bad_field("a retained message is not run; publish jobs without the retain flag"));
         }
         if options.queue.is_some() || options.files.is_some() {
-            return Err(bad_field("`QUEUE` and `FILES` cannot be used over MQTT"));
+            return Err(bad_field(
+                "`QUEUE` and `FILES` cannot be used over MQTT; leave them out, or use `mutirao submit`",
+            ));
         }
         let service = submit.service.as_str();
         let method = submit.method.as_str();

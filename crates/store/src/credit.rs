@@ -65,7 +65,7 @@ impl CreditStore {
     pub fn save(&mut self, totals: Vec<CreditTotals>) {
         if self.writer.is_none() {
             let started = SnapshotWriter::start(self.dir.clone(), FILE, |dir, stored| dir.replace_json(FILE, stored));
-            let warn = |error: &io::Error| log::warn!("state: cannot start a thread for {FILE}: {error}");
+            let warn = |error: &io::Error| log::warn!("state: cannot start a thread to save {FILE}: {error}");
             self.writer = started.inspect_err(warn).ok();
         }
         if let Some(writer) = &self.writer {

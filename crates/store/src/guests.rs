@@ -47,7 +47,8 @@ impl GuestWriter {
     pub fn save(&mut self, dir: &DataDir, guests: Vec<StoredGuest>) {
         if self.0.is_none() && !guests.is_empty() {
             let started = SnapshotWriter::<Vec<StoredGuest>>::start(dir.clone(), FILE, |dir, guests| save(dir, guests));
-            self.0 = started.inspect_err(|error| log::warn!("state: cannot start a thread for {FILE}: {error}")).ok();
+            self.0 =
+                started.inspect_err(|error| log::warn!("state: cannot start a thread to save {FILE}: {error}")).ok();
         }
         if let Some(writer) = &self.0 {
             writer.save(guests);

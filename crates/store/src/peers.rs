@@ -55,7 +55,7 @@ impl PeersStore {
     pub fn save(&mut self, expected: Vec<(Address, ExpectedMaster)>) {
         if self.writer.is_none() {
             let started = SnapshotWriter::start(self.dir.clone(), FILE, |dir, stored| dir.replace_json(FILE, stored));
-            let warn = |error: &io::Error| log::warn!("state: cannot start a thread for {FILE}: {error}");
+            let warn = |error: &io::Error| log::warn!("state: cannot start a thread to save {FILE}: {error}");
             self.writer = started.inspect_err(warn).ok();
         }
         let peer = |(address, ExpectedMaster { server_id, group }): (Address, ExpectedMaster)| StoredPeer {

@@ -19,7 +19,7 @@ pub(super) fn with_reserve<T>(dir: &Path, open: impl Fn() -> Result<T, StateErro
     create_reserve(dir);
     match open() {
         Err(StateError::Io { error, .. }) if error.kind() == io::ErrorKind::StorageFull && delete_reserve(dir) => {
-            log::warn!("state: the disk is full; using the space reserved for startup");
+            log::warn!("state: the disk is full; using the space reserved for startup. Free some disk space");
             open()
         }
         other => other,

@@ -123,7 +123,7 @@ impl<D: LogDisk> ValuesLog<D> {
                 // If the removal fails, the next start removes the file.
                 Ok(()) => _ = self.appender.disk.remove(old),
                 Err(error) if self.appender.abandoned => return Err(error),
-                Err(error) => log::warn!("values: cannot compact the log: {error}"),
+                Err(error) => log::warn!("values: cannot compact the log of shared values to free disk space: {error}"),
             }
             self.compact_at = self.appender.written.end * if self.appender.file == old { 1 } else { 2 } + COMPACT_AFTER;
         }

@@ -37,7 +37,7 @@ impl ReportingWorker {
     pub(super) fn reason_to_leave(&self, spec: &Spec) -> Option<&'static str> {
         match &self.sync {
             sync if sync.stopping => Some("is stopping"),
-            sync if sync.drained => Some("is drained, or belongs to another group"),
+            sync if sync.drained => Some("is drained (takes no new work), or belongs to another group"),
             sync if (sync.open || spec.open) && !sync.for_anybody => {
                 Some("refuses commands from an unauthenticated master; use --secret-file, or --allow-exec-from-anybody")
             }

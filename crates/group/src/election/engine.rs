@@ -372,7 +372,7 @@ impl RaftEngine {
             return Err(RaftRefusal::TryLater("leadership is being handed over"));
         }
         if !self.is_active(to) {
-            return Err(RaftRefusal::TryLater("the new leader does not respond"));
+            return Err(RaftRefusal::TryLater("the master that should become the leader does not respond"));
         }
         self.raw.transfer_leader(to.0);
         self.settle();

@@ -219,11 +219,11 @@ impl ConsensusGroup {
         }
         if !named().any(|it| review.may_be_member(active, it)) {
             let makes_way = has_partner || self.is_local() && named().any(|it| review.cannot_answer(it));
-            return makes_way.then(|| "no --peer address belongs to the previous group".to_owned());
+            return makes_way.then(|| "none of this node's --peer addresses is a member of that group".to_owned());
         }
         let new =
             contacts.iter().find(|it| active.has_member_at(&it.address) && review.is_outsider(active, &it.address))?;
-        has_partner.then(|| format!("a new node answers at {}", new.address))
+        has_partner.then(|| format!("a different node now answers at its member's address {}", new.address))
     }
 
     /// Handles the response to [`GroupNotice::AskExercise`], or `None` if there was none.

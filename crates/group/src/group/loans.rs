@@ -68,7 +68,7 @@ impl ConsensusGroup {
                 let gone = |owner: &ServerId| *owner != self.own.server_id && !self.view.is_alive(owner);
                 let workers: Vec<&Orphan> = workers.iter().filter(|orphan| gone(&orphan.owner)).collect();
                 if workers.is_empty() {
-                    let detail = "WORKERS: cannot adopt these workers, because their masters are still ALIVE";
+                    let detail = "WORKERS: cannot take over these workers, because their masters are still ALIVE";
                     return Err((ErrorCode::WrongState, detail.to_owned()));
                 }
                 Ok(Command::Adopt {

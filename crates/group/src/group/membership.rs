@@ -100,7 +100,10 @@ impl ConsensusGroup {
         self.review = None;
         if let Err(why) = self.resume(stored, now) {
             // This node created the state itself, so it should be valid. If it is not, warn the operator.
-            self.out.log(LogLevel::Warn, format!("this node cannot start as a member of its group: {why}"));
+            self.out.log(
+                LogLevel::Warn,
+                format!("this node cannot start as a member of its group, because its cluster state is invalid: {why}"),
+            );
         }
         self.poll_soon(now);
     }
@@ -197,7 +200,10 @@ impl ConsensusGroup {
         let raft_id = active.membership.raft_id;
         let command = Command::Recover { group_id: group_id.clone(), raft_id };
         self.start_as_sole_voter(&group_id, raft_id, active.ledger, command, active.raft_status.term + 1, now);
-        let detail = format!("this node continues alone as group {}", group_id.short());
+        let detail = format!(
+            "this node was recovered: it continues without the other masters, as the new group {}",
+            group_id.short()
+        );
         self.out.event(EventKind::GroupJoined, None, detail);
         Some(group_id)
     }

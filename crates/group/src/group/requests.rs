@@ -42,7 +42,7 @@ impl ConsensusGroup {
         }
         if matches!(pending.body, Body::LoanAction(_)) && !by_member && link != LinkId::OWN {
             let detail =
-                "this request is only for members that have authenticated with the group key on this connection";
+                "only masters of this group may send this request, and this connection has not authenticated as one";
             return self.refuse(&pending, ErrorCode::NotAMember, detail);
         }
         let name = match &pending.body {
@@ -53,7 +53,7 @@ impl ConsensusGroup {
             return self.refuse(
                 &pending,
                 ErrorCode::BadField,
-                "this name is reserved for apps, so choose another; only the task FLEET changes apps",
+                "this name is reserved for apps; choose another, or use `mutirao app` to change an app",
             );
         }
         if self.requests.len() >= max_pending(&pending) {
@@ -390,7 +390,8 @@ impl ConsensusGroup {
                 let index = self.ledger().index();
                 if let Some(group_id) = self.recover(now) {
                     let detail = format!(
-                        "this node continues alone as group {group_id}, with the cluster state up to change {index}"
+                        "this node now continues without the other masters, as the new group {group_id}, with \
+                         the cluster state up to change {index}"
                     );
                     self.members_done(pending.reply, "RECOVER", Some(index), detail);
                 }

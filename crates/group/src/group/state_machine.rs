@@ -374,9 +374,14 @@ impl ConsensusGroup {
                 let (code, detail) = match failed {
                     ProofError::NoGroup => (ErrorCode::NoGroup, "this node has no group yet"),
                     ProofError::OtherGroup(_) => (ErrorCode::NotAMember, "this node is in another group"),
-                    ProofError::Wrong => (ErrorCode::NotAMember, "authentication failed: wrong group key"),
+                    ProofError::Wrong => (
+                        ErrorCode::NotAMember,
+                        "authentication failed: wrong group key, so the sender is not a master of this group",
+                    ),
                     ProofError::DuplicateId => (ErrorCode::NotAMember, "another node has the same id as this one"),
-                    ProofError::Busy => (ErrorCode::Busy, "too many nodes are being authenticated at the moment"),
+                    ProofError::Busy => {
+                        (ErrorCode::Busy, "too many nodes are being authenticated at the moment; try again")
+                    }
                 };
                 self.out.error(reply, ErrorAnswer::new("HELLO", code, detail));
             }

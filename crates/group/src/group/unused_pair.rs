@@ -55,7 +55,10 @@ impl ConsensusGroup {
     pub(super) fn refound(&mut self, pending: PendingRequest, now: Time) {
         let held = self.requests.take_held();
         self.left_group = self.active.as_ref().map(|active| active.membership.group_id.clone());
-        self.leave_group("this node was started without --peer, and its group of two had no shared state", now);
+        self.leave_group(
+            "this node was started without --peer, and its group of two masters had no settings or locks to keep",
+            now,
+        );
         self.found_group(Vec::new(), now);
         for pending in held.into_iter().chain([pending]) {
             self.dispatch(pending, now);
@@ -69,7 +72,7 @@ impl ConsensusGroup {
         let own = self.active.as_ref().map(|active| &active.membership.group_id);
         // `sees` is 0 until a master has reported its group, because otherwise it counts at least itself.
         if master.alive && master.presence.sees > 0 && master.presence.group_id.as_ref() != own {
-            let why = format!("{} left the group, which had no shared state", master.name);
+            let why = format!("{} left the group, which had no settings or locks to keep", master.name);
             self.leave_group(&why, now);
         }
     }

@@ -69,11 +69,11 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
         Command::Move { raft_id, name, address } => format!("member {raft_id} is `{}` at {address} now", short(name)),
         Command::Remove { raft_id, reason } => format!("{} is removed: {}", member(*raft_id), short(reason)),
         Command::Settle { raft_ids } => match raft_ids.as_slice() {
-            [id] => format!("member {id} left permanently"),
-            ids => format!("members {} left permanently", join_ids(ids)),
+            [id] => format!("the removal of member {id} from the group is complete"),
+            ids => format!("the removal of members {} from the group is complete", join_ids(ids)),
         },
         // The value may contain secrets.
-        Command::Set { name, .. } if super::is_reserved(name) => format!("the record `{}` changes", short(name)),
+        Command::Set { name, .. } if super::is_reserved(name) => format!("the app record `{}` is changed", short(name)),
         Command::Set { name, value } if value.as_str() == "null" => {
             format!("{} is no longer set for the group", short(name))
         }
@@ -105,7 +105,10 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
         }
         Command::Tick { name, fence, tick, back } => {
             let back = if *back { ", although a machine with a wrong clock claimed a later one" } else { "" };
-            format!("the run at tick {tick} of schedule `{}` (fencing token {fence}) is claimed{back}", short(name))
+            format!(
+                "the run of schedule `{}` due at Unix time {tick} is claimed (fencing token {fence}){back}",
+                short(name)
+            )
         }
         Command::Adopt { workers } => {
             let one = |it: &mutirao_wire::Adoption| {
@@ -129,7 +132,11 @@ fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
         }
         Command::End { loan_id, reason } => format!("loan {loan_id} has ended: {}", short(reason)),
         Command::Recover { group_id, raft_id } => {
-            format!("{} continues alone as group {}", member(*raft_id), group_id.short())
+            format!(
+                "{} was recovered: it continues without the other masters, as the new group {}",
+                member(*raft_id),
+                group_id.short()
+            )
         }
     }
 }

@@ -210,7 +210,7 @@ impl LeaseTable {
             };
             let name = object.text("NAME")?;
             if leases.0.insert(name, state).is_some() {
-                return Err(format!("`{key}`: expected each `NAME` once"));
+                return Err(format!("`{key}`: damaged data: a lock is listed twice"));
             }
         }
         Ok(leases)
@@ -219,28 +219,30 @@ impl LeaseTable {
     /// Checks the invariants, given the ledger's index and its largest fencing token offset. The error is one sentence.
     pub(super) fn check_invariants(&self, index: u64, ahead: u64) -> Result<(), String> {
         if self.0.len() > MAX_LEASES {
-            return Err(format!("`LEASES`: expected at most {MAX_LEASES}"));
+            return Err(format!("`LEASES`: damaged data: more than {MAX_LEASES} locks"));
         }
         let mut fences = SortedSet::new();
         for (name, state) in &self.0 {
             let wrong = |what: &str| Err(format!("`LEASES`: `{}`: {what}", quote(name, MAX_QUOTE)));
             if !is_valid_name(name) || state.holder.as_deref().is_some_and(|holder| ServerId::new(holder).is_none()) {
-                return wrong("expected names without control characters");
+                return wrong("damaged data: the name of this lock or of its holder is invalid");
             }
             if state.holder.is_none() && state.tick == 0 {
-                return wrong("expected a holder or a claimed scheduled run for each saved lock");
+                return wrong("damaged data: this lock has neither a holder nor a scheduled run");
             }
             if !(1..=state.updated_index).contains(&state.fence) || state.updated_index > index {
-                return wrong("expected `FENCE` <= `HEARD` <= `INDEX` of the cluster state");
+                return wrong(
+                    "damaged data: this lock was granted or renewed at an impossible point (`FENCE`, `HEARD`)",
+                );
             }
             if state.fence_offset > ahead {
-                return wrong("expected a fencing token offset of at most the `AHEAD` of the cluster state");
+                return wrong("damaged data: this lock's fencing token is too large (`AHEAD`)");
             }
             if !(LEASE_TTL.0..=LEASE_TTL.1).contains(&state.ttl) {
-                return wrong("expected a valid `TTL_MS`");
+                return wrong("damaged data: this lock's lifetime (`TTL_MS`) is out of range");
             }
             if !fences.insert(state.fence) {
-                return wrong("expected a unique `FENCE`");
+                return wrong("damaged data: another lock has the same fencing token (`FENCE`)");
             }
         }
         Ok(())

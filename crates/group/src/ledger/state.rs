@@ -414,32 +414,32 @@ impl Ledger {
     pub(crate) fn check_invariants(&self) -> Result<(), String> {
         let wrong = |what: &str| Err(what.to_owned());
         if self.group.is_none() && *self != (Ledger { index: self.index, ..Ledger::default() }) {
-            return wrong("`GROUP_ID`: required unless the cluster state is empty");
+            return wrong("`GROUP_ID`: damaged data: the group's id is missing");
         }
         if self.group.as_ref().is_some_and(|(_, name)| !is_valid_name(name)) {
             return wrong("`GROUP`: expected 1 to 64 bytes without control characters");
         }
         if self.group.is_some() && (self.members.is_empty() || self.index == 0) {
-            return wrong("`MEMBERS`: expected at least one member, added by a log entry");
+            return wrong("`MEMBERS`: damaged data: the group has no members, or no recorded changes");
         }
         if self.members.len() > MAX_MEMBERS {
-            return Err(format!("`MEMBERS`: expected at most {MAX_MEMBERS}"));
+            return Err(format!("`MEMBERS`: damaged data: more than {MAX_MEMBERS} members"));
         }
         if self.members.iter().any(|(id, member)| {
             !(1..self.next_raft_id).contains(&id.0)
                 || !is_valid_name(&member.name)
                 || self.member_by_state(&member.state_id).is_none_or(|(first, _)| first != *id)
         }) {
-            return wrong("`MEMBERS`: expected numbers below `NEXT_RAFT_ID`, valid names, and each `STATE_ID` once");
+            return wrong("`MEMBERS`: damaged data: a member has an invalid number or name, or is listed twice");
         }
         if self.leaving.iter().any(|id| !(1..self.next_raft_id).contains(&id.0) || self.members.contains_key(id)) {
-            return wrong("`LEAVING`: expected numbers below `NEXT_RAFT_ID` that no member has");
+            return wrong("`LEAVING`: damaged data: a removed member has an invalid number, or is still a member");
         }
         let is_valid = |(name, (number, index)): (&SettingName, &(u64, u64))| {
             name.read(&name.value(*number)) == Ok(*number) && (1..=self.index).contains(index)
         };
         if !self.settings.iter().all(is_valid) {
-            return wrong("`SETTINGS`: expected values within their ranges, set by entries up to `INDEX`");
+            return wrong("`SETTINGS`: damaged data: a setting has an invalid value or change number");
         }
         self.workers.check_invariants()?;
         self.leases.check_invariants(self.index, self.fence_offset)

@@ -87,7 +87,7 @@ fn read_unique<K: Ord, V>(
         let (name, item) =
             JsonReader::read(text).and_then(|item| read(&item)).map_err(|error| format!("`{key}`: {error}"))?;
         if items.insert(name, item).is_some() {
-            return Err(format!("`{key}`: expected no duplicates"));
+            return Err(format!("`{key}`: damaged data: an entry is listed twice"));
         }
     }
     Ok(items)

@@ -40,7 +40,10 @@ impl WorkerRecords {
     ) -> Result<(), LedgerRefusal> {
         let worker = quote(new.worker.as_str(), MAX_QUOTE);
         if !is_member(&new.owner) {
-            return Err(contradicts(format!("`OWNER`: {} is not a member of the group", new.owner)));
+            return Err(contradicts(format!(
+                "`OWNER`: {} is not a member of the group, so it cannot take over workers",
+                new.owner
+            )));
         }
         if new.owner == new.from {
             return Err(contradicts(format!("`OWNER`: {} owns the worker {worker} already", new.owner)));
@@ -51,7 +54,10 @@ impl WorkerRecords {
             }
             Some(old) if old.generation + 1 != new.generation => {
                 let next = old.generation + 1;
-                Err(contradicts(format!("`GENERATION`: expected {next} for the worker {worker}")))
+                Err(contradicts(format!(
+                    "`GENERATION`: expected {next} for the worker {worker}; the request and the group disagree \
+                     on how often its owner has changed"
+                )))
             }
             Some(_) => Ok(()),
             // Only this ledger can have increased the generation, and it has no record of this worker.
@@ -62,9 +68,9 @@ impl WorkerRecords {
                 "`FROM`: {} is not a member of the group, so its workers cannot be adopted",
                 new.from
             ))),
-            None if self.adopted.len() >= MAX_ADOPTED_WORKERS => {
-                Err(LedgerRefusal::Full(format!("the limit of {MAX_ADOPTED_WORKERS} adopted workers is reached")))
-            }
+            None if self.adopted.len() >= MAX_ADOPTED_WORKERS => Err(LedgerRefusal::Full(format!(
+                "the group has reached its limit of {MAX_ADOPTED_WORKERS} workers taken over from other masters"
+            ))),
             None => Ok(()),
         }
     }
@@ -83,7 +89,10 @@ impl WorkerRecords {
     ) -> Result<(), LedgerRefusal> {
         let worker = quote(loan.worker.as_str(), MAX_QUOTE);
         if !is_member(&loan.owner) {
-            return Err(contradicts(format!("`OWNER`: {} is not a member of the group", loan.owner)));
+            return Err(contradicts(format!(
+                "`OWNER`: the lending master {} is not a member of the group",
+                loan.owner
+            )));
         }
         if loan.owner == loan.borrower {
             return Err(contradicts("`BORROWER`: expected a master other than the owner"));
@@ -92,7 +101,8 @@ impl WorkerRecords {
             self.adopted.get(&loan.worker).map_or((&loan.owner, 0), |it| (&it.owner, it.generation));
         if *owner != loan.owner || generation != loan.epoch.generation {
             return Err(contradicts(format!(
-                "`EPOCH`: the worker {worker} belongs to {owner}, in generation {generation}"
+                "`EPOCH`: the worker {worker} belongs to {owner}, in generation {generation}; this loan names \
+                 another owner or generation, so it may be out of date"
             )));
         }
         match self.loans.get(&loan.loan_id) {
@@ -103,9 +113,9 @@ impl WorkerRecords {
             None if self.ended.contains(&loan.loan_id) => {
                 Err(contradicts(format!("`LOAN_ID`: {} has already ended", loan.loan_id)))
             }
-            None if self.loans.len() >= MAX_LOANS => {
-                Err(LedgerRefusal::Full(format!("the limit of {MAX_LOANS} open loans is reached")))
-            }
+            None if self.loans.len() >= MAX_LOANS => Err(LedgerRefusal::Full(format!(
+                "the group has reached its limit of {MAX_LOANS} open loans; another must end first"
+            ))),
             None => Ok(()),
         }
     }
@@ -150,18 +160,18 @@ impl WorkerRecords {
         for text in object.list("ADOPTED")? {
             let adoption = Adoption::from_json(text).map_err(|error| format!("`ADOPTED`: {error}"))?;
             if records.adopted.insert(adoption.worker.clone(), adoption).is_some() {
-                return Err("`ADOPTED`: expected each `WORKER_UUID` once".to_owned());
+                return Err("`ADOPTED`: damaged data: a worker is listed twice".to_owned());
             }
         }
         for text in object.list("LOANS")? {
             let loan = LentWorker::from_json(text).map_err(|error| format!("`LOANS`: {error}"))?;
             if records.loans.insert(loan.loan_id.clone(), loan).is_some() {
-                return Err("`LOANS`: expected each `LOAN_ID` once".to_owned());
+                return Err("`LOANS`: damaged data: a loan is listed twice".to_owned());
             }
         }
         for text in object.list("ENDED")? {
             let loan_id = serde_json::from_str::<String>(text).ok().and_then(LoanId::new);
-            records.ended.push_back(loan_id.ok_or("`ENDED`: expected the ids of loans")?);
+            records.ended.push_back(loan_id.ok_or("`ENDED`: damaged data: an ended loan has an invalid id")?);
         }
         Ok(records)
     }
@@ -169,26 +179,35 @@ impl WorkerRecords {
     /// Checks the invariants. The error is one sentence.
     pub(super) fn check_invariants(&self) -> Result<(), String> {
         if self.adopted.len() > MAX_ADOPTED_WORKERS || self.loans.len() > MAX_LOANS {
-            return Err(format!("`ADOPTED`, `LOANS`: expected at most {MAX_ADOPTED_WORKERS} and {MAX_LOANS}"));
+            return Err(format!(
+                "`ADOPTED`, `LOANS`: damaged data: more than {MAX_ADOPTED_WORKERS} workers with a new owner, or \
+                 more than {MAX_LOANS} loans"
+            ));
         }
         if self.ended.len() > MAX_ENDED {
-            return Err(format!("`ENDED`: expected at most {MAX_ENDED}"));
+            return Err(format!("`ENDED`: damaged data: more than {MAX_ENDED} ended loans"));
         }
         if let Some(loan_id) = self.ended.iter().find(|loan_id| self.loans.contains_key(*loan_id)) {
-            return Err(format!("`ENDED`: `{loan_id}`: this loan is still active"));
+            return Err(format!("`ENDED`: `{loan_id}`: damaged data: this loan is both ended and active"));
         }
         if self.adopted.values().any(|it| it.generation == 0 || it.owner == it.from) {
-            return Err("`ADOPTED`: expected a `GENERATION` of 1 or more, and an `OWNER` other than `FROM`".to_owned());
+            return Err("`ADOPTED`: damaged data: a worker is listed as taken over by another master, but its \
+                 owner never changed"
+                .to_owned());
         }
         let mut workers = mutirao_sorted::SortedSet::new();
         for loan in self.loans.values() {
             let (owner, generation) =
                 self.adopted.get(&loan.worker).map_or((&loan.owner, 0), |it| (&it.owner, it.generation));
             if *owner != loan.owner || generation != loan.epoch.generation || loan.owner == loan.borrower {
-                return Err(format!("`LOANS`: `{}`: expected a loan by the owner of its worker", loan.loan_id));
+                return Err(format!(
+                    "`LOANS`: `{}`: damaged data: the loan does not match its worker's owner, or is from a \
+                     master to itself",
+                    loan.loan_id
+                ));
             }
             if !workers.insert(&loan.worker) {
-                return Err(format!("`LOANS`: `{}`: expected each worker to be lent once", loan.loan_id));
+                return Err(format!("`LOANS`: `{}`: damaged data: its worker is lent twice", loan.loan_id));
             }
         }
         Ok(())

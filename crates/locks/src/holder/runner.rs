@@ -380,9 +380,13 @@ fn send_request(
     });
     match received {
         Ok(Some(text)) => (parse_answer(client.address(), &text, known_group), Some(client)),
-        Ok(None) => {
-            (CandidateAnswer::Failed(format!("{} closed the connection without an answer", client.address())), None)
-        }
+        Ok(None) => (
+            CandidateAnswer::Failed(format!(
+                "{} closed the connection without an answer about the lock",
+                client.address()
+            )),
+            None,
+        ),
         Err(ConnectionError::Login(node, error)) => {
             (CandidateAnswer::Refused(error.code.clone(), refusal(&node, &error)), None)
         }
@@ -407,6 +411,8 @@ fn parse_answer(node: &Address, text: &str, known_group: &Mutex<KnownGroup>) -> 
             let text = refusal(node, &error);
             CandidateAnswer::Refused(error.code, text)
         }
-        _ => CandidateAnswer::Failed(format!("{node} sent an unexpected answer")),
+        _ => CandidateAnswer::Failed(format!(
+            "{node} sent an answer that is not about the lock (check that it is a mutirao master)"
+        )),
     }
 }

@@ -217,7 +217,9 @@ impl SharedValues {
         let exhausted = || {
             (
                 ErrorCode::WrongState,
-                "cannot update the value, because another master sent the highest possible version number".to_owned(),
+                "cannot update the value, because this master has run out of version numbers: another master, \
+                 probably faulty, sent the highest possible one"
+                    .to_owned(),
             )
         };
         let wall = (self.wall.0 + now.since(self.wall.1)).as_millis().min(1 << 47) as u64;

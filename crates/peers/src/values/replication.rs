@@ -256,7 +256,8 @@ impl SharedValues {
                     return Err((
                         ErrorCode::BadField,
                         format!(
-                            "cannot synchronise shared values: `RANGES` is not a valid Negentropy message: {error}"
+                            "cannot synchronise shared values: the other master's summary of its values \
+                             (`RANGES`) is invalid: {error}"
                         ),
                     ));
                 }

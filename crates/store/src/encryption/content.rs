@@ -101,7 +101,7 @@ impl ContentFile {
         let mut content = ContentFile { id: random(), ..ContentFile::new(file, cipher, false) }.truncate(0)?;
         let mut header = [&content.id, name.as_bytes()].concat();
         if header.len() > HEADER {
-            return Err(io::Error::new(ErrorKind::InvalidFilename, "the name is too long"));
+            return Err(io::Error::new(ErrorKind::InvalidFilename, "the file name is too long for encrypted storage"));
         }
         header.resize(HEADER, 0);
         content.file.write_all(&cipher.encrypt(&header_aad(path), header))?;

@@ -63,7 +63,7 @@ impl LogFormat for GroupFormat {
     const MAGIC: &'static [u8] = b"#";
     const FILL: u8 = b'\n';
     const RELEASES_SPACE: bool = true;
-    const PROOF_TEXT: &'static str = "was written after it";
+    const PROOF_TEXT: &'static str = "was made after they were safely stored";
     const COST_TEXT: &'static str = "join the group as a new member";
 
     fn parse(bytes: &[u8]) -> Option<LogFrame<'_>> {

@@ -79,7 +79,9 @@ impl<D: LogDisk> JobLog<D> {
         }
         // If the frame is corrupt, leave the remaining live records in place. The next start reports the details.
         let path = disk.path(segment);
-        JobsFormat::parse(&bytes).map(|_| ()).ok_or_else(|| format!("{}: at byte {at}: damaged", path.display()))?;
+        JobsFormat::parse(&bytes)
+            .map(|_| ())
+            .ok_or_else(|| format!("{}: at byte {at}: saved job records are damaged", path.display()))?;
         Ok(bytes)
     }
 

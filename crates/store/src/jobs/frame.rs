@@ -170,7 +170,7 @@ impl LogFormat for JobsFormat {
     const MAGIC: &'static [u8] = &[0xff, b'J', 0xfe, b'F'];
     const FILL: u8 = 0;
     const RELEASES_SPACE: bool = false;
-    const PROOF_TEXT: &'static str = "shows that it was fully written";
+    const PROOF_TEXT: &'static str = "shows that they were fully written";
     const COST_TEXT: &'static str = "lose the jobs";
 
     fn authenticated_fields(head: &[u8]) -> &[u8] {

@@ -68,7 +68,10 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
             // Release 0.1 wrote headers in place, so a crash may have left a torn header with no frames after it.
             Err(HeaderError::Torn) if is_newest && JobsFormat::find(&read_all(disk, segment)?).next().is_none() => {
                 leftovers.push(segment);
-                notes.push(format!("{} was incomplete after a crash and is removed", disk.path(segment).display()));
+                notes.push(format!(
+                    "removed {}, a new job log file that a crash left unfinished",
+                    disk.path(segment).display()
+                ));
             }
             Err(HeaderError::Torn) => return Err(damaged(segment, 0, "the file's header is damaged")),
             Err(HeaderError::Unsupported(what)) => return Err(damaged(segment, 0, &what)),
@@ -112,12 +115,15 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
             content.add(segment, at, frame)
         })?;
         if found.end != end {
-            return Err(damaged(segment, found.end as usize, "a stored batch of records is damaged"));
+            return Err(damaged(segment, found.end as usize, "a set of saved job records is damaged"));
         }
         if found.batch.checked_add(1) != Some(next.first_batch) {
             let last = found.batch;
             let first = next.first_batch;
-            let what = format!("the file ends with batch {last}, but the next file begins with batch {first}");
+            let what = format!(
+                "job records are missing or out of sequence: this file ends with disk write {last}, but the \
+                 next begins with {first}"
+            );
             return Err(damaged(segment, kept.len(), &what));
         }
         older.insert(segment, end);

@@ -45,13 +45,21 @@ pub(crate) fn read_newest<F: LogFormat>(
         let mut later = 0;
         for (offset, frame) in F::find(rest) {
             if frame.synced > end.batch {
-                let proof = format!("batch {} at byte {} {}", frame.batch, at + offset, F::PROOF_TEXT);
-                return Err(damaged::<F>(disk, file, at, &format!("a stored batch of records is damaged; {proof}")));
+                let proof = format!("disk write {} at byte {} {}", frame.batch, at + offset, F::PROOF_TEXT);
+                return Err(damaged::<F>(
+                    disk,
+                    file,
+                    at,
+                    &format!("a set of saved records is damaged, and not by a crash: {proof}"),
+                ));
             }
             later += 1;
         }
-        let more = if later > 0 { format!(", with {later} batches after it") } else { String::new() };
-        let what = format!("removed a batch of records that a crash left incomplete{more}, {} bytes", last + 1);
+        let more = if later > 0 { format!(" and {later} later writes") } else { String::new() };
+        let what = format!(
+            "discarded an unfinished write left by a crash{more} ({} bytes); earlier records are intact",
+            last + 1
+        );
         torn = Some(format!("{}: at byte {at}: {what}", disk.path(file).display()));
     }
     if claimed > end.batch {
@@ -76,7 +84,7 @@ pub(crate) fn read_frames<F: LogFormat>(
         let expected = batch.wrapping_add(1);
         if frame.batch != expected {
             let what = format!(
-                "saved records are missing or out of sequence: found batch {}; expected batch {expected}",
+                "saved records are missing or out of sequence: found disk write {}; expected {expected}",
                 frame.batch
             );
             return Err(damaged::<F>(disk, file, at, &what));
@@ -98,7 +106,7 @@ pub(crate) fn read_first<'a, F: LogFormat>(
     bytes: &'a [u8],
 ) -> Result<(Cow<'a, [u8]>, BatchBoundary), StateError> {
     let first =
-        F::parse(bytes).ok_or_else(|| damaged::<F>(disk, file, 0, "the file's first batch of records is damaged"))?;
+        F::parse(bytes).ok_or_else(|| damaged::<F>(disk, file, 0, "the file's first set of records is damaged"))?;
     let records = first.decrypt::<F>(disk.cipher(), file).map_err(|what| damaged::<F>(disk, file, 0, &what))?;
     Ok((records, BatchBoundary { batch: first.batch, end: first.size() as u64 }))
 }

@@ -91,7 +91,9 @@ impl<T, W> LogWriter<T, W> {
         if let Err(refused) = self.thread.queue().send(batch) {
             let name = self.thread.name;
             let lost = refused.0.len();
-            log::error!("{name}: the thread that writes to disk has crashed; {lost} writes are lost");
+            log::error!(
+                "{name}: the thread that writes to disk has crashed; {lost} writes are lost; restart this node"
+            );
         }
     }
 
@@ -196,7 +198,7 @@ fn run<T, W>(name: &str, mut log: impl LogBackend<T, W>, queued: &Receiver<Vec<(
         }
         let compacts = retry_at.is_none() && log.wants_compaction() && compact_from <= Instant::now();
         if compacts && let Err(reason) = log.compact() {
-            log::warn!("{name}: cannot compact the log: {reason}; retrying");
+            log::warn!("{name}: cannot compact the log to free disk space: {reason}; retrying");
             compact_from = Instant::now() + COMPACT_RETRY_DELAY;
         }
     }

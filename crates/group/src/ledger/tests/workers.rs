@@ -56,8 +56,16 @@ fn only_an_adoption_advances_the_generation_and_each_by_one() {
     assert_eq!(log.apply(adopt(std::slice::from_ref(&first))), ApplyResult::Adopted(vec![first.clone()]));
     assert_eq!(log.ledger.adoption(&worker(7)), Some(&first));
     assert_eq!(why(log.apply(adopt(std::slice::from_ref(&first)))), "`FROM`: the worker worker-7 belongs to server-2");
-    assert_eq!(why(log.apply(adopt(&[adoption(7, 2, 3, 1)]))), "`GENERATION`: expected 2 for the worker worker-7");
-    assert_eq!(why(log.apply(adopt(&[adoption(7, 2, 3, 3)]))), "`GENERATION`: expected 2 for the worker worker-7");
+    assert_eq!(
+        why(log.apply(adopt(&[adoption(7, 2, 3, 1)]))),
+        "`GENERATION`: expected 2 for the worker worker-7; the request and the group disagree on how often its \
+         owner has changed"
+    );
+    assert_eq!(
+        why(log.apply(adopt(&[adoption(7, 2, 3, 3)]))),
+        "`GENERATION`: expected 2 for the worker worker-7; the request and the group disagree on how often its \
+         owner has changed"
+    );
     assert_eq!(
         why(log.apply(adopt(&[adoption(8, 1, 2, 2)]))),
         "`GENERATION`: expected 1 for the worker worker-8, which nobody has adopted"
@@ -74,7 +82,10 @@ fn only_an_adoption_advances_the_generation_and_each_by_one() {
 #[test]
 fn only_members_adopt_and_only_the_workers_of_members_are_adopted() {
     let mut log = three_members();
-    assert_eq!(why(log.apply(adopt(&[adoption(1, 1, 9, 1)]))), "`OWNER`: server-9 is not a member of the group");
+    assert_eq!(
+        why(log.apply(adopt(&[adoption(1, 1, 9, 1)]))),
+        "`OWNER`: server-9 is not a member of the group, so it cannot take over workers"
+    );
     assert_eq!(
         why(log.apply(adopt(&[adoption(1, 9, 1, 1)]))),
         "`FROM`: server-9 is not a member of the group, so its workers cannot be adopted"
@@ -103,7 +114,8 @@ fn a_replaced_owner_can_no_longer_lend() {
     assert_eq!(log.ledger.loans().count(), 0, "with its owner the loan is over");
     assert_eq!(
         why(log.apply(Command::Lend(lent))),
-        "`EPOCH`: the worker worker-7 belongs to server-2, in generation 1"
+        "`EPOCH`: the worker worker-7 belongs to server-2, in generation 1; this loan names another owner or \
+         generation, so it may be out of date"
     );
     assert_eq!(log.apply(Command::Lend(loan(7, 2, 3, 1))), ApplyResult::Done);
     assert_eq!(log.apply(end(&loan(7, 2, 3, 1))), ApplyResult::Done);
@@ -122,7 +134,10 @@ fn a_worker_has_one_loan_and_loan_ids_are_unique() {
     let next = LentWorker { loan_id: LoanId::new("server-1-8").unwrap(), borrower: server(2), ..first };
     assert_eq!(log.apply(Command::Lend(next.clone())), ApplyResult::Done);
     assert_eq!(log.ledger.loans().collect::<Vec<_>>(), [&next], "the next loan of a worker ends the one before");
-    assert_eq!(why(log.apply(Command::Lend(loan(1, 9, 1, 0)))), "`OWNER`: server-9 is not a member of the group");
+    assert_eq!(
+        why(log.apply(Command::Lend(loan(1, 9, 1, 0)))),
+        "`OWNER`: the lending master server-9 is not a member of the group"
+    );
     assert_eq!(why(log.apply(Command::Lend(loan(1, 1, 1, 0)))), "`BORROWER`: expected a master other than the owner");
 }
 

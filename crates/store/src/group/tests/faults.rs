@@ -87,7 +87,7 @@ fn truncation_at_any_offset_recovers_a_prefix_of_the_writes() {
         let disk = disk.truncated(file, cut as usize);
         if cut < base {
             let error = scan(&disk).unwrap_err().to_string();
-            assert!(error.contains("at byte 0: the file's first batch of records is damaged"), "{cut}: {error}");
+            assert!(error.contains("at byte 0: the file's first set of records is damaged"), "{cut}: {error}");
             continue;
         }
         let found = scan(&disk).unwrap();
