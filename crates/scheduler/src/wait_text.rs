@@ -59,7 +59,9 @@ impl Matcher<'_> {
             AwaitsComparison(failure) => &format!("another worker is to try it, because it has failed {failure}"),
             SlowLinks => "the workers on which it would finish soonest are busy, and the others have slow connections",
             FailingWorkers { is_busy: true } => "the workers on which such jobs do not fail are busy",
-            FailingWorkers { is_busy: false } => "no worker of this master can run it for now",
+            FailingWorkers { is_busy: false } => {
+                "no worker of this master can run it for now, because such jobs keep failing on them"
+            }
             TooLittleMemory { estimate: 0 } => {
                 "the free slots have too little memory, because running jobs are expected to use the rest"
             }

@@ -151,7 +151,11 @@ impl<P> RequestTracker<P> {
         let link = shared.or_else(|| self.connect(to));
         let found = link.and_then(|link| Some((link, self.connections.get_mut(&link)?)));
         let Some((link, connection)) = found.filter(|(_, it)| it.pending.len() < MAX_PENDING) else {
-            return self.fail(request, RequestFailure::Failed, "too many requests are in progress");
+            return self.fail(
+                request,
+                RequestFailure::Failed,
+                "this node is already waiting for too many answers from other nodes",
+            );
         };
         if connection.is_open {
             self.out.send(link, request.message.clone());

@@ -515,7 +515,15 @@ impl WorkerJobs {
         let (ok, result, detail, retry) = match outcome {
             Outcome::Ok(result) if too_long(&result) => {
                 let bytes = result.as_str().len();
-                (false, None, Some(format!("the result has {bytes} bytes; expected at most {MAX_JSON_BYTES}")), false)
+                (
+                    false,
+                    None,
+                    Some(format!(
+                        "the result has {bytes} bytes; expected at most {MAX_JSON_BYTES}, so write large \
+                            results to a file"
+                    )),
+                    false,
+                )
             }
             Outcome::Ok(result) => (true, Some(result), None, false),
             Outcome::Failed { detail, result, retry } => {

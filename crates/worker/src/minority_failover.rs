@@ -56,7 +56,10 @@ impl WorkerMachine {
         };
         let target = (*target).clone();
         self.minority_failover.moves = self.minority_failover.moves.saturating_add(1);
-        self.give_up(&format!("lost contact with the majority of its group; switching to {target}"), now);
+        self.give_up(
+            &format!("lost contact with the majority of its group; this worker is switching to {target}"),
+            now,
+        );
         self.ownership.next.get_or_insert(target);
         mutirao_state_machine::StateMachine::tick(self, now);
     }

@@ -581,7 +581,7 @@ impl WorkerMachine {
         }
         match (stage, incoming) {
             (_, ThirdPartyMessage::Query(_)) if self.refuses_jobs() => {
-                self.out.log(LogLevel::Info, "QUERY is ignored: this worker is draining or about to leave".to_owned());
+                self.out.log(LogLevel::Info, "ignored a task (QUERY): this worker is about to stop or move".to_owned());
             }
             (_, ThirdPartyMessage::Query(user)) if matches!(self.jobs.task(), Some(HeldAttempt::Running(_))) => {
                 self.queue_pushed_task(user);
@@ -635,7 +635,7 @@ impl WorkerMachine {
                 self.give_up(&format!("is not a master any more: {detail}"), now);
             }
             _ => {
-                self.out.log(LogLevel::Warn, format!("the master answered with {code}: {detail}"));
+                self.out.log(LogLevel::Warn, format!("the master refused a message with {code}: {detail}"));
                 self.on_third_party_message(link, ThirdPartyMessage::Refused, now);
             }
         }

@@ -248,7 +248,7 @@ impl CallHandler<'_> {
                     let error = ErrorAnswer::new(
                         "CALL",
                         ErrorCode::NoService,
-                        "that worker is disconnected or has too many calls",
+                        "not called: the chosen worker is disconnected or has too many calls; try again later",
                     );
                     self.calls.on_refusal(call, error, now);
                 }

@@ -78,7 +78,7 @@ impl ControlHandler<'_> {
             }
             ControlAction::Drain if !is_stored => {
                 self.farm.set_drained(&id, true);
-                Ok("is drained until it is returned: it finishes its jobs, and gets no new ones here")
+                Ok("is drained while this master borrows it: it finishes its jobs, and gets no new ones here")
             }
             ControlAction::Drain => Ok(self.drain(&id, &mark, now)),
             ControlAction::Resume => {

@@ -36,7 +36,7 @@ pub(super) fn explain_borrowing(loans: &WorkerLoans, slots: Option<&SlotLoans>, 
     match slots.filter(|slots| slots.policy().rule == LendingRule::Slots) {
         Some(slots) if loans.is_asking() => {
             format!(
-                "{}; as for borrowing entire workers instead of slots, it {}",
+                "{}; for loans of entire workers, this master {}",
                 slots.describe_borrowing(),
                 loans.describe_borrowing(now)
             )
@@ -56,7 +56,10 @@ pub(super) fn why_no_third_party(registry: &Registry, load: &LoadMonitor) -> Opt
     let third_party = registry.loan_peers().into_iter().find(|it| it.alive && !it.native)?;
     let capacity = load.config().capacity;
     let rule = match report.pending > capacity {
-        true => format!("when more than {capacity} jobs have waited for {} s (--hold)", Seconds(load.config().hold)),
+        true => format!(
+            "only after the queue has had more than {capacity} waiting jobs for {} s; use --hold to shorten that time",
+            Seconds(load.config().hold)
+        ),
         false => format!("only when more than {capacity} jobs are waiting; use --capacity to lower that number"),
     };
     Some(format!("{}, a third-party master, is asked for workers {rule}", quote(&third_party.name, MAX_NAME_BYTES)))
@@ -275,7 +278,9 @@ impl Lending<'_> {
                     _ => ProposalFailure::Unknown(why),
                 })
             }
-            _ => Err(ProposalFailure::Unknown("unexpected answer from the consensus group".to_owned())),
+            _ => {
+                Err(ProposalFailure::Unknown("the group's answer did not say whether the change was stored".to_owned()))
+            }
         };
         loans.on_proposal_result(ProposalId(mark - ADOPTION_REQUEST), outcome, now);
     }

@@ -154,7 +154,7 @@ impl StateMachine for LogLimiter {
             match category {
                 LogCategory::Lines(label) => self.out.log(level, format!("{label}: {more}")),
                 LogCategory::Refusals(peer) => self.out.event(EventKind::LoanRefused, Some(peer), more),
-                LogCategory::Other => self.out.log(level, format!("and {suppressed} more lines of various kinds")),
+                LogCategory::Other => self.out.log(level, format!("{suppressed} more log lines were omitted")),
             }
         }
     }

@@ -294,7 +294,7 @@ impl Node {
             LoanNotice::Propose { proposal, record } => match (&mut self.group, &mut self.loans) {
                 (Some(group), _) => group.ask(ADOPTION_REQUEST + proposal.0, LoanAction::Record(record), now),
                 (None, Some(loans)) => {
-                    let why = "this master is not part of a group that agrees on loans".to_owned();
+                    let why = "this master is not in a group of masters".to_owned();
                     loans.on_proposal_result(proposal, Err(ProposalFailure::Never(why)), now);
                 }
                 (None, None) => {}
@@ -323,8 +323,8 @@ impl Node {
             }
             GossipNotice::UnknownNode { at, node, member } if self.registry.rows().all(|row| row.address != at) => {
                 let text = format!(
-                    "refused {} at {at}: the member {member} had that address, but the new node is not of \
-                     this cluster. To let it join, name its address with --peer",
+                    "refused {} at {at}: the member {member} had that address, but the node there now is \
+                        not a member of this cluster. To let it join, name its address with --peer",
                     node.tag()
                 );
                 self.outbox.log(LogLevel::Warn, text);

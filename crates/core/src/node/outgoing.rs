@@ -68,7 +68,10 @@ impl Lending<'_> {
 
     fn deliver_outcome(&mut self, RequestOutcome { request, answer }: RequestOutcome<AnswerRecipient>, now: Time) {
         if let (Body::Returned(returned), Err((_, reason))) = (&request.message.body, &answer) {
-            let text = format!("notify_worker_returned for {} could not be sent: {reason}", returned.worker);
+            let text = format!(
+                "could not tell the lender that its worker {} is returning (notify_worker_returned): {reason}",
+                returned.worker
+            );
             self.outbox.log_limited(LogLevel::Warn, "notify_worker_returned that could not be sent", text, now);
         }
         let Some(loans) = &mut self.loans else { return };

@@ -176,7 +176,11 @@ impl SlotSharing<'_> {
 
     /// Handles an error from the partner on a slot-lending link.
     pub(super) fn on_slots_error(&mut self, link: LinkId, error: &ErrorAnswer, now: Time) {
-        let reason = format!("it answers {}: {}", quote(error.code.as_str(), 40), quote(&error.detail, MAX_QUOTE));
+        let reason = format!(
+            "the other master answered with the error {}: {}",
+            quote(error.code.as_str(), 40),
+            quote(&error.detail, MAX_QUOTE)
+        );
         if let Some(slots) = self.slots.as_mut() {
             slots.on_error(link, reason.clone(), now);
         }

@@ -114,7 +114,8 @@ impl ValueRequests<'_> {
         let watcher = self.value_clients.watchers.get_mut(&link)?;
         let table = values.table();
         if table.lost > watcher.sent.max(watcher.start_sequence) {
-            let detail = "the client read too slowly and missed the removal of some values; watch again";
+            let detail =
+                "this client read the updates too slowly and missed the removal of some values; start watching again";
             return Some(Body::Error(Box::new(ErrorAnswer::new("WATCH", ErrorCode::Busy, detail))));
         }
         let next = table.after(watcher.sent).find(|(number, record)| {

@@ -206,7 +206,11 @@ impl CallRouter {
         });
         if let Some((call, reply)) = found {
             self.abandon(call);
-            let error = ErrorAnswer::new("CALL", ErrorCode::Failed, "stopped, because the result is no longer needed");
+            let error = ErrorAnswer::new(
+                "CALL",
+                ErrorCode::Failed,
+                "the call was stopped, because its result is no longer needed",
+            );
             self.out.error(reply, ErrorAnswer { retry: true, ..error });
         }
     }

@@ -80,7 +80,7 @@ impl Farm {
         let joined = known.is_none();
         let kind = WorkerKind::Native(NativeState { slots, ..NativeState::default() });
         let Some(key) = known.or_else(|| self.join(id.clone(), name.clone(), owner.clone(), host, kind)) else {
-            let detail = format!("this master has reached its limit of {MAX_WORKERS} workers");
+            let detail = format!("this master has reached its limit of {MAX_WORKERS} workers; use another master");
             let error = ErrorAnswer::new("WORKER", ErrorCode::Busy, detail);
             return self.out.error(reply, error);
         };

@@ -217,7 +217,11 @@ impl Farm {
         let Some((host, _)) = indexed.dormant else { return };
         let same_host = self.dormant.get(&host).filter(|same_host| same_host.len() > MAX_DORMANT_PER_HOST);
         if let Some((_, longest_silent)) = same_host.and_then(SortedSet::first).copied() {
-            self.remove(longest_silent, None, "too many disconnected workers are known from its host");
+            self.remove(
+                longest_silent,
+                None,
+                "forgotten, because this master lists too many disconnected workers from the same host",
+            );
         }
     }
 

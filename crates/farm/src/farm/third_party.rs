@@ -130,7 +130,10 @@ impl Farm {
                 key
             }
             Some(_) => {
-                let text = format!("a program at {host} gets no job, because another worker already uses its id {id}");
+                let text = format!(
+                    "a program at {host} gets no job, because another worker already uses its id {id}; give \
+                        each worker its own id"
+                );
                 self.out.log_limited(LogLevel::Warn, "third-party programs that use the id of another worker", text);
                 return None;
             }

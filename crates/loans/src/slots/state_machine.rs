@@ -180,7 +180,8 @@ impl SlotLoans {
         if !is_valid {
             self.reject(
                 link,
-                "protocol error: message before HELLO or from the wrong side, or too many unconfirmed messages",
+                "protocol error by the other master: a message before HELLO or from the wrong side, or too \
+                    many unconfirmed messages",
                 now,
             );
         }

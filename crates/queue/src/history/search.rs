@@ -156,7 +156,7 @@ impl HistorySearches {
                     self.out.send(link, Message { id: id.clone(), body: body.clone() });
                     format!("no answer within {} s", SEARCH_TIMEOUT.as_secs())
                 }
-                None => format!("a search asks at most {MAX_PEERS} peers"),
+                None => format!("not searched, because a search asks at most {MAX_PEERS} peers"),
             };
         }
         let mut search = HistorySearch { id, reply, query, started_at: now, peers, pages: Vec::new() };

@@ -46,7 +46,11 @@ impl Queue {
             _ => return Err(wrong_state(JobTask::Kick, job, "only a failed job can be retried")),
         };
         if !job.is_settled() {
-            return Err(refusal(JobTask::Kick, ErrorCode::Busy, "the job's result is still being stored"));
+            return Err(refusal(
+                JobTask::Kick,
+                ErrorCode::Busy,
+                "the job's result is still being stored; try again in a moment",
+            ));
         }
         let timeout = retry.options.timeout.unwrap_or(job.timeout());
         let submit = self.as_submitted(job, timeout);

@@ -85,7 +85,9 @@ impl DialectHandler<'_> {
                 why.to_owned()
             }
             Ok(Payload::Rejected { reason } | Payload::Error { error_message: reason, .. }) => reason,
-            Ok(other) => format!("it answered {} {}", other.kind(), other.json()),
+            Ok(other) => {
+                format!("the lender answered with neither an offer nor a refusal: {} {}", other.kind(), other.json())
+            }
             Err(why) => return self.loans.iter_mut().for_each(|loans| loans.on_failed(token, &why, now)),
         };
         if let Some(loans) = &mut self.loans {

@@ -50,7 +50,11 @@ impl DialectHandler<'_> {
         if matches!(request.payload, Payload::Error { .. } | Payload::Unreadable { is_error: true, .. }) {
             return None;
         }
-        let detail = format!("{}: {}; --allow-open admits programs without tokens", error.code.as_str(), error.detail);
+        let detail = format!(
+            "{}: {}; to admit programs without tokens, start this node with --allow-open",
+            error.code.as_str(),
+            error.detail
+        );
         let refusal = self.envelope(request.source.clone(), Payload::error("invalid_state", &detail));
         Some(Body::Course(Box::new(Envelope { request_id: request.request_id, ..refusal })))
     }

@@ -94,9 +94,10 @@ impl DialectHandler<'_> {
                 "the peer refuses this master; its list of peers must have exactly {}",
                 self.own_master(&local_address)
             )),
-            (Payload::Error { error_message, .. }, _) if was_known => {
-                Some(format!("it refuses get_loan_status: {}", quote(error_message, MAX_QUOTE)))
-            }
+            (Payload::Error { error_message, .. }, _) if was_known => Some(format!(
+                "the peer refuses to report a loan's status (get_loan_status): {}",
+                quote(error_message, MAX_QUOTE)
+            )),
             _ => None,
         };
         if let Some(text) = problem.as_ref().filter(|_| problem != row.remark) {

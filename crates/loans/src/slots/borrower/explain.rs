@@ -34,7 +34,10 @@ impl SlotLoans {
             } else if let Some((cause, clause)) = refusal {
                 clauses.push((cause, format!("{name} {}", quote(clause, MAX_LENGTH))));
             } else if self.borrowing.released.keys().any(|worker| session.workers.contains(worker)) {
-                clauses.push((Cause::Other, format!("an administrator released a worker of {name}")));
+                clauses.push((
+                    Cause::Other,
+                    format!("a worker of {name} is not used for now, because an administrator released it"),
+                ));
             } else if session
                 .sent_wants
                 .iter()

@@ -375,8 +375,10 @@ impl SlotLoans {
         } else if order.call || !borrower.may_run(&method, &self.links.hello) {
             Some((GuestOutcome::Unfit, "the lender does not allow this job"))
         } else {
-            (!params_fit)
-                .then_some((GuestOutcome::Unfit, "the job's parameters are too large to add the address of its files"))
+            (!params_fit).then_some((
+                GuestOutcome::Unfit,
+                "the job's parameters leave no room for the address of its files; make them smaller",
+            ))
         };
         if let Some((ending, why)) = refusal {
             borrower.results.push_back((outcomes::without_result(key, ending, Cause::HandedBack, why), name));
@@ -537,7 +539,10 @@ impl SlotLoans {
         let reason = format!("{RECALLED}, which had waited {} s", Seconds(waited));
         let (attempt, worker) = &key;
         let borrower = &self.lending.borrowers[&self.lending.guests[&key].borrower].partner.name;
-        let detail = format!("returning job {} to {borrower}: {reason}", attempt.job_id);
+        let detail = format!(
+            "returning guest job {} to {borrower}, because this master needs the slot for its own job: {reason}",
+            attempt.job_id
+        );
         self.links.out.decision(worker, detail.clone());
         let detail = Facts::lent_to(borrower).with_text(detail);
         self.links.out.event(EventKind::WorkerRecalled, Some(worker.clone()), detail);

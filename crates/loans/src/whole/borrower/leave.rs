@@ -118,7 +118,10 @@ impl WorkerLoans {
     pub(super) fn on_release_failed(&mut self, token: LoanRequestToken, reason: &str, now: Time) -> bool {
         if let Some(pending) = self.borrower.releases.get(&token) {
             let count = format_workers(pending.workers.len());
-            let text = format!("returning {count}, although the lender did not confirm command_release: {reason}");
+            let text = format!(
+                "returning {count} to the lender, although it did not confirm the end of the loan \
+                    (command_release): {reason}"
+            );
             self.ctx.out.log(LogLevel::Warn, text);
         }
         self.finish_release(token, now)

@@ -282,7 +282,11 @@ impl WorkerLoans {
         };
         let passed = |time: Option<Time>| time.is_some_and(|time| time <= now);
         if borrowed.stage != BorrowStage::Expired && (passed(borrowed.lease_end) || passed(stop)) {
-            let why = if passed(borrowed.lease_end) { "the lease expired" } else { "the grace period expired" };
+            let why = if passed(borrowed.lease_end) {
+                "the lease expired"
+            } else {
+                "the time allowed for its jobs to finish has run out"
+            };
             self.stop_using(worker, why, now);
         } else if borrowed.renews() && passed(borrowed.renew_at) {
             let owner = borrowed.owner.clone();

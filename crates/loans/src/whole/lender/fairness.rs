@@ -149,7 +149,8 @@ impl WorkerLoans {
             let theirs = self.lender.lent_to(&loan.borrower.peer);
             let mine = self.lender.lent_to(peer);
             let why = format!(
-                "to share fairly, since {name} is waiting and has borrowed {mine} from this master, while {} has {}",
+                "to share workers fairly, since {name} is waiting and has borrowed {mine} from this master, \
+                    while {} has {}",
                 loan.name,
                 format_workers(theirs)
             );

@@ -57,7 +57,7 @@ impl WorkerLoans {
                         loan.maybe_recorded = maybe_recorded;
                         self.lender.lends_due.insert(worker.clone());
                         self.lender.propose_at.get_or_insert(now + PROPOSAL_RETRY_DELAY);
-                        let text = format!("the group did not approve loan {loan_id}: {reason}");
+                        let text = format!("loan {loan_id} is not confirmed in the cluster state: {reason}");
                         self.ctx.record_decision(worker.as_str(), text);
                     }
                 }

@@ -289,7 +289,7 @@ impl WorkerLoans {
         if let Some(&LendStage::Proposed { grant }) = self.lender.lent.get(worker).map(|loan| &loan.stage) {
             self.remove_from_grant(grant, worker, now);
         }
-        self.end_loan(worker, EventKind::LoanEnded, "the worker was adopted by another master", now);
+        self.end_loan(worker, EventKind::LoanEnded, "the worker now belongs to another master", now);
         self.lender.last_moves.remove(worker);
     }
 

@@ -243,8 +243,11 @@ impl WorkerLoans {
         self.ctx.event(EventKind::LoanAccepted, None, Some(&borrower), detail);
         for (worker, order) in orders {
             let loan = &self.lender.lent[&worker];
-            let agreed =
-                if loan.ledger_status == LedgerStatus::Agreed { "agreed" } else { "without the group's agreement" };
+            let agreed = if loan.ledger_status == LedgerStatus::Agreed {
+                "approved by the group"
+            } else {
+                "without the group's agreement"
+            };
             let id = &loan.loan_id;
             let lease = format_seconds(lease);
             let detail = format!("{worker} goes to {name} on loan {id}, epoch {}, lease {lease}, {agreed}", loan.epoch);
