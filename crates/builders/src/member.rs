@@ -176,7 +176,7 @@ impl Member {
         if let Some((key, tag)) = self.tag_key().zip(self.tag.clone())
             && let Err(error) = self.publish(&key, tag)
         {
-            log::error!("cannot publish this member's tag: {error}");
+            log::error!("cannot publish this member's tag, so other members will not see it: {error}");
         }
         Ok(*self.address.insert(address))
     }
@@ -188,12 +188,14 @@ impl Member {
         let tag_key = self.tag_key();
         let Some((running, mut client)) = self.running.take() else { return };
         if let Some(Err(error)) = tag_key.map(|key| client.delete(&key)) {
-            log::warn!("cannot remove this member's tag from the shared values: {error}");
+            log::warn!(
+                "cannot remove this member's tag from the shared values, so other members may still see it: {error}"
+            );
         }
         await_replication(&mut client, members.get(1..).unwrap_or_default());
         running.stop();
         if let Err(error) = running.join() {
-            log::error!("the member had failed: {error}");
+            log::error!("this member had already stopped with an error: {error}");
         }
     }
 

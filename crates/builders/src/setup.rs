@@ -441,8 +441,8 @@ fn open_jobs(
     }
     if store.restore_history().restored == recovered.boot {
         log::warn!(
-            "state: restored from a backup; job ids skip ahead, and newer copies of jobs are fetched from other \
-             masters"
+            "state: restored from a backup; new job ids skip ahead to avoid reuse, and any newer copies \
+             of this master's jobs are fetched from other masters"
         );
     }
     if durability == Durability::Memory {

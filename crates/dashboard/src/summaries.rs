@@ -39,7 +39,7 @@ pub(super) fn summarise(entry: &HistoryEntry, facts: &Facts) -> String {
         Some(WorkerLeft) => Some(format!("{subject} has left {master}")),
         Some(WorkerLost) => Some(format!("{master} has lost {subject}")),
         Some(WorkerQuarantined) => Some(format!("{subject} fails too often, and gets no jobs for a while")),
-        Some(WorkerAdopted) => Some(format!("{} is adopted by another master", worker(entry))),
+        Some(WorkerAdopted) => Some(format!("{} now works for another master, which has taken it over", worker(entry))),
         Some(kind @ (WorkerLent | WorkerBorrowed | WorkerRecalled | WorkerReturned | LoanEnded)) => {
             summarise_loan(kind, entry, facts)
         }

@@ -80,7 +80,7 @@ impl NodeListing {
         match answer {
             Ok(Body::WorkersAnswer(page)) => self.add(&page.workers, page.more, view),
             Ok(Body::Error(error)) => self.mark_unreachable(&master, &quote(&error.detail, MAX_QUOTE)),
-            Ok(_) => self.mark_unreachable(&master, "the master's answer is not a list of workers"),
+            Ok(_) => self.mark_unreachable(&master, "the master sent an invalid answer, so its workers are not listed"),
             Err(reason) => self.mark_unreachable(&master, &reason),
         }
     }

@@ -160,7 +160,8 @@ fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str
     let unknown = || {
         Response::error(
             ErrorCode::NotFound,
-            "this folder does not belong to an unfinished job that was submitted with --after",
+            "the outputs of dependencies are available only for an unfinished job that was submitted with \
+             --after",
         )
     };
     let job =

@@ -211,7 +211,10 @@ fn post(
         _ => "the server at this address does not answer with TLS as a lab's master would, so nothing was sent"
             .to_owned(),
     })?;
-    let certificate = tls.peer_certificates().and_then(<[_]>::first).ok_or("the server sent no certificate")?;
+    let certificate = tls
+        .peer_certificates()
+        .and_then(<[_]>::first)
+        .ok_or("the server sent no certificate to prove that it is a master of the lab, so nothing was sent")?;
     outgoing.knows_circles = true;
     outgoing.proof = MemberProof::new(&profile.key, certificate);
     outgoing.previous = outgoing.previous_key.as_ref().map(|key| MemberProof::new(key, certificate));
@@ -221,13 +224,16 @@ fn post(
     let fields = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
     stream.write_all((request("POST", "/lab", address, &fields) + &body).as_bytes())?;
     let mut reader = BufReader::new(stream);
-    let head = ResponseInfo::read(&mut reader)?.map_err(|_| "the server's response is not HTTP")?;
+    let head = ResponseInfo::read(&mut reader)?
+        .map_err(|_| "the server did not answer in HTTP as a lab's master would; check the address and port")?;
     let mut bytes = Vec::new();
     head.read_body(&mut reader, MAX_ANSWER_BYTES, &mut bytes)?;
     let json: serde_json::Value = serde_json::from_slice(&bytes)?;
     let detail = quote(json["detail"].as_str().unwrap_or_default(), 300).to_string();
     match head.status {
-        200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_valid).ok_or("the master's response is invalid")?)),
+        200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_valid).ok_or(
+            "the master's response is invalid, so it was ignored; check that both machines run the same release",
+        )?)),
         401 if message_text::admission_cause(json["cause"].as_str(), &detail) == Cause::Revoked => {
             Ok(Err(CredentialError::Revoked))
         }

@@ -326,7 +326,10 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &A
         } else if app.revision > revision {
             return Ok(exit::error(
                 exit::FAILURE,
-                format!("{name} was changed again by another command while this one waited"),
+                format!(
+                    "{name} was changed again by another command while this one waited; `{PROGRAM} app ls` \
+                     shows its current state"
+                ),
             ));
         } else if app.settled {
             return Ok(args.report(name, "ready", summary));

@@ -32,7 +32,11 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
         if let Some(owner) = owner {
             for answer in &mut summary.answers {
                 if answer.batches.iter().any(|batch| batch.owners.is_empty()) {
-                    eprintln!("note: batches at {} whose owner is unknown are not listed", answer.address);
+                    eprintln!(
+                        "note: the master at {} does not know who submitted some batches, so --owner leaves \
+                         them out",
+                        answer.address
+                    );
                 }
                 answer.batches.retain(|batch| batch.owners.contains(owner));
                 let page = |batches, more| Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more }));

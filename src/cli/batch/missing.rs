@@ -92,7 +92,7 @@ impl BatchArgs {
                     let (mut gaps, count) = poll()?;
                     if gaps.messages.is_empty() && count != jobs.len() as u64 {
                         gaps = BatchCompleteness {
-                            messages: vec!["the batch changed while it was being read".into()],
+                            messages: vec!["the batch changed while it was being read; repeat the command".into()],
                             may_arrive: true,
                             ..gaps
                         };

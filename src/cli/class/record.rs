@@ -62,8 +62,8 @@ pub(crate) fn run(args: &ListenArgs) -> Result<(), u8> {
         Some(file) => recording::read(file).map_err(|error| exit::error(exit::USAGE, error))?,
         None => record(args, args.to.clone().expect("clap demands --to or --read"))?,
     };
-    let diagram =
-        SequenceDiagram::of(&records, args.all).ok_or_else(|| exit::error(exit::FAILURE, "no message was recorded"))?;
+    let diagram = SequenceDiagram::of(&records, args.all)
+        .ok_or_else(|| exit::error(exit::FAILURE, "no message was recorded, so there is no diagram to draw"))?;
     let text = match args.diagram {
         DiagramFormat::Text => diagram.text(),
         DiagramFormat::Mermaid => diagram.mermaid(),

@@ -176,9 +176,9 @@ impl BatchPaths {
     pub(super) fn datasets_of(&self, input: &EachInput) -> Result<JobDatasets, String> {
         let own = self.own_datasets(input);
         if !self.transfers_files && own.iter().any(|path| path.is_relative()) {
-            return Err(
-                "--dataset: expected an absolute path, because the first job's dataset path is absolute".to_owned()
-            );
+            return Err("--dataset: expected an absolute path, because the first job's dataset path is absolute; \
+                 use only absolute or only relative paths"
+                .to_owned());
         }
         self.datasets.clone().with(&own).map_err(|error| format!("--dataset {error}"))
     }

@@ -244,7 +244,10 @@ impl JobSource for EachJobSource<'_> {
             }
         }
         if self.inputs.take().is_some() {
-            print_over_bar("note: this command stopped collecting outputs, so further inputs were not read");
+            print_over_bar(
+                "note: this command stopped collecting outputs, so the remaining inputs were not read and got \
+                 no jobs",
+            );
         }
         true
     }

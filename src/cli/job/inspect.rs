@@ -106,7 +106,8 @@ fn reproduce(
     style: OutputStyle,
 ) -> io::Result<CommandOutput> {
     let record = record_of(master, &job.job_id, RecordsQuery::default());
-    let record = &record.ok_or_else(|| io::Error::other("the master has no record of the job"))?;
+    let record = &record
+        .ok_or_else(|| io::Error::other("the job cannot be reproduced, because the master has no record of it"))?;
     let mut provenance = Provenance::of(record);
     provenance.load_inputs(master, record)?;
     let reproduction = Reproduction {

@@ -139,7 +139,10 @@ enum JobListError {
     Ask(#[from] AskError),
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
-    #[error("this master has an older version, which filters only by --status and --service")]
+    #[error(
+        "this master has an older version, which filters only by --status and --service; remove the other \
+         filters, or upgrade it"
+    )]
     MasterTooOld,
     #[error("{0}")]
     Unknown(String),

@@ -120,7 +120,7 @@ fn show_packages(master: &Connection, record: &JobRecord) {
     if record.options.needs.named().iter().any(|(name, _)| name.as_str() == conda::NEED) {
         match packages_of(master, &record.view.job_id) {
             Ok(packages) => eprintln!("packages: {}", printable(&packages.join(" "))),
-            Err(error) => eprintln!("note: the packages of the job are not known: {error}"),
+            Err(error) => eprintln!("note: cannot list the job's conda packages: {error}"),
         }
     }
 }
@@ -157,7 +157,10 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
     let first = record_of(master, &job.job_id, query.clone()).filter(|it| it.timeout.is_some());
     let Some(first) = first.filter(|it| runs_command(&it.view) && !it.result_omitted) else {
         if job.status == JobStatus::Running {
-            eprintln!("note: live output is available only if this attempt was followed from its start");
+            eprintln!(
+                "note: live output is available only if this attempt was followed from its start, as by \
+                 `submit --wait`"
+            );
         }
         return;
     };

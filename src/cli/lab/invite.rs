@@ -213,7 +213,10 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Lab
             if request_leave(&mut profile, id, request).is_err()
                 && let Err(error) = question::<MembersDone>(&mut connection, remove, CONSENSUS_TIMEOUT)
             {
-                eprintln!("warning: {name} may still count as a member of the group: {error}");
+                eprintln!(
+                    "warning: {name} may still count as a member of the group: {error}; check with `{PROGRAM} \
+                     member ls`"
+                );
             }
         }
     }

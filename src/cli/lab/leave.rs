@@ -82,8 +82,8 @@ fn retire_master(home: &LabHome, machine: &MachineConfig, force: bool) -> LabRes
             roster.names().find(|(_, role)| matches!(role, MemberRole::Worker | MemberRole::Client))
     {
         Err(format!(
-            "this is the only master of {name}, which is still a member of the lab; `{PROGRAM} invite --master` \
-             adds another master"
+            "this is the only master of {name}, which is still a member of the lab; first revoke that \
+             member, or add another master with `{PROGRAM} invite --master`"
         ))?;
     }
     if !home.is_running("master") {

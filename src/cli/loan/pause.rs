@@ -111,11 +111,9 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
     if answers.is_empty() {
         lines.push("none of your workers on this machine responded; perhaps none is running".to_owned());
     }
-    lines.push(
-        pause.map_or("lending is no longer paused".to_owned(), |why| {
-            format!("{why}, also for workers that start later")
-        }),
-    );
+    lines.push(pause.map_or("lending is no longer paused".to_owned(), |why| {
+        format!("{why}; this also applies to workers that start later")
+    }));
     let how = match Path::new("/var/lib/mutirao-worker").exists() {
         true => {
             "; for the mutirao-worker system service, put `sudo -u mutirao-worker env \

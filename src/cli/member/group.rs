@@ -131,7 +131,7 @@ fn members(args: &NodeGroupArgs) -> u8 {
 /// Explains the consequences of a recovery and how to confirm it.
 fn recovery_warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
     let Some(group_id) = &answer.group_id else {
-        return CommandOutput::error("this node has no group to recover");
+        return CommandOutput::error("this node has no group to recover: it is not a member of any group of masters");
     };
     if answer.quorum {
         return CommandOutput::error("a majority of this group can be reached, so there is nothing to recover");

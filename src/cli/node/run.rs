@@ -44,7 +44,7 @@ pub(crate) enum NodeRunError {
     StateDir { text: String, code: u8 },
     #[error("port taken: your lab listens on port {0}; pick another --port, or stop the lab with `{PROGRAM} down`")]
     PortUsedByLab(u16),
-    #[error("the console cannot be started: {0}")]
+    #[error("the node did not start, because it cannot set up its terminal output: {0}")]
     Console(std::io::Error),
     #[error(transparent)]
     NeverServed(NeverServed),
@@ -148,7 +148,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
     if let Some((home, exit_reason)) = home.as_ref().zip(exit_reason.clone())
         && let Err(error) = lifetime::record_end(home, exit_reason)
     {
-        log::warn!("lab: cannot record that this worker exited: {error}");
+        log::warn!("lab: cannot record why this worker exited, so it may be restarted: {error}");
     }
     // Write pending log lines before the final error.
     console.finish();

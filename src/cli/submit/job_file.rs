@@ -414,7 +414,11 @@ fn wait_for(
                 truncated += 1;
                 let id = printable(job.id.as_str());
                 bar.suspend(|| {
-                    eprintln!("line {}: the result of job {id} has only a part of its output", job.info.place)
+                    eprintln!(
+                        "line {}: the result of job {id} has only a part of its output, because the output \
+                         was too long",
+                        job.info.place
+                    )
                 });
             }
             seen = counts;

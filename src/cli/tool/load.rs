@@ -121,7 +121,7 @@ fn plan(args: &LoadArgs) -> Result<LoadTestPlan, String> {
         let (name, value) = header.split_once(':').unwrap_or_default();
         check(is_name(name) && is_line(header), "--header: expected 'Name: value' on one line")?;
         let frames = ["content-length", "transfer-encoding"].contains(&&*name.to_lowercase());
-        check(!frames, "--header: the length of the body is set automatically")?;
+        check(!frames, "--header: the length of the body is set automatically; remove this header")?;
         headers.push((name.to_owned(), value.trim().to_owned()));
     }
     let body = match args.body.as_ref().and_then(|body| body.strip_prefix('@')) {

@@ -51,8 +51,11 @@ impl ChildNodes {
         let home = &partner.options.home;
         let own = listener.iter().map(|_| (home.clone(), home.clone())).collect();
         let relay = PartnerRelay { partner: partner.clone(), addresses: Arc::new(Mutex::new(own)) };
-        let inner =
-            |outer| relay.loopback_address(outer).ok_or_else(|| io::Error::other("cannot open a port on loopback"));
+        let inner = |outer| {
+            relay
+                .loopback_address(outer)
+                .ok_or_else(|| io::Error::other("the practice master cannot open a port on 127.0.0.1"))
+        };
         let log = if let Some(listener) = listener {
             let file = format!("{GROUP}.json");
             let written = fs::write(&file, format!("{:#}\n", manifest(std::slice::from_ref(home), None)));
@@ -66,7 +69,9 @@ impl ChildNodes {
             }
             let mut log = self.spawn(&words)?;
             let port = log.find_map(|line| line.split_once("Listening on 127.0.0.1:")?.1.parse::<u16>().ok());
-            let port = port.ok_or_else(|| io::Error::other("the node did not start"))?;
+            let port = port.ok_or_else(|| {
+                io::Error::other("the practice master did not start: its process ended before it opened a port")
+            })?;
             if options.tasks > 0 {
                 let log = self.spawn(&format!("generate 127.0.0.1:{port} --every 0 --tasks {}", options.tasks))?;
                 thread::spawn(|| log.count());

@@ -62,7 +62,10 @@ pub fn join(
     };
     let mut answer = profile.request(None, &request)?.circle.unwrap_or_default();
     let signed = answer.list.take().filter(|signed| signed.is_valid_for(id) && signed.list.founder == founder);
-    let signed = signed.ok_or("the circle's founder did not send a valid member list, so this lab could not join")?;
+    let signed = signed.ok_or(
+        "the circle's founder did not send a valid member list, so this lab could not join; ask the founder \
+         for a new invitation",
+    )?;
     LabState::update(home, |lab| {
         lab.accept_membership(signed)?;
         lab.undo_revocations(&founder, answer.peering, now());
@@ -162,7 +165,10 @@ impl LabState {
         let joined = signed
             .list
             .member(&self.fingerprint)
-            .ok_or("the founder did not add this lab to the circle's member list")?
+            .ok_or(
+                "this lab could not join, because the founder did not add it to the circle's member list; ask \
+                 for a new invitation",
+            )?
             .joined;
         let known = self.circles.known.get(&signed.list.id()).map(|circle| &circle.signed);
         let newest = known.filter(|known| known.supersedes(&signed)).cloned().unwrap_or(signed);

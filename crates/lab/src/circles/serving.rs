@@ -50,11 +50,15 @@ pub(crate) fn serve(
     revoked: &[String],
 ) -> ServeResult {
     LabState::update_locked(home, |lab| match (sender, &request.circle) {
-        (_, Some(greeting)) if !greeting.is_valid() => refusal("invalid connection request from a circle member"),
+        (_, Some(greeting)) if !greeting.is_valid() => refusal(
+            "the master refused this lab's request to connect through the circle, because the request is malformed",
+        ),
         (Some(sender), _) if sender == lab.fingerprint => refusal("a lab cannot be its own neighbour"),
         _ if !request.invitation.is_empty() => on_invitation(home, lab, request, sender),
         (Some(sender), Some(greeting)) => on_greeting(home, lab, sender, greeting, revoked),
-        _ => refusal("the master cannot verify which lab sent the request"),
+        _ => {
+            refusal("the master refused the request, because it lacks proof of this lab's identity or names no circle")
+        }
     })
 }
 
@@ -145,7 +149,9 @@ fn on_invitation(home: &LabHome, lab: &mut LabState, request: &AdmissionRequest,
     let Some((sender, received)) = joiner else {
         return answer(home, lab, CircleGreeting { id: id.clone(), ..CircleGreeting::default() }).map(Ok);
     };
-    let Ok(name) = parse_name(&request.name) else { return refusal("the name of the joining lab is invalid") };
+    let Ok(name) = parse_name(&request.name) else {
+        return refusal("this lab cannot join under its name; expected 1 to 54 letters, digits, `-`, `_` and `.`");
+    };
     let peering = lab.peering(id, sender);
     if !lab.enrol(id, sender, &name, &received.addresses, now())? {
         return refusal("the circle is full; its founder can remove members, or create another one");

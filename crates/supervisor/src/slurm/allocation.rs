@@ -70,7 +70,9 @@ pub(super) fn worker_name(machine: &MachineConfig, id: AllocationId) -> String {
 pub fn run(home: &LabHome, master: &str, kind: usize) -> LabResult<String> {
     ignore_warning_signals()?;
     let started_at = mutirao_os::wall_clock();
-    let id: AllocationId = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
+    let id: AllocationId = env::var("SLURM_JOB_ID")
+        .map_err(|_| "SLURM_JOB_ID is not set; this command runs only inside a Slurm allocation")?
+        .parse()?;
     let machine: MachineConfig = home.load()?;
     let site = machine.slurm.as_ref().ok_or_else(|| {
         format!(
@@ -80,7 +82,9 @@ pub fn run(home: &LabHome, master: &str, kind: usize) -> LabResult<String> {
         )
     })?;
     if !machine.is_up || machine.max_allocations().is_none() {
-        return Ok("the login node no longer requests workers".to_owned());
+        return Ok("this allocation starts no worker, because the lab on the login node is down or no longer uses \
+             --slurm"
+            .to_owned());
     }
     let (profile, is_relayed) = relay::find_masters(home, &machine, &id.to_string(), master)?;
     let signals = interrupts(true)?;

@@ -67,6 +67,9 @@ fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Resu
     (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::check_suspension(seed).map_err(broken(seed)))?;
     println!("1 of 20 nodes suspended for 10 s: no other was marked TIMEOUT in {seeds} runs");
     (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::values(seed).map_err(broken(seed)))?;
-    println!("shared values with churn, partitions, loss and wrong clocks: equal on all nodes in {seeds} runs");
+    println!(
+        "all nodes ended with the same shared values in {seeds} runs, despite nodes coming and going, network \
+         splits, lost packets and wrong clocks"
+    );
     Ok(())
 }

@@ -55,7 +55,7 @@ fn check(text: &str, before: &str) -> Result<(), String> {
     } else {
         return Ok(());
     };
-    Err(format!("cmd.exe could read `{}` as code, because {why}; pass it in a file", quote(text, 40)))
+    Err(format!("cmd.exe could read `{}` as code, because {why}; pass this value in a file instead", quote(text, 40)))
 }
 
 /// Doubles the trailing backslashes of `line` before a double quote is appended, so that they do not escape it.
