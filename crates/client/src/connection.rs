@@ -74,7 +74,7 @@ pub enum ConnectionError {
     #[error("the answer from {0} is longer than {MAX_ANSWER_BYTES} bytes")]
     TooLong(Address),
     /// The answer is not UTF-8.
-    #[error("the answer from {0} is not UTF-8")]
+    #[error("the answer from {0} is not UTF-8; check that this address is a mutirao node")]
     NotText(Address),
     /// The connection failed.
     #[error("connection to {0} failed: {1}")]

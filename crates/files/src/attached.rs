@@ -154,7 +154,10 @@ impl OutputsSummary {
         let listings = ListingMap::from([(root, listing)]);
         let tree = listing::read(root, MAX_INLINE_BYTES as usize, &mut |_| Ok(listings.clone()))?;
         if tree.files().any(|(_, file)| file.content.size > 0 && !contents.contains_key(&file.content)) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the files in the result of the job are damaged"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the files in the result of the job are damaged; run the job again",
+            ));
         }
         Ok(Some((tree, LocalObjects { contents, ..LocalObjects::default() })))
     }

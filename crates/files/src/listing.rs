@@ -74,7 +74,7 @@ fn write_directory(mut entries: &[(&TreePath, &TreeNode)], dir: &TreePath, listi
 
 /// Parses a listing into its entries. Fails with `InvalidInput`.
 pub fn parse(listing: &[u8]) -> io::Result<Vec<(TreePath, ListingEntry)>> {
-    let invalid = || refused("a file listing has an invalid line");
+    let invalid = || refused("the list of a job's files is damaged: it has an invalid line");
     let text = str::from_utf8(listing).map_err(|_| invalid())?;
     text.split_terminator('\n').map(|line| parse_line(line).ok_or_else(invalid)).collect()
 }
@@ -100,7 +100,12 @@ fn parse_line(line: &str) -> Option<(TreePath, ListingEntry)> {
 
 /// Fails if a listing is too large to be read.
 pub fn check_size(listing: Object) -> io::Result<()> {
-    let detail = || format!("a directory has too many files: their list takes more than {MAX_LISTING_BYTES} bytes");
+    let detail = || {
+        format!(
+            "a directory has too many files: their list takes more than {MAX_LISTING_BYTES} bytes; pack them \
+         into an archive"
+        )
+    };
     if listing.size > MAX_LISTING_BYTES { Err(refused(detail())) } else { Ok(()) }
 }
 
@@ -195,7 +200,9 @@ impl ReachableObjects {
             return Ok(*count);
         }
         if depth > MAX_DEPTH {
-            return Err(refused(format!("directories are nested more than {MAX_DEPTH} deep")));
+            return Err(refused(format!(
+                "directories are nested more than {MAX_DEPTH} deep; pack them into an archive"
+            )));
         }
         check_size(listing)?;
         self.insert(listing);

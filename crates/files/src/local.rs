@@ -73,7 +73,11 @@ impl LocalObjects {
             Some(ObjectOrigin::Path(path, _)) => (File::open(path).map_err(with_path(path))?, 0),
             Some(ObjectOrigin::TempFile(file, start)) => (file.try_clone()?, *start),
             None if object.size == 0 => return Ok(Box::new(io::empty())),
-            None => return Err(io::Error::other(format!("the master requested an unknown file: {object}"))),
+            None => {
+                return Err(io::Error::other(format!(
+                    "the upload failed, because the master requested a file that is not part of it: {object}"
+                )));
+            }
         };
         file.seek(SeekFrom::Start(start + from))?;
         Ok(Box::new(file))
@@ -114,7 +118,7 @@ pub fn prepare_path(root: &Path, name: &TreePath, is_dir: bool) -> io::Result<Pa
             Ok(found) => {
                 let expected = if is_dir { "a directory" } else { "a file" };
                 let what = if found.is_symlink() { "a link" } else { "something else" };
-                return Err(refused(format!("{path:?} is {what}; expected {expected}, or nothing")));
+                return Err(refused(format!("{path:?} is {what}; expected {expected}, or nothing at that path")));
             }
             Err(_) if is_dir => fs::create_dir(&path).map_err(with_path(&path))?,
             Err(_) => {}

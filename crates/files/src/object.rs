@@ -60,7 +60,7 @@ impl Object {
 
     /// Fails with `InvalidData` unless `found` is this object.
     pub fn check(self, found: Object) -> io::Result<()> {
-        let detail = || format!("the contents of file {self} do not match its hash");
+        let detail = || format!("file {self} is damaged or has changed: its contents do not match its hash");
         if self == found { Ok(()) } else { Err(io::Error::new(ErrorKind::InvalidData, detail())) }
     }
 }

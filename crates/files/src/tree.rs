@@ -199,10 +199,13 @@ impl Tree {
     pub fn insert(&mut self, name: TreePath, node: TreeNode) -> io::Result<()> {
         if name.is_empty() || name.len() > MAX_NAME_BYTES || name.depth() > MAX_DEPTH {
             let limit = format!("1 to {MAX_NAME_BYTES} bytes and at most {MAX_DEPTH} parts");
-            return Err(refused(format!("expected a path of {limit}, not {name:?}")));
+            return Err(refused(format!("cannot transfer {name:?}: expected a path of {limit}")));
         }
         if matches!(&node, TreeNode::Link(text) if TreeNode::target(&name, text).is_none()) {
-            return Err(refused(format!("the link {name:?} leads out of its directory")));
+            return Err(refused(format!(
+                "the link {name:?} may point outside the job's directory, so it cannot be transferred; \
+                 replace it with a copy of its target"
+            )));
         }
         let parent = name.parent();
         if !parent.is_empty() && self.get(&parent) != Some(&TreeNode::Directory) {

@@ -72,12 +72,18 @@ fn mistake_in_value(text: &str) -> Option<&'static str> {
                 }
             },
             '\'' => {
-                return Some("strings are in single quotes, as Python's str() writes them; use json.dumps(), or \"");
+                return Some(
+                    "strings are in single quotes, as Python's str() writes them; use double quotes, or \
+                     json.dumps()",
+                );
             }
             '\u{201c}'..='\u{201f}' | '\u{2018}'..='\u{201b}' | '\u{ab}' | '\u{bb}' => {
-                return Some("strings are in typographic quotes, as a word processor makes them; expected \"");
+                return Some(
+                    "strings are in typographic quotes, as a word processor makes them; use plain double \
+                     quotes",
+                );
             }
-            '/' | '#' => return Some("JSON has no comments"),
+            '/' | '#' => return Some("the text contains comments, which JSON does not allow; remove them"),
             '}' | ']' if last == ',' => return Some("there is a comma before the closing bracket"),
             '}' | ']' => {
                 depth = depth.saturating_sub(1);
@@ -87,13 +93,19 @@ fn mistake_in_value(text: &str) -> Option<&'static str> {
             }
             '{' | '[' => depth += 1,
             _ if ["True", "False", "None"].iter().any(|word| rest.starts_with(word)) => {
-                return Some("True, False and None are Python's; JSON has true, false and null: use json.dumps()");
+                return Some(
+                    "the text contains Python's True, False or None; write true, false or null, or use \
+                     json.dumps()",
+                );
             }
             _ if ["NaN", "Infinity", "-Infinity"].iter().any(|word| rest.starts_with(word)) => {
-                return Some("JSON has no NaN and no Infinity; send null, or a string");
+                return Some(
+                    "the text contains NaN or Infinity, which JSON does not allow; send null or a string \
+                     instead",
+                );
             }
             char if matches!(last, '{' | ',') && (char.is_alphabetic() || char == '_') && is_key(rest) => {
-                return Some("a key is written without quotes; expected \"KEY\":");
+                return Some("a key is written without quotes; put it in double quotes, as in {\"KEY\": 1}");
             }
             char if char.is_whitespace() || char == '\u{feff}' => {
                 return Some(

@@ -74,7 +74,12 @@ impl Transfers<'_> {
         lender: Option<String>,
         request: &LinkRequest,
     ) -> io::Result<TransferGrant> {
-        let unwanted = || forbidden("partial outputs are refused: the job was not cancelled during this attempt");
+        let unwanted = || {
+            forbidden(
+                "the master keeps a stopped attempt's partial outputs only if the job was cancelled during that \
+             attempt",
+            )
+        };
         let now = self.now;
         let view = self.host.view();
         let attempt = attempt_of(folder).ok_or_else(unwanted)?;
@@ -83,7 +88,11 @@ impl Transfers<'_> {
         match job.status {
             JobStatus::Cancelled => {}
             JobStatus::Running if !view.is_running(&attempt) => {
-                return Err(io::Error::new(ErrorKind::ResourceBusy, "the job's final status is not stored yet"));
+                return Err(io::Error::new(
+                    ErrorKind::ResourceBusy,
+                    "the master cannot accept the job's partial outputs until it has stored the job's final \
+                     status",
+                ));
             }
             _ => return Err(unwanted()),
         }

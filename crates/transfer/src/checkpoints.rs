@@ -126,12 +126,15 @@ impl Transfers<'_> {
         if self.status_with_checkpoint(job).is_none() {
             return Err(io::Error::new(
                 ErrorKind::PermissionDenied,
-                "the job has finished or does not use --checkpoint",
+                "the checkpoint was refused, because the job has finished or does not use --checkpoint",
             ));
         }
         let running = self.host.view().running_attempt(job).map(|(running, _)| running);
         if running.is_some_and(|running| running < attempt.attempt) {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "an older attempt of the job is still running"));
+            return Err(io::Error::new(
+                ErrorKind::PermissionDenied,
+                "the checkpoint was refused, because an older attempt of the job is still running",
+            ));
         }
         let is_newest = running == Some(attempt.attempt);
         if is_newest && self.files.savers.0.get(job).is_some_and(|saver| saver.attempt > attempt.attempt) {

@@ -330,7 +330,10 @@ impl SharedFiles {
 /// Checks that a set's plain input files exist and are fully uploaded.
 pub(crate) fn check_inputs(listing: &FolderListing) -> io::Result<()> {
     if let Some(name) = listing.partial.keys().next() {
-        return Err(refused(format!("the upload of `{name}` was not complete when the job began")));
+        return Err(refused(format!(
+            "the upload of `{name}` was not complete when the job began; finish the upload, then submit the \
+             job again"
+        )));
     }
     if listing.files.is_empty() {
         return Err(refused("the master has no files under the name given in FILES; upload them before the job"));

@@ -279,7 +279,13 @@ impl Transfers<'_> {
             self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsStart));
             // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
             // worker is told to stop.
-            let not_now = || io::Error::new(ErrorKind::ResourceBusy, "this attempt of the job is not running");
+            let not_now = || {
+                io::Error::new(
+                    ErrorKind::ResourceBusy,
+                    "cannot transfer the job's files now, because the master does not list this attempt as \
+                 running",
+                )
+            };
             return self.host.view().is_running(&attempt).then_some(TransferGrant::Start).ok_or_else(not_now);
         }
         if !request.next {
@@ -338,7 +344,12 @@ impl Transfers<'_> {
             guest.filter(|(attempt, id)| is_saving || slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
         let (_, borrower) =
             guest.ok_or_else(|| forbidden("cannot transfer files for a job that no longer runs here"))?;
-        let not_connected = || io::Error::new(ErrorKind::ResourceBusy, "the master of the job is not connected");
+        let not_connected = || {
+            io::Error::new(
+                ErrorKind::ResourceBusy,
+                "cannot transfer the job's files now, because the master that submitted it is not connected",
+            )
+        };
         self.upstream(&borrower, token).map(TransferGrant::Relay).ok_or_else(not_connected)
     }
 }

@@ -93,7 +93,7 @@ impl Transfers<'_> {
         if self.files.active_requests >= MAX_PLAIN_REQUESTS {
             return Err(Response::error(
                 ErrorCode::Busy,
-                format!("this master is already transferring {MAX_PLAIN_REQUESTS} files"),
+                format!("this master is already transferring {MAX_PLAIN_REQUESTS} files; try again later"),
             ));
         }
         Ok(None)
@@ -297,8 +297,8 @@ fn bundle<'a>(
     let attempt = attempt_of(folder).ok_or(ErrorKind::NotFound)?;
     if dependencies.iter().any(|it| it.may_fail) {
         return Err(mutirao_files::refused(
-            "a worker or lender of an earlier release cannot run a job with --after-any; upgrade the worker and its \
-             master",
+            "the worker or its master runs an earlier release, which cannot run a job with --after-any; \
+                 upgrade the worker and its master",
         ));
     }
     // A worker that asks for a bundle does not apply `TAKE`, so the master does.

@@ -29,15 +29,20 @@ impl Transfers<'_> {
         match view.job_options(&attempt.job_id).and_then(|options| options.variables.as_ref()) {
             _ if is_lent => Err(io::Error::new(
                 ErrorKind::PermissionDenied,
-                "the variables of --inherit-env are never sent to a lender",
+                "the variables of --inherit-env are never sent to a borrowed worker; run the job with \
+                     --local",
             )),
             // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
             // worker is told to stop.
-            _ if !view.is_running(attempt) => {
-                Err(io::Error::new(ErrorKind::ResourceBusy, "this attempt of the job is not running"))
-            }
+            _ if !view.is_running(attempt) => Err(io::Error::new(
+                ErrorKind::ResourceBusy,
+                "the master does not list this attempt of the job as running",
+            )),
             Some(set) => Ok(TransferGrant::FetchVariables(set.to_string())),
-            None => Err(io::Error::new(ErrorKind::NotFound, "the master has no stored variables for this job")),
+            None => Err(io::Error::new(
+                ErrorKind::NotFound,
+                "the master has no stored variables for this job; submit it again",
+            )),
         }
     }
 }

@@ -168,8 +168,8 @@ impl BatchUpdate {
         };
         if found != expected {
             let detail = format!(
-                "batch `{name}` has {found} jobs instead of {expected}, so another command changed it meanwhile; \
-                 the batch counts as incomplete until it is updated again"
+                "batch `{name}` has {found} jobs instead of {expected}, so another command changed it \
+                     meanwhile; the batch counts as incomplete until you repeat this command"
             );
             return Err(self.summary.refusal(ErrorCode::WrongState, detail));
         }

@@ -144,7 +144,9 @@ impl SubmissionRecord {
                 Err(fs::TryLockError::Error(error)) => return Err(error),
             }
         }
-        Err(io::Error::other(format!("{MAX_RUNS} runs of this command are already in progress")))
+        Err(io::Error::other(format!(
+            "{MAX_RUNS} runs of this command are already in progress; wait for one to finish"
+        )))
     }
 
     fn read(path: PathBuf, mut file: File) -> io::Result<SubmissionRecord> {

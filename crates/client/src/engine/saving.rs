@@ -238,7 +238,8 @@ pub fn copy_stream(outputs: &JobOutputs, stream: Stream, out: &mut dyn Write) ->
 /// Writes the standard output of a command, or the whole result of another service.
 pub fn copy_result(outputs: &JobOutputs, out: &mut dyn Write) -> io::Result<()> {
     let result = &outputs.result;
-    let lost = || io::Error::new(ErrorKind::NotFound, "the job's result file is missing on the master");
+    let lost =
+        || io::Error::new(ErrorKind::NotFound, "the job's result file is missing on the master; run the job again");
     match command_result::stream_tail(result, Stream::Out) {
         Some(_) => copy_stream(outputs, Stream::Out, out),
         None if result.as_str() == RESULT_IN_FILE => {

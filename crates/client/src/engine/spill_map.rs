@@ -180,7 +180,12 @@ impl<T: Serialize + DeserializeOwned> AcceptedJobs<T> for SpillQueue<T> {
         }
         queue.taken += 1;
         let job = queue.map.take(queue.taken - 1)?.and_then(|(id, info)| Some((JobId::new(id)?, info)));
-        job.map(Some).ok_or_else(|| io::Error::other("the temporary file that lists the submitted jobs is damaged"))
+        job.map(Some).ok_or_else(|| {
+            io::Error::other(
+                "the temporary file that lists the submitted jobs is damaged; the jobs that the master has \
+             accepted are not affected",
+            )
+        })
     }
 }
 

@@ -321,7 +321,10 @@ fn outcome_of(address: &Address, body: &Body, cause: Cause) -> SubmitOutcome {
             SubmitOutcome::InDoubt(refusal(address, error))
         }
         Body::Error(error) => SubmitOutcome::RetryLater(refusal(address, error)),
-        _ => SubmitOutcome::Refused(format!("{address} sent an unexpected answer")),
+        _ => SubmitOutcome::Refused(format!(
+            "{address} sent an unexpected answer, so the job may not have been submitted; check that this \
+             address is a mutirao master"
+        )),
     }
 }
 

@@ -47,10 +47,9 @@ pub fn amend<'a>(
         let answer = TransferPeer::new(&pool, Some(&connect), request, &|| Ok(()))
             .amend()
             .map_err(transfer_error("the inputs", master))?;
-        retry.files = Some(
-            ServiceName::new(answer.set)
-                .ok_or_else(|| io::Error::other("the master's response has no valid ID for the input files"))?,
-        );
+        retry.files = Some(ServiceName::new(answer.set).ok_or_else(|| {
+            io::Error::other("cannot change the job's inputs, because the master sent an invalid response")
+        })?);
         retry.tree = job.options.tree || uploaded.tree;
         added.extend(answer.added);
     }

@@ -380,7 +380,9 @@ pub(super) fn prepare_path(dir: &Path, name: &TreePath, node: &TreeNode, saved: 
         match (path.symlink_metadata(), node) {
             (Ok(found), _) if !is_right_kind(&found) => {
                 let what = if found.is_symlink() { "a link" } else { "something else" };
-                return Err(refused(format!("{path:?} is {what}; expected {expected}, or nothing at that path")));
+                return Err(refused(format!(
+                    "{path:?} is {what}; expected {expected}, or nothing at that path; move it away"
+                )));
             }
             (Ok(_), TreeNode::Directory) if parts.peek().is_some() => {}
             (_, TreeNode::Directory) => saved.make_dir(&path).map_err(with_path(&path))?,

@@ -62,9 +62,9 @@ impl Provenance {
         let peer =
             TransferPeer { timeout: Duration::ZERO, ..TransferPeer::new(&pool, Some(&connect), request, &|| Ok(())) };
         let answer = peer.roots()?;
-        self.is_outdated = !answer
-            .is_exact
-            .ok_or_else(|| io::Error::other("the master runs an older version, which does not show inputs"))?;
+        self.is_outdated = !answer.is_exact.ok_or_else(|| {
+            io::Error::other("the master runs an older version, which does not show inputs; upgrade that master")
+        })?;
         self.has_directory |= !answer.roots.is_empty();
         let read = |root, max| listing::read(root, max, &mut |level| peer.load_listings(level));
         for root in answer.roots {

@@ -57,7 +57,8 @@ impl Reproduction<'_> {
             Some(spec) if spec.resident.is_none() => spec,
             None if self.provenance.is_command => {
                 return Err(io::Error::other(
-                    "the master does not keep a command of more than 4 KiB after its job has succeeded",
+                    "the master does not keep a command of more than 4 KiB after its job has succeeded, \
+                         so this job cannot be reproduced",
                 ));
             }
             _ => return Err(io::Error::other("only commands can be reproduced, not calls of services or from Python")),
@@ -112,13 +113,18 @@ impl Reproduction<'_> {
         if let Some(dir) = shared_dir(spec) {
             gaps.push(format!("the job ran in {dir:?}, whose files were not stored; the script runs there too"));
         } else if !self.provenance.has_directory {
-            gaps.push("the job ran in the directory of its worker, whose files were not stored".to_owned());
+            gaps.push(
+                "the job ran in the directory of its worker, whose files were not stored; copy any files \
+                 that it reads into files/ before you run the script"
+                    .to_owned(),
+            );
         }
-        gaps.extend(
-            spec.datasets_in_place
-                .keys()
-                .map(|path| format!("the dataset {path:?} was not stored, and is read in place")),
-        );
+        gaps.extend(spec.datasets_in_place.keys().map(|path| {
+            format!(
+                "the dataset {path:?} was not stored, and is read in place, so it may have changed since \
+                     the job ran"
+            )
+        }));
         gaps
     }
 

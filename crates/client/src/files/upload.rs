@@ -328,10 +328,13 @@ impl InputUploader {
             (Some(_), Some(_)) if tree.len() > MAX_TREE_ENTRIES => {
                 return Err(listing::too_many_entries(MAX_TREE_ENTRIES));
             }
-            (Some(max_bytes), Some(name)) => return Err(too_large(format!("with its name, {name:?}"), max_bytes)),
-            (None, None) if packed.has_executables => {
-                note("the master runs an older version, so no input is executable on the worker")
+            (Some(max_bytes), Some(name)) => {
+                return Err(too_large(format!("the input {name:?}, packed for transfer,"), max_bytes));
             }
+            (None, None) if packed.has_executables => note(
+                "the master runs an older version, so no input is executable on the worker; run scripts \
+                     through their interpreter, as in `sh run.sh`, or upgrade that master",
+            ),
             _ => {}
         }
         let sent = packed.files.iter().try_for_each(|(name, file)| {

@@ -470,7 +470,10 @@ impl UndoRecorder {
 /// Fails if the file is write-protected, just as `> path` would in a shell.
 pub fn check_writable(path: &Path) -> io::Result<()> {
     if is_write_protected(path) {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, "the file is write-protected, and was left unchanged"));
+        return Err(io::Error::new(
+            ErrorKind::PermissionDenied,
+            "the file is write-protected, and was left unchanged; run `chmod u+w` on it to allow changes",
+        ));
     }
     Ok(())
 }

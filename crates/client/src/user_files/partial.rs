@@ -88,7 +88,10 @@ impl PartialFile {
             Some(hidden) => {
                 let file = File::options().create(true).read(true).write(true).truncate(false).open(hidden)?;
                 if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
-                    return Err(io::Error::other("another command is saving the same output in this directory"));
+                    return Err(io::Error::other(
+                        "another command is saving the same output in this directory; try again when it has \
+                         finished",
+                    ));
                 }
                 Some(file)
             }

@@ -111,7 +111,8 @@ impl FrameDecoder {
             let length = (header & !COMPRESSED) as usize;
             if !(1..=limit).contains(&length) {
                 return Err(io::Error::other(format!(
-                    "file transfer failed: invalid block size {length}; expected 1 to {limit} bytes"
+                    "file transfer failed: the data arrived damaged, with a block size of {length}; \
+                         expected 1 to {limit} bytes"
                 )));
             }
             self.unread = length;

@@ -244,7 +244,9 @@ impl<'a> TransferPeer<'a> {
                 };
                 for part in request.objects {
                     if link.next_object()? != Some(part) {
-                        return Err(io::Error::other("the master sent a different file from the one requested"));
+                        return Err(io::Error::other(
+                            "file transfer failed: the master sent a different file from the one requested",
+                        ));
                     }
                     match sink
                         .receive(part, &mut CountingReader(KeepaliveReader(&mut *link, self.keepalive), &progress))
@@ -376,7 +378,10 @@ impl<'a> TransferPeer<'a> {
                 }
                 repeats += usize::from(missing == parts);
                 if repeats > 2 {
-                    return Err(io::Error::other("the master keeps requesting files that were already sent"));
+                    return Err(io::Error::other(
+                        "the master keeps requesting files that were already sent, so the upload was \
+                         abandoned; check that master's log",
+                    ));
                 }
                 is_new = parts_size(&missing) != last_missing;
                 if is_new {

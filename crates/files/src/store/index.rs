@@ -251,7 +251,13 @@ impl StoreIndex {
 
     /// Returns the file that contains an object, and the object's offset in it. Fails with `NotFound`.
     pub(super) fn locate(&mut self, object: Object) -> io::Result<(FileId, Arc<StoreFileName>, u64)> {
-        let gone = || io::Error::new(ErrorKind::NotFound, "a job's file is no longer stored");
+        let gone = || {
+            io::Error::new(
+                ErrorKind::NotFound,
+                "a job's file is no longer stored on this node; send the inputs again, or rerun the job that \
+             wrote it",
+            )
+        };
         let (id, position) = *self.locations.get(&object).ok_or_else(gone)?;
         self.touch(id);
         Ok((id, Arc::clone(&self.files[&id].name), position))

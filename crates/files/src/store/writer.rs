@@ -267,5 +267,5 @@ impl StoreWriter<'_> {
 }
 
 fn unreadable() -> io::Error {
-    io::Error::new(ErrorKind::ResourceBusy, "cannot read a stored directory listing; try again")
+    io::Error::new(ErrorKind::ResourceBusy, "this node cannot read its stored list of a job's files; try again")
 }

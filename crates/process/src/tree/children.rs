@@ -150,7 +150,10 @@ impl ChildTable {
     fn raise(&mut self, own: Rlimit) {
         self.raised = None;
         if let Err(error) = setrlimit(Resource::Nofile, own) {
-            log::warn!("cannot restore this node's limit of open files: {error}");
+            log::warn!(
+                "cannot restore this node's limit of open files after starting a command, so it may run out \
+                 of connections: {error}"
+            );
         }
     }
 }

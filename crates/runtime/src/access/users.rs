@@ -155,7 +155,12 @@ pub(super) fn authorise(
         Body::LeaseQuestion { after, .. } => {
             let page = node.own_leases(after.as_deref(), &|name| user.may_use_lease(name));
             let no_group = || {
-                ErrorAnswer::new("", ErrorCode::NoGroup, "this node is not in a consensus group; ask another master")
+                ErrorAnswer::new(
+                    "",
+                    ErrorCode::NoGroup,
+                    "this node is not in a consensus group, so it does not know the cluster's locks; ask \
+                     another master",
+                )
             };
             return Ok(Some(Body::LeasesAnswer(Box::new(page.ok_or_else(no_group)?))));
         }
@@ -253,8 +258,8 @@ fn check_quota(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
 
 fn quota_error(code: ErrorCode, what: &str) -> ErrorAnswer {
     let detail = format!(
-        "quota reached: this user's {what} already take as much space as remains free, and the rest is kept for \
-         other users; nothing was added"
+        "quota reached: this user's {what} already take as much space as remains free, and the rest is \
+             kept for other users; nothing was added. Remove some, or ask an administrator for more space"
     );
     ErrorAnswer::new("", code, detail)
 }

@@ -227,7 +227,9 @@ impl ClassConnection<'_> {
         let lines = kept.map(|it| [format!("{it}\n"), counters::csv_row(it, wall_clock().as_millis())]);
         board.class.receive(self.ip, json, now.since(Time::ZERO).as_secs())?;
         for (mut file, line) in board.files.iter().flatten().zip(lines.iter().flatten()) {
-            file.write_all(line.as_bytes()).unwrap_or_else(|error| log::error!("--out: a report is lost: {error}"));
+            file.write_all(line.as_bytes()).unwrap_or_else(|error| {
+                log::error!("a received report could not be written to the files of --out: {error}")
+            });
         }
         self.deadline = now + LINE_DEADLINE;
         Ok(())

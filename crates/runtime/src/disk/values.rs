@@ -65,7 +65,7 @@ impl ValueSaver {
     fn on_stored(&mut self, result: Result<(), String>, wants_table: bool) -> CoreInput {
         match (&result, std::mem::replace(&mut self.is_failing, result.is_err())) {
             (Err(reason), false) => log::error!(target: crate::LOG, "values: {reason}"),
-            (Ok(()), true) => log::info!(target: crate::LOG, "values: writing to disk works again"),
+            (Ok(()), true) => log::info!(target: crate::LOG, "shared values can be written to disk again"),
             _ => {}
         }
         self.wants_table = wants_table;

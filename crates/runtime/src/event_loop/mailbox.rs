@@ -148,7 +148,8 @@ impl Stopper {
 impl LoopWaker {
     fn wake(&self) {
         if let Err(error) = self.waker.wake() {
-            log::warn!(target: crate::LOG, "cannot wake the event loop: {error}");
+            log::warn!(target: crate::LOG, "this node may respond late, because it cannot wake its \
+                 main thread: {error}");
         }
     }
 }

@@ -35,7 +35,8 @@ impl Sockets {
         let slot = self.connections.insert_inbound(stream, Session::accepted().with_causes(), now)?;
         let connection = self.connections.get(slot)?;
         if let Err(error) = registry.register(connection.stream.socket(), tokens::connection(slot), READ_WRITE) {
-            log::warn!(target: crate::LOG, "cannot serve a connection: {error}");
+            log::warn!(target: crate::LOG, "a new connection was dropped, because the operating system \
+                 cannot monitor it: {error}");
             self.connections.remove(slot);
             return None;
         }

@@ -44,7 +44,9 @@ impl Resolver {
                 Err(error) => log::debug!(target: crate::LOG, "cannot start another look-up thread: {error}"),
             }
         }
-        self.names.send(name.to_owned()).map_err(|_| io::Error::other("the DNS lookup threads have stopped"))
+        self.names
+            .send(name.to_owned())
+            .map_err(|_| io::Error::other("the DNS lookup threads have stopped; restart this node"))
     }
 }
 

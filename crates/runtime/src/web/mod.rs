@@ -96,7 +96,10 @@ impl HttpServer<'_> {
         if self.web.connections > limit {
             self.respond(
                 link,
-                Response::error(ErrorCode::Busy, format!("this node has {limit} HTTP connections already")),
+                Response::error(
+                    ErrorCode::Busy,
+                    format!("this node has {limit} HTTP connections already; try again later"),
+                ),
             );
         }
         Ok(())

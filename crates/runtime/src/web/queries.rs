@@ -184,7 +184,11 @@ impl QueryRelay<'_> {
         }
         let relayed = self.queries.requests.purposes().filter(|(_, it)| matches!(it, QueryPurpose::Relay { .. }));
         if relayed.count() >= MAX_RELAYED {
-            return Err(ErrorAnswer::new("", ErrorCode::Busy, "too many requests to other masters are waiting"));
+            return Err(ErrorAnswer::new(
+                "",
+                ErrorCode::Busy,
+                "too many requests to other masters are waiting; try again later",
+            ));
         }
         Ok(link)
     }

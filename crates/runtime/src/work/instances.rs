@@ -110,7 +110,10 @@ impl InstanceProcesses {
             (ProcessCommand::Stop(_), None) => {
                 let waiting = self.waiting.remove(&process);
                 return waiting.map(|_| {
-                    ProcessEvent::Ended(Cause::Other, "the instance was still waiting for its input files".to_owned())
+                    ProcessEvent::Ended(
+                        Cause::Other,
+                        "the instance was stopped while it was still waiting for its input files".to_owned(),
+                    )
                 });
             }
             (ProcessCommand::Check(..), None) | (ProcessCommand::Start(_), _) => {}

@@ -63,7 +63,10 @@ impl OpenCalls {
             Body::CallAnswer(answer) => Ok(answer.result),
             Body::Error(error) if !error.retry => Err(Failure::refused(error.detail)),
             Body::Error(error) => Err(Failure::broken(error.detail)),
-            _ => Err(Failure::broken("the call got an unexpected answer")),
+            _ => Err(Failure::broken(
+                "a call to another service got an answer that is neither a result nor an error; the call may \
+                 have run",
+            )),
         });
     }
 

@@ -25,7 +25,7 @@ impl ProgramLogLimiter {
     pub(super) fn log_line(&mut self, name: &ServiceName, line: &str) {
         let (is_logged, omitted) = self.count(Instant::now());
         if omitted > 0 {
-            log::info!("service {name}: {omitted} lines omitted");
+            log::info!("service {name}: {omitted} lines omitted from this log, because the program prints too fast");
         }
         if is_logged {
             log::info!("service {name}: {line}");

@@ -105,7 +105,9 @@ impl ProgramHandle {
         let commands = self.commands.clone();
         running.on_stop(move || drop(commands.send(RunnerCommand::Stop(run))));
         let sent = self.commands.send(RunnerCommand::Request(running));
-        sent.map_err(|_| Failure::broken(format!("{} has just been removed", self.offer.name)))
+        sent.map_err(|_| {
+            Failure::broken(format!("the service {} has just been removed from this node", self.offer.name))
+        })
     }
 }
 
@@ -170,7 +172,10 @@ impl ProgramManager {
         let ProgramTable { active, retired } = mem::take(&mut *self.shared.programs());
         for started in active.into_values().chain(retired) {
             if started.thread.join().is_err() {
-                log::warn!("the thread of the program {} panicked", started.program.offer.name);
+                log::warn!(
+                    "the thread that manages the service {} crashed; please report this bug",
+                    started.program.offer.name
+                );
             }
         }
     }

@@ -19,7 +19,11 @@ pub(super) fn provide(manifest: &ProgramManifest, command: &mut Command) -> Opti
         return None;
     }
     let name = &manifest.offer.name;
-    write(manifest, command).inspect_err(|error| log::warn!("service {name}: cannot write mutirao.py: {error}")).ok()
+    write(manifest, command)
+        .inspect_err(|error| {
+            log::warn!("service {name}: cannot write mutirao.py, so `import mutirao` may fail in its program: {error}")
+        })
+        .ok()
 }
 
 fn write(manifest: &ProgramManifest, command: &mut Command) -> io::Result<TempDir> {

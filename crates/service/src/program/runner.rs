@@ -655,7 +655,7 @@ impl ProgramRunner {
 
     fn on_answer(&mut self, id: u64, outcome: Outcome) {
         let Some(pending) = self.in_flight.remove(&id) else {
-            let detail = format!("unexpected answer to request {id}");
+            let detail = format!("the program answered request {id}, which is not pending; answer each request once");
             self.log_limiter.log_line(&self.manifest.offer.name, &detail);
             return self.on_invalid_answer(Some(id), detail);
         };
@@ -721,7 +721,8 @@ impl ProgramRunner {
 
     /// Processes a line that was too long.
     fn on_truncated_line(&mut self, text: &str) {
-        let too_long = || Err(format!("it is longer than {} bytes, the limit `output`", self.manifest.output));
+        let too_long =
+            || Err(format!("it is longer than {} bytes, the limit `output` in the manifest", self.manifest.output));
         if let Some(requested) = as_call(text, too_long) {
             return self.call(requested);
         }

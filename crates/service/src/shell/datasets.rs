@@ -91,7 +91,10 @@ impl ShellService {
     /// Fails if an in-place dataset has changed since the job started.
     pub(super) fn check_datasets_in_place(&self, method: &str, spec: &CommandSpec) -> Result<(), Failure> {
         let Some((path, _)) = self.differing_dataset(method, spec) else { return Ok(()) };
-        Err(Failure::refused(format!("the dataset {path} has changed while the command ran")))
+        Err(Failure::refused(format!(
+            "the dataset {path} has changed while the command ran, so the result may be wrong; submit the \
+             job again"
+        )))
     }
 
     /// Finds an in-place dataset that differs from the version the job expects. Returns its path and the reason.

@@ -560,7 +560,7 @@ impl ResidentProcess {
                 (None, None, Some(why), _) => oom_failure(why, context),
                 _ if !has_ended => Failure::refused(format!("the process was stopped: {error}")),
                 (.., Some(status)) => exit_failure(status, context),
-                (.., None) => Failure::refused("the process exited without a result"),
+                (.., None) => Failure::refused("the job's process exited without a result"),
             };
 
         (

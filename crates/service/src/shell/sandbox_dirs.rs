@@ -70,7 +70,10 @@ impl SandboxDirs {
         let memory = run.memory_limit().unwrap_or(for_slots(policy.limits.default_memory));
         if memory > for_slots(policy.limits.memory) {
             let limit = bytes_text(for_slots(policy.limits.memory));
-            return Err(io::Error::other(format!("the job requests more memory than {limit} (--guest-limit)")));
+            return Err(io::Error::other(format!(
+                "the job requests more memory than {limit} (--guest-limit); lower --memory, or ask the \
+                 worker's owner to raise that limit"
+            )));
         }
         run.0.cap_memory(for_slots(policy.limits.memory));
         let home = private_dir_in(&homes_dir())?;

@@ -122,7 +122,8 @@ impl PreparedCommand {
         if terminal.refuses_copy && self.differences.is_copy {
             context.0.report_cause(Cause::NoDirectory);
             return Err(Failure::refused(
-                "the job needs its directory on a shared disk, but the worker has only a copy of the directory",
+                "the job needs its directory on a shared disk, but the worker has only a copy of the \
+                     directory; run the job on a worker that mounts that disk",
             ));
         }
         Ok(())

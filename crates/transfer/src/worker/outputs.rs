@@ -276,12 +276,12 @@ fn send_plain(run_files: &RunFiles, outputs: &mut RunOutputs, archive_bytes: Opt
         attached::INTERNAL_OUTPUTS.iter().any(|plain| outputs.tree.get(&attached::hidden_name(plain)).is_some());
     let archive_bytes = if has_name_clash { remote.list()?.max_bytes } else { archive_bytes };
     let packed = PackedTree::new(&outputs.tree, FolderKind::Outputs, archive_bytes)?;
-    outputs.refusals.extend(
-        packed
-            .omitted
-            .iter()
-            .map(|name| format!("the output {name:?} is lost: the master's version is too old to store it")),
-    );
+    outputs.refusals.extend(packed.omitted.iter().map(|name| {
+        format!(
+            "the output {name:?} is lost: the master's version is too old to store it; upgrade that \
+                 master"
+        )
+    }));
     for (name, file) in &packed.files {
         loop {
             match remote.upload(name, &mut file.open(&outputs.local), false) {

@@ -295,8 +295,13 @@ fn reload(shared: &Weak<CertificateState>, ended: &Receiver<()>, loaded: PemCont
 pub fn server_name(host: &Host) -> Result<ServerName<'static>, InvalidInput> {
     match host {
         Host::Ip(ip) => Ok(ip.to_canonical().into()),
-        Host::Name(name) => ServerName::try_from(name.clone())
-            .map_err(|_| format!("the name {name} cannot be checked against a certificate").into()),
+        Host::Name(name) => ServerName::try_from(name.clone()).map_err(|_| {
+            format!(
+                "the name {name} cannot be checked against a certificate; use a valid DNS name or an IP \
+                 address"
+            )
+            .into()
+        }),
     }
 }
 

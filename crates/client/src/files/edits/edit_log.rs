@@ -173,7 +173,8 @@ impl EditLog {
                 saved.record_restored(&report);
                 if !report.is_complete() {
                     note(&format!(
-                        "saving the files of job {} was interrupted, and some changes could not be undone",
+                        "saving the files of job {} was interrupted, and some changes could not be \
+                             undone; check the files that this job edits",
                         job.id
                     ));
                 }

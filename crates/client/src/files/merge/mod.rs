@@ -168,7 +168,12 @@ impl OutputMerge {
                 let mut text = Vec::new();
                 job.outputs.copy(&file, &mut text)?;
                 let names: Option<_> = String::from_utf8_lossy(&text).lines().map(unescape).collect();
-                names.ok_or_else(|| io::Error::other("the job's list of deleted files is damaged"))
+                names.ok_or_else(|| {
+                    io::Error::other(
+                        "the job's list of deleted files is damaged, so its changes cannot be merged; run the \
+                     job again",
+                    )
+                })
             }
             (None, _) => {
                 self.add_difference(MergeDifference::DeletionsUnknown, job.id.as_str().into());

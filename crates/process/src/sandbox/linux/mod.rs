@@ -80,7 +80,7 @@ impl ActiveSandbox {
         if sandbox.has_namespaces != namespaces::is_inside() {
             return Err(io::Error::other(
                 "cannot set up the sandbox: the process that monitors the command is in the wrong Linux \
-                 namespaces",
+                     namespaces; please report this bug",
             ));
         }
         if !IS_PREPARED.load(Ordering::Relaxed) {
@@ -171,7 +171,8 @@ fn detach() {
 fn prepare_watchdog(sandbox: &SandboxSpec) -> io::Result<()> {
     if getsid(None)? != getpid() {
         return Err(io::Error::other(
-            "cannot set up the sandbox: the process that monitors the command has no Unix session of its own",
+            "cannot set up the sandbox: the process that monitors the command has no Unix session of its \
+                 own; please report this bug",
         ));
     }
     // The worker's parent may have leaked descriptors. This program opens all of its own with O_CLOEXEC.
