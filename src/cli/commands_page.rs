@@ -241,7 +241,7 @@ fn cell(text: &str) -> String {
     text.replace('|', "\\|").replace('\n', " ")
 }
 
-/// The table of old spellings.
+/// Renders the table of old command and option names, with their replacements.
 fn old_spellings() -> String {
     let mut text = OLD_SPELLINGS_INTRO.to_owned();
     for row in SPELLINGS {

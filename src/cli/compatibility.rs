@@ -70,8 +70,8 @@ const DIFFERENCES: &[AllowedDifference] = &[
     },
     // Only the name in the help differs.
     AllowedDifference { commands: &["scale"], recorded: "<COPIES>", current: Some("<INSTANCES>") },
-    // These lines are artefacts of scraping the help, which hides these values and has a TOML table header in an
-    // example.
+    // These recorded lines are wrong because they were scraped from the help. The help hides the possible values of
+    // `--generation`, and a TOML table header in an example was mistaken for an argument.
     AllowedDifference {
         commands: &["partner", "class partner"],
         recorded: "--generation <NAME>",
@@ -90,8 +90,8 @@ struct ArgSignature<'a> {
     long: Option<&'a str>,
     /// The value placeholder, such as `<PORT>`, `[=<BOOL>]` or `[FILE]...`.
     value: &'a str,
-    /// The `default` note, up to the end of its value. Also `None` for a default described in prose, because the
-    /// wording may change.
+    /// The `default: VALUE` note, without any text after the value. `None` if there is no default, or if it is
+    /// described in prose, whose wording may change.
     default: Option<&'a str>,
     variable: Option<&'a str>,
     values: BTreeSet<&'a str>,
@@ -152,7 +152,8 @@ impl<'a> ArgSignature<'a> {
 /// The parser definition for the command with these words.
 fn definitions(words: &str) -> Option<Command> {
     static DECLARED: LazyLock<Command> = LazyLock::new(super::declared_tree);
-    // Add an option of the old `join`, which would otherwise be parsed as joining with an invitation.
+    // Add `--json`, an option of the old `join` command, to select that command instead of the current `join`, which
+    // takes an invitation.
     let words = if words == "join" { "join --json" } else { words };
     let mut words: Vec<OsString> = words.split_whitespace().map(OsString::from).collect();
     let old = old_spellings::rewrite(&mut words, &DECLARED);
@@ -271,7 +272,8 @@ fn breaking_changes(list: &str) -> Vec<String> {
     breaks
 }
 
-/// The line that the current parser must support in place of a recorded one, after applying the allowed differences.
+/// The line that the current parser must declare for a recorded `line`, according to `DIFFERENCES`. `None` if the
+/// argument was removed on purpose.
 fn expected<'a>(words: &str, line: &'a str) -> Option<&'a str> {
     let known = DIFFERENCES.iter().find(|it| it.commands.contains(&words) && it.recorded == line);
     known.map_or(Some(line), |difference| difference.current)

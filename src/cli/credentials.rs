@@ -95,7 +95,7 @@ impl CredentialArgs {
         })
     }
 
-    /// Arguments that use only the credentials that this machine's lab has stored for a master.
+    /// Credential options that select only the credentials that this machine, as a lab member, has stored for `master`.
     pub(crate) fn stored_for(master: Address) -> CredentialArgs {
         CredentialArgs { asked: vec![master], ..CredentialArgs::default() }
     }

@@ -19,7 +19,7 @@ const ALIASES: &[(&str, &[&str])] = &[
     ("loan list", &["loan", "ls"]),
 ];
 
-/// The first match wins.
+/// Pairs of guessed subcommands and the tip to show for them. The first match wins.
 const TIPS: &[(&str, &str)] = &[
     ("run", "`mutirao run` starts a long-running app; to run a command once, use `mutirao submit --wait -- COMMAND`"),
     ("logs|log", "`mutirao logs` is for apps; to see a job's output, use `mutirao job show JOB`"),
@@ -63,7 +63,7 @@ pub(super) fn tip(arguments: &[OsString]) -> Option<&'static str> {
     TIPS.iter().find(|(guess, _)| begins_with(arguments, guess)).map(|(_, tip)| *tip)
 }
 
-/// Adds a tip to a usage error, in place of the commands that are merely spelt alike.
+/// Adds a tip to a usage error, replacing clap's suggestions of similar subcommands.
 pub(super) fn with_tip(mut error: clap::Error, tip: Option<&'static str>) -> clap::Error {
     let lacks_job = error.kind() == ErrorKind::MissingRequiredArgument
         && error.get(ContextKind::InvalidArg).is_some_and(|missing| missing.to_string().contains("JOB_ID"));
@@ -74,7 +74,8 @@ pub(super) fn with_tip(mut error: clap::Error, tip: Option<&'static str>) -> cla
     error
 }
 
-/// Warns about `--timeout` on a retry, because the same option limits the job on `submit` and `each`.
+/// Warns that `--timeout` on `retry` is the connection timeout. Users may expect it to set the job's time limit, as it
+/// does on `submit` and `each`.
 pub(super) fn warn_of_retry_timeout(arguments: &[OsString]) {
     let has = |option| arguments.iter().any(|word| word.to_string_lossy().split('=').next() == Some(option));
     if begins_with(arguments, "job|batch retry") && has("--timeout") && !has("--job-timeout") {

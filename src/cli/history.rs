@@ -93,7 +93,8 @@ pub(crate) fn run(args: HistoryArgs) -> u8 {
     CommandOutput::answer(found, style, |all| listing(&all, style)).print()
 }
 
-/// Merges one search per state, because a master filters by only one. The merged pages have no cursor.
+/// Runs one search per state and merges the results, because a master can filter by only one state at a time. The
+/// merged pages have no cursor.
 fn search_each(
     channel: &mut dyn RequestChannel,
     query: &HistoryQuery,

@@ -28,8 +28,8 @@ const NOT_FOUND: u8 = 127;
 /// in `commands_page.rs` generates the file.
 const WORDS: &str = include_str!("launcher_words.txt");
 
-/// The commands that have always gone to `mutirao`. This list never grows: `node app` may have started `app.js` before
-/// `app` became a command, so a script takes precedence over every newer command.
+/// The commands that go to `mutirao` even if a script of the same name exists. Never add to this list: `node app` may
+/// have started `app.js` before `app` became a command, so a script takes precedence over every newer command.
 const ORIGINAL_COMMANDS: &str = "\
     apply backend batch bury call cancel cert check cluster collector compare completions demo doctor drain each elect export generate \
     get help history jobs join keys kick lead lease leave listen load loans logs man manifest members nodes partner proxy ps publish queue read \
@@ -147,8 +147,8 @@ fn exec_program(program: &Path, arguments: &[OsString]) -> io::Error {
     Command::new(program).arg0(name).args(arguments).exec()
 }
 
-/// Runs a program and exits with its code. Returns only if it cannot be started. The two act as one process: the
-/// program decides what Ctrl-C does, and it dies when this process is killed.
+/// Runs a program and exits with its code. Returns only if it cannot be started. This imitates Unix `exec`: the program
+/// decides what Ctrl-C does, and it dies when this process is killed.
 #[cfg(windows)]
 fn exec_program(program: &Path, arguments: &[OsString]) -> io::Error {
     use std::os::windows::io::AsRawHandle;

@@ -20,8 +20,9 @@ use mutirao_os::{CommitMode, FileStamp, replace_private};
 use mutirao_wire::shell;
 use mutirao_wire::terminal::checksum;
 
-/// The hook, which is injected through `GPATH` because make expands that variable once, after reading all makefiles,
-/// and sub-makes inherit it. Jobs do not inherit `MUTIRAO_*` variables, so a make inside a job is not hooked.
+/// The Makefile code that prepends our submit script to `.SHELLFLAGS`. It is injected through `GPATH`, because make
+/// expands that variable once, after reading all makefiles, and sub-makes inherit it. Jobs do not inherit `MUTIRAO_*`
+/// variables, so a make inside a job is not hooked.
 const HOOK: &str = "$(if $(filter $(MUTIRAO_MAKE_SCRIPT),$(.SHELLFLAGS)),,\
     $(eval export MUTIRAO_MAKE_TARGET = $$@)\
     $(eval override .SHELLFLAGS = $$(if $$(filter sh bash dash ksh zsh,$$(notdir $$(SHELL))),\
@@ -37,7 +38,8 @@ const TARGET_VARIABLE: &str = "MUTIRAO_MAKE_TARGET";
 /// The environment variable that holds the directory in which `node make` was run.
 const TOP_DIR_VARIABLE: &str = "MUTIRAO_MAKE_TOP";
 
-/// The environment variable that holds fingerprints of the terminal's variables that jobs do not inherit.
+/// The environment variable that holds fingerprints of the user's variables that `--inherit-env` omits. They are taken
+/// before make starts, so that variables exported by the Makefile can be told apart.
 const OMITTED_VARIABLE: &str = "MUTIRAO_MAKE_OMITTED";
 
 /// Each machine has its own copy of these directories.
@@ -119,7 +121,8 @@ fn must_run_locally(line: &str, projects: &[PathBuf]) -> bool {
             && !mutirao_os::is_on_network(path)
     };
     let words = shell::words([line]);
-    // A sub-make needs the jobserver, and would hold a slot while its own lines wait for one.
+    // A sub-make runs locally because it needs make's jobserver. As a job, it would also hold a slot while its own
+    // recipe lines wait for one.
     ["make", "gmake", "sudo"].iter().any(|program| shell::mentions_program(line, program))
         || words.iter().any(is_unshared)
         || shell::may_use_variable(&words, "TMPDIR")
@@ -146,7 +149,7 @@ impl MakeTarget {
         // treats backslashes differently.
         let is_plain_echo =
             program == "/bin/sh" && flags.len() == 1 && line.starts_with("echo ") && shell::is_simple(line);
-        // `$(shell ...)` has no target.
+        // A command from `$(shell ...)` has no target, and runs locally.
         if let Some(path) = env::var_os(TARGET_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
             && !is_plain_echo
             && !must_run_locally(line, &projects)

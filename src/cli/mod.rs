@@ -111,7 +111,8 @@ fn run_command() -> u8 {
     if let Some(Err(error)) = cli.credentials.map(CredentialArgs::load) {
         return exit::error(exit::USAGE, option_source::with_sources(&error.0, None));
     }
-    // Reaping orphans would steal the exit status of the reload command that `node proxy export` runs.
+    // Don't reap orphans if the command waits for its own children. The reaper would steal their exit status, such as
+    // that of the reload command in `node proxy export`.
     #[cfg(target_os = "linux")]
     if !command.waits_for_children() {
         mutirao_process::tree::adopt_orphans();
@@ -150,7 +151,7 @@ enum CommandScope<'a> {
     All,
     /// One top-level command and its subcommands.
     Command(&'a str),
-    /// No subcommand, so the options are those of a master.
+    /// Only the root command. Without a subcommand it runs a master, and takes a master's options.
     Root,
 }
 
@@ -206,7 +207,8 @@ fn visit_commands(
 }
 
 /// Ignores environment variables that were not set on purpose: empty ones, which many tools pass for unset variables,
-/// and container service links. Falls back to the variables in [`originals`] where ours are unset.
+/// and the `NODE_PORT=tcp://...` that Kubernetes and Docker may set. Where one of our variables is unset, falls back to
+/// its equivalent in [`originals`].
 fn without_stray_variables(command: clap::Command) -> clap::Command {
     let is_link = |arg: &clap::Arg, value: &OsStr| {
         let variable = arg.get_env().and_then(OsStr::to_str).unwrap_or_default();

@@ -41,8 +41,8 @@ impl FromStr for AddressList {
     }
 }
 
-/// Parses `--to`, where a bare host name gets the default port. In other arguments, such a word could mean something
-/// else.
+/// Parses `--to`, where a bare host name gets the default port. Positional addresses get no default port, because a
+/// bare word there could mean something else.
 pub(super) fn with_default_port(text: &str) -> Result<AddressList, AddressError> {
     let (_, port) = DEFAULT_NODE.rsplit_once(':').expect("it has a port");
     let complete = |word: &str| {
@@ -115,8 +115,8 @@ impl ToArgs {
         self.is_fallback
     }
 
-    /// Returns the target, taking it from the front of `words` if they start with an address. See [`leading_address`]
-    /// for `is_call`.
+    /// If `words` starts with an address, removes it and returns it as the target node. Otherwise returns the target
+    /// given by `--to`. See [`leading_address`] for `is_call`.
     pub(super) fn or_leading_address(&self, words: &mut &[String], is_call: bool) -> Result<ToArgs, &'static str> {
         let Some(named) = leading_address(words, is_call, self.is_explicit) else { return Ok(self.clone()) };
         *words = &words[1..];
@@ -199,8 +199,8 @@ impl NodeArgs {
     }
 }
 
-/// Parses a leading address in the arguments of `call` or `tool send`. A bare number is a port, unless `--to` was
-/// given. In `call`, it is a service name if JSON or nothing follows it.
+/// Parses a leading address in the arguments of `call` (if `is_call`) or `tool send`. A bare number is a port, unless
+/// `--to` was given. In `call`, the number is a service name instead if it is the last argument or is followed by JSON.
 fn leading_address(words: &[String], is_call: bool, has_to: bool) -> Option<AddressList> {
     let first = words.first()?;
     let is_service = || is_call && words.get(1).is_none_or(|next| serde_json::from_str::<Value>(next).is_ok());
@@ -230,8 +230,8 @@ pub(super) fn is_plain_address(word: &str) -> bool {
     word.replacen("localhost:", "127.0.0.1:", 1).parse::<SocketAddr>().is_ok()
 }
 
-/// Returns an error message if the command line gives the target twice, or has an address where a name is expected. Old
-/// spellings still accept an address as a name.
+/// Returns an error message if the command line gives the target node twice, or has an address where a name is
+/// expected. If the command was typed in an old spelling (`is_old`), an address is still accepted as a name.
 pub(super) fn misplaced_address(mut matches: &ArgMatches, is_old: bool) -> Option<String> {
     while let Some((_, below)) = matches.subcommand() {
         matches = below;

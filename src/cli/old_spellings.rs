@@ -1,5 +1,5 @@
-//! Keeps the command and option names of earlier releases working. They appear in neither the help nor warnings, except
-//! for `each --results`, which means something else in GNU parallel.
+//! Keeps the command and option names of earlier releases working. The old names are not in the help, and using them
+//! causes no warning. The exception is `each --results`, which means something else in GNU parallel.
 //!
 //! Each old command is a row in [`SPELLINGS`]. It is rewritten to a command in [`super::tree`], plus any options needed
 //! to restore the old behaviour, so there is only one implementation.
@@ -22,7 +22,7 @@ use OptionChange::{Always, Hidden, Moved, Renamed, Required};
 pub(super) enum OptionChange {
     /// The option has a new name. The old one is still accepted, unless another option has taken it.
     Renamed(&'static str, &'static str),
-    /// The option now belongs to another command, and is refused here.
+    /// The option now belongs to the command named in the second field, and is refused here.
     Moved(&'static str, &'static str),
     /// The option is accepted, but hidden from the help.
     Hidden(&'static str),
@@ -173,7 +173,8 @@ pub(super) fn rewrite(arguments: &mut Vec<OsString>, tree: &Command) -> Option<&
 /// Applies the new spelling's option changes to the command at `path`, unless the user `typed` its old spelling.
 pub(super) fn apply_option_changes(path: &str, command: &mut Command, typed: Option<&Spelling>) {
     if typed.is_some_and(|row| row.command() == path) {
-        // Require a subcommand. The old `backend` maps to `proxy`, which would start a proxy without one.
+        // The user typed the old spelling, so require a subcommand. The old `backend` maps to `proxy`, which on its own
+        // would start a proxy.
         if command.has_subcommands() {
             *command = mem::take(command).subcommand_required(true);
         }
@@ -181,7 +182,8 @@ pub(super) fn apply_option_changes(path: &str, command: &mut Command, typed: Opt
     }
     let rows = SPELLINGS.iter().filter(|row| row.command() == path);
     let mut changes: Vec<OptionChange> = rows.flat_map(|row| row.changes).copied().collect();
-    // In commands where `--timeout` has always limited the work itself, `--patience` keeps its name.
+    // Rename `--patience` to `--timeout`, except in commands that already have a `--timeout`, which limits the work
+    // itself.
     if command.get_arguments().all(|arg| arg.get_long() != Some("timeout")) {
         changes.push(Renamed("patience", "timeout"));
     }

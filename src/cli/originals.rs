@@ -28,7 +28,8 @@ enum OriginalKind {
     Secret,
 }
 
-/// Each row has the original program's name, its kind, and our option. A worker has `master` instead of `peer`.
+/// The options and variables of the programs that mutirão is derived from. Each row has the name there, its kind, and
+/// our equivalent option. For a worker, `peer` stands for `master`.
 const NAMES: &[(&str, OriginalKind, &str)] = &[
     ("--node-id", Valued, "name"),
     ("--address", Valued, "host"),
@@ -96,7 +97,8 @@ pub(super) fn rewrite(arguments: &mut [OsString]) {
     }
 }
 
-/// Strips the URL syntax with which the original program DiNC names its registry.
+/// Reduces `http://HOST:PORT/` to `HOST:PORT`. DiNC, one of the programs that mutirão is derived from, gives its
+/// registry's address as a URL.
 fn without_scheme(peer: &str) -> String {
     peer.trim_end_matches('/').replace("http://", "")
 }

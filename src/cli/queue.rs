@@ -103,7 +103,7 @@ fn summed(to: &ToArgs, parts: &[MasterAnswer<WithLines<Vec<QueueView>>>]) -> Res
         known.counts.queued = known.counts.queued.saturating_add(queue.counts.queued);
         known.counts.running = known.counts.running.saturating_add(queue.counts.running);
     }
-    // A job's replica is DELAYED on another master, and must not be counted.
+    // Recount the delayed jobs without standby replicas, which other masters also report as DELAYED.
     for queue in all.values_mut().filter(|queue| parts.len() > 1 && queue.counts.delayed > 0) {
         let name = Some(queue.name.clone());
         let delayed =
@@ -124,8 +124,8 @@ pub(super) fn fetch_queues(
     Ok((lines, pages.into_iter().flat_map(|page| page.queues).collect()))
 }
 
-/// Whether a queue has unfinished jobs, a weight or a limit. Other queues are not listed, because every past batch
-/// leaves one behind.
+/// Whether a queue has unfinished jobs, a weight or a limit. Other queues are not listed, because every finished batch
+/// leaves an empty queue behind.
 pub(super) fn is_used(queue: &QueueView) -> bool {
     queue.share != Share::default() || grouped(&queue.counts)[..2] != [0, 0]
 }

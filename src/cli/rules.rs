@@ -96,7 +96,7 @@ fn no_message_names_an_old_spelling() {
     for dir in ["src", "crates"] {
         lines_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join(dir), &mut lines);
     }
-    // The tips for guessed commands explain the old spelling that the user typed.
+    // Exempt `guesses.rs`, whose tips have to name the old spelling that the user typed.
     lines.retain(|(path, _)| !path.ends_with("guesses.rs"));
     let names_one = |line: &str| {
         let mut named =

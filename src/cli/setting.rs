@@ -74,7 +74,8 @@ fn in_seconds(name: &str, text: String) -> String {
     if is_time && text.trim().parse::<f64>().is_ok() { format!("{}s", text.trim()) } else { text }
 }
 
-/// Warns about a time without a unit: it is in milliseconds in the old spelling, but in seconds everywhere else.
+/// Warns that a duration without a unit is read as milliseconds in the old spelling of this command, although it means
+/// seconds everywhere else.
 fn hint(name: &str, text: &str) -> Option<String> {
     SettingName::parse(name).filter(|name| name.unit() == "ms")?;
     let ms: u64 = text.parse().ok().filter(|ms| *ms > 0)?;

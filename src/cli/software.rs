@@ -15,7 +15,8 @@ use serde_json::json;
 use super::exit;
 use super::output::command_output::CommandOutput;
 
-/// Whether this command uploads a software bundle, in which case its transfers are reported as steps too.
+/// Whether this command uploads a software bundle. If so, file transfers print periodic progress lines when there is no
+/// progress bar.
 pub(crate) static SENDS_BUNDLE: AtomicBool = AtomicBool::new(false);
 
 /// The delay before a step's first progress line, and the interval between later ones.
@@ -75,7 +76,7 @@ pub(crate) fn run(args: &SoftwareArgs) -> u8 {
     })
 }
 
-/// The request of `--software`, or with `is_conda_file` that of `--conda`.
+/// Builds the request to bundle the path given by `--software`, or by `--conda` if `is_conda_file` is set.
 pub(crate) fn request(path: &Path, is_conda_file: bool, solve_again: bool) -> SoftwareRequest<'_> {
     SoftwareRequest { path, is_conda_file, python: None, interpreter: None, variables_from: None, solve_again }
 }

@@ -113,8 +113,8 @@ fn explain_anywhere(channel: &mut Connection, what: &str) -> Result<Vec<Explanat
     here
 }
 
-/// Adds the batch and the app with this name. They are skipped if a job was found, because looking up an app waits for
-/// a majority of the masters.
+/// Adds to `found` the explanations of any batch and any app named `what`. Both are skipped if a job was found, because
+/// looking up an app waits for a majority of the masters.
 fn with_batch_and_app(channel: &mut Connection, what: &str, mut found: Vec<Explanation>) -> Vec<Explanation> {
     let name = ServiceName::new(what).filter(|_| found.iter().all(|explanation| explanation.kind != "job"));
     if let Some((line, text)) = name.as_ref().and_then(|name| batch::explain(channel, name)) {
@@ -135,7 +135,8 @@ fn with_batch_and_app(channel: &mut Connection, what: &str, mut found: Vec<Expla
     found
 }
 
-/// Adds the lab member with this name. In text output, it also lists the absent machines if jobs are waiting.
+/// Adds to `found` the explanation of any lab member named `what`. In text output about a job or batch, also adds the
+/// lab's absent machines if jobs are waiting.
 fn with_lab(channel: &mut Connection, what: &str, mut found: Vec<Explanation>, is_json: bool) -> Vec<Explanation> {
     let lab = presence::fetch(channel.address(), channel.timeout);
     let is_about_work = !is_json && found.iter().any(|explanation| matches!(explanation.kind, "job" | "batch"));
@@ -169,8 +170,8 @@ fn has_waiting_jobs(channel: &mut Connection) -> bool {
     matches!(answer, Ok(Body::StatsAnswer(stats)) if stats.services.iter().any(|service| service.waiting > 0))
 }
 
-/// Tries each kind of object that `what` can name. Nodes know full ids and most names; abbreviations are looked up in
-/// the node's lists.
+/// Explains `what`, trying each kind of object that it can name. The node is asked directly first, since it resolves
+/// full ids and most names. Abbreviations are then looked up in its listings.
 fn explain_object(channel: &mut dyn RequestChannel, what: &str) -> Result<Vec<Explanation>, AskError> {
     let direct = [
         ("job", JobId::new(what).map(JobRef::Id).map(WhyQuery::Job)),
@@ -329,7 +330,7 @@ fn leases(channel: &mut dyn RequestChannel, word: &str) -> Result<Vec<Explanatio
     Ok(named.map(explanation).collect())
 }
 
-/// The group of a master, if the word is the name or id of the group.
+/// Explains the master's consensus group, if `word` is that group's name or id.
 fn group(channel: &mut dyn RequestChannel, word: &str) -> Result<Option<Explanation>, AskError> {
     let Some((lines, group)) = unless_refused(mutirao_client::question::elect(channel))? else { return Ok(None) };
     let named = word == group.group || group.group_id.as_ref().is_some_and(|id| matches_id(word, id.as_str()));

@@ -26,7 +26,8 @@ pub struct Challenge {
 }
 
 impl Challenge {
-    /// Starts an exchange. `to` holds the addresses that the caller named, and may be empty.
+    /// Starts an exchange. `nonce` is the caller's nonce. `to` lists the addresses that the caller connected to, so
+    /// that the challenge cannot be relayed to another node. It may be empty.
     pub fn new(key: &Token, nonce: &str, to: &str) -> Challenge {
         Challenge { key: hmac::Key::new(hmac::HMAC_SHA256, key.expose().as_bytes()), context: format!("{nonce} {to}") }
     }
@@ -51,8 +52,8 @@ pub fn unsigned(token: &Token) -> &str {
 /// The number of random digits in a caller's nonce. The other 8 digits identify the key; see `marked_nonce`.
 const RANDOM_DIGITS: usize = 24;
 
-/// Generates a nonce with a mark that lets a callee with several secrets identify the caller's key. The mark does not
-/// authenticate anything.
+/// Generates a nonce that ends with a *mark*, a short HMAC of its random part. The mark tells a callee with several
+/// secrets which key the caller uses. It does not authenticate anything.
 pub fn marked_nonce(key: &Token) -> String {
     with_mark(key, &super::nonce()[..RANDOM_DIGITS])
 }

@@ -12,20 +12,20 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, UserClaims, use
 
 const ROLE: &str = "neighbour";
 
-/// The role in the tokens of a circle's labs. It is a separate role so that older masters reject these tokens. They
-/// would ignore a new claim, and give the lab the rights of an invited neighbour.
+/// The role in tokens issued to the labs of a circle. It is a separate role so that older masters reject these tokens.
+/// If it were only an extra claim, they would ignore it, and give the lab the rights of an invited neighbour.
 const CIRCLE_ROLE: &str = "circle";
 
 /// The claims of a token with the role `neighbour`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NeighbourClaims {
-    /// The claims common to all tokens. Their role is only a placeholder, so they are not exposed outside this crate.
+    /// The claims common to all tokens. Their `role` is a dummy value, so they are not exposed outside this crate.
     common: Claims,
     /// `slots`: the maximum number of slots that the neighbour may use at a time. `None` means no limit.
     pub slots: Option<u32>,
     /// The claim "confined": the neighbour's commands must be sandboxed.
     pub sandboxed: bool,
-    /// `circle`: the issuer's name for the circle through which the holder is a neighbour.
+    /// `circle`: if the holder is a neighbour because both labs belong to a circle, the issuer's name for that circle.
     pub circle: Option<String>,
 }
 
@@ -35,7 +35,7 @@ impl NeighbourClaims {
         self.common.subject.as_ref().unwrap_or(&self.common.id)
     }
 
-    /// The only methods whose jobs are exchanged with this neighbour. Empty means all.
+    /// The methods for which jobs may be exchanged with this neighbour. Empty means all.
     pub fn methods(&self) -> &[String] {
         &self.common.methods
     }

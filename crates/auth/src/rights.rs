@@ -30,8 +30,8 @@ pub enum Rights {
 }
 
 impl Rights {
-    /// The claims of the caller's token. `None` for neighbours and users, so that they cannot use their tokens to
-    /// obtain new ones.
+    /// The claims of the caller's token. `None` for tokens with the role `neighbour` or `user`, so that these cannot be
+    /// used to obtain new tokens.
     pub fn claims(&self) -> Option<&Claims> {
         if let Rights::Token(claims) = self { Some(claims) } else { None }
     }
@@ -104,7 +104,8 @@ impl Rights {
         *self == Rights::All || self.claims().is_some_and(|it| it.role == TokenRole::Admin && it.methods.is_empty())
     }
 
-    /// The methods that the caller may use, in a form that can be stored: see [`patterns_allow`]. `None` for all.
+    /// Patterns that match the methods that the caller may use. They can be stored, and checked later with
+    /// [`patterns_allow`]. `None` if all methods are allowed.
     pub fn method_patterns(&self) -> Option<Vec<String>> {
         let named = self.client_claims().map(|claims| claims.methods.clone()).filter(|named| !named.is_empty());
         let mut patterns = named.unwrap_or_else(|| vec!["*".to_owned()]);
@@ -143,8 +144,8 @@ pub fn patterns_allow(patterns: &[String], name: &str) -> bool {
 }
 
 fn any_covers(patterns: &[String], role: TokenRole, name: &str) -> bool {
-    // A shell command can read the cluster secret on its worker. Unless the token is an admin's, only a pattern that
-    // begins with `shell.` therefore allows commands; `*` does not.
+    // A shell command can read the cluster secret on its worker. So unless the token is an admin's, only a pattern that
+    // begins with `shell.` allows commands; `*` does not.
     let must_be_named = role != TokenRole::Admin && name.starts_with("shell.");
     let matches = |pattern: &String| {
         let fits = pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix));

@@ -18,8 +18,7 @@ use super::{AnyClaims, Secret, SecretKey, hs256};
 /// request.
 const MAX_PATTERNS: usize = 32;
 
-/// The maximum length of a chain of exchanges, in each of which one token is used to obtain another. Each exchange adds
-/// a parent id to the new token.
+/// How many times in a row one token may be exchanged for another. Each exchange adds a parent id to the new token.
 const MAX_EXCHANGES: usize = 8;
 
 const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
@@ -142,8 +141,8 @@ fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
 }
 
 impl Claims {
-    /// Derives the token `wanted` from this one: it expires no later, and is revoked along with it. Fails if it would
-    /// grant more.
+    /// Turns `wanted` into the claims of a child of this token: the child expires no later, and is revoked along with
+    /// it. Fails if `wanted` grants more than this token.
     #[doc(hidden)]
     pub fn narrow(&self, wanted: Claims) -> Result<Claims, TokenError> {
         let is_unlimited = wanted.methods.is_empty() && wanted.role != TokenRole::Worker;

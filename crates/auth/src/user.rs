@@ -14,8 +14,8 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, forbidden};
 
 pub(super) const ROLE: &str = "user";
 
-/// The maximum length of a user name. The user name is part of each stored file set name, of which the command line
-/// needs 33 bytes for itself.
+/// The maximum length of a user name. It must fit in the stored name of a file set, together with the 33 bytes that the
+/// command line generates for that name.
 const MAX_USER_BYTES: usize = 24;
 
 const MAX_PREFIXES: usize = 16;
@@ -32,14 +32,15 @@ const RESERVED: &str = "mutirao.";
 /// The claims of a token with the role `user`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserClaims {
-    /// The claims common to all tokens. Their role is only a placeholder, so they are not exposed outside this crate.
+    /// The claims common to all tokens. Their `role` is a dummy value, so they are not exposed outside this crate.
     pub(super) common: Claims,
     name: String,
     prefixes: Vec<String>,
 }
 
 impl UserClaims {
-    /// Checks the subject and the prefixes. A user without prefixes gets `SUBJECT/`.
+    /// Validates the subject, which is the user's name, and the prefixes allowed for the user's value keys and lease
+    /// names. The default prefix is `SUBJECT/`.
     pub(super) fn new(common: Claims, mut prefixes: Vec<String>) -> Result<UserClaims, TokenError> {
         let Some(name) = common.subject.clone().filter(|name| is_user_name(name)) else {
             return Err(TokenError(format!(
@@ -103,7 +104,8 @@ impl UserClaims {
         self.qualified_name("", name)
     }
 
-    /// The name of a file set as the master stores it. An optional set keeps its leading `_`.
+    /// The name of a file set as the master stores it. A leading `_`, which marks a set that only stores a command's
+    /// long output, stays at the front.
     pub fn stored_set(&self, set: &str) -> Result<ServiceName, ErrorAnswer> {
         if is_optional(set) { self.qualified_name("_", &set[1..]) } else { self.qualified_name("", set) }
     }
@@ -122,7 +124,8 @@ impl UserClaims {
     }
 }
 
-/// Whether a queue is open to all users, meaning that its name cannot belong to a user's batch.
+/// Whether all users may use this queue. That is so unless its name contains `__`, as the stored names of users'
+/// batches do.
 pub fn is_common_queue(name: &ServiceName) -> bool {
     !name.as_str().contains(SEPARATOR)
 }

@@ -277,7 +277,7 @@ impl<R: Read> JobFileReader<R> {
         self.skip(0, self.line + lines, format!("{what}, in the array that begins on line {begin}"))
     }
 
-    /// Accepts an object of this length.
+    /// Consumes a parsed object of `length` bytes, and returns its `entries` with the job's position.
     fn take(&mut self, length: usize, entries: Result<OrderedFields, String>) -> RawJob {
         let position = self.next_position();
         self.advance(length);
@@ -311,7 +311,8 @@ fn describe(fault: &serde_json::Error, text: &[u8]) -> String {
     format!("not JSON: {}", fault.to_string().split(" at line ").next().unwrap_or_default())
 }
 
-/// Whether another object may begin here.
+/// Whether `rest` is a valid continuation after an object: the end of the line or file, a comma, or another object or
+/// array.
 fn is_separator(rest: &[u8]) -> bool {
     let blank = rest.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
     matches!(rest.get(blank), None | Some(b'\n' | b',' | b'{' | b'[' | 0x1a))
@@ -391,7 +392,7 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
     destructure! {
         let JobOptions { batch, queue, retry_on_exit, copies, local, checkpoint, stop_within, needs, after } =
             &mut options;
-        // The engine or the master sets the ignored fields. Every other field needs its key in `FIELDS`.
+        // The client's batch engine or the master sets the ignored fields. Every other field needs its key in `FIELDS`.
         ignore batch_owner, files, tree, row, owner, identity, variables
     }
     *batch = name("BATCH", parse_batch)?.or(batch.take());
@@ -468,7 +469,7 @@ impl JobFields {
                 return Err(format!("`{key}` occurs twice in the job"));
             }
         }
-        // `null` means that the field is not set. For PARAMS this is the same, since its default is `null`.
+        // Treat `null` as an absent field. This also works for PARAMS, whose default is `null`.
         fields.retain(|_, value| value.get() != "null");
         Ok(JobFields(fields))
     }

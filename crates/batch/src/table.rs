@@ -46,7 +46,8 @@ fn origin(job: &JobRecord) -> (Option<Uuid>, Option<usize>) {
 
 /// Sorts jobs into input order, given each master's jobs in order of acceptance. The jobs of one run stay together.
 pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
-    // Later pages of a listing were fetched later, so their jobs seem older. Cap each age at that of the previous job.
+    // The masters' lists are merged by job age. Jobs on later pages of a listing seem older than they are, because they
+    // were fetched later, so cap each age at that of the previous job.
     let mut youngest = SortedMap::<Address, Duration>::new();
     let mut aged = Vec::new();
     for (master, job) in jobs {
@@ -69,7 +70,7 @@ pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
     jobs
 }
 
-/// Counts the `ROW` numbers that are missing between these jobs, which must be in input order.
+/// Counts the inputs that have no job, from the gaps in the jobs' `ROW` numbers. The jobs must be in input order.
 pub fn missing_rows(jobs: &[JobRecord]) -> usize {
     let mut last = (None, 0);
     let mut missing = 0_usize;
@@ -133,7 +134,8 @@ impl CsvResultTable {
         self.outputs.put(row as u64, &(exit, fields, text));
     }
 
-    /// Writes a row for each job. `work` describes a job whose inputs are not known.
+    /// Writes a row for each job. If a job's inputs are not known, `work` supplies the text for a `command` column
+    /// instead.
     pub fn write(&mut self, jobs: &[JobRecord], work: fn(&JobRecord) -> String, out: &mut dyn Write) -> io::Result<()> {
         let inputs_of = |job: &JobRecord| {
             let inputs = job.options.row.as_ref().and_then(|row| members(row.member("INPUTS")?.as_str()));
@@ -198,7 +200,7 @@ fn members(json: &str) -> Option<NamedCells> {
     Some(entries.into_iter().map(|(name, value)| (name, text(value.get()))).collect())
 }
 
-/// The cell of each of these columns, which is empty if there is none.
+/// Arranges the cells in the order of `columns`, with an empty string for each missing one.
 fn in_column_order(cells: NamedCells, columns: &[&str]) -> Vec<String> {
     let mut cells: SortedMap<String, String> = cells.into_iter().collect();
     columns.iter().map(|name| cells.remove(*name).unwrap_or_default()).collect()

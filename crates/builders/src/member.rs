@@ -49,7 +49,8 @@ pub struct Member {
     config: Config,
     changes: Vec<SetupFn>,
     tag: Option<String>,
-    /// The address on which the member last listened. Other nodes still know that port.
+    /// The address on which the member last listened. With port 0, a restart prefers the same port, because other nodes
+    /// still expect the member there.
     address: Option<SocketAddr>,
     running: Option<(Running, Client)>,
 }
@@ -128,15 +129,15 @@ impl Member {
         Ok(address)
     }
 
-    /// Checks that the member has all values. Readiness is not enough, because a node whose peers were down at its
-    /// start is ready without their values. `wanted` holds the versions that a peer had at the first check. Later
-    /// writes are not waited for, because peers may never stop writing.
+    /// Checks that the member has fetched all shared values. The node's readiness check is not enough, because it
+    /// passes without them if the peers were down at startup. `wanted` holds the versions that a peer had at the first
+    /// check. Later writes are not waited for, because peers may never stop writing.
     fn check_joined(&mut self, wanted: &mut Option<ValueVersions>) -> Result<(), Box<dyn std::error::Error>> {
         let (running, own) = self.running.as_mut().ok_or(Error::Stopped)?;
         let read =
             |node: CoreView<'_>, now| (node.masters(now).split_off(1), node.readiness(now).iter().all(|it| it.1));
         let (peers, is_ready) = running.inspect(read).ok_or(Error::Stopped)?;
-        // The member's only peer is itself.
+        // There are no other nodes to fetch values from.
         let Some(first) = peers.first() else { return Ok(()) };
         let theirs = peer_clients(own, &peers).iter_mut().find_map(versions);
         let theirs = theirs.ok_or_else(|| {

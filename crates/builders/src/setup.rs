@@ -282,13 +282,13 @@ impl Setup {
         for (address, dialect) in &self.dialects {
             dialects.tell(address, *dialect);
         }
-        // Peers that have spoken 2025/2 before probably still do. The `older` hint decides which assignments this
-        // master gives to their workers.
+        // Peers that have used protocol generation 2025/2 before probably still do. The `older` hint tells this master
+        // to treat them and their workers accordingly.
         for (address, _) in dialects.known().filter(|(_, dialect)| *dialect == Dialect::Gen2025_2) {
             config.hints.entry(address.clone()).or_default().older = true;
         }
-        // If command execution is disabled, a `shell` service is a custom program written for this node's master, so it
-        // needs no restriction.
+        // If command execution is disabled, any `shell` service is a custom program and not the built-in one. It may
+        // then run no matter who submitted the job.
         config.commands_for_anybody |= !services.allow_exec;
         if let Some(worker) = &config.worker {
             // In a lab, a running worker can get more slots. Threads start only when they are needed.
@@ -308,7 +308,7 @@ impl Setup {
         {
             group::mark_protected(&dir.dir())?;
         }
-        // Open the group store before the job store, which uses the remaining disk space.
+        // Open the group store first, because the job store may use up the remaining disk space.
         let group = is_master.then(|| open_group(dir.as_ref(), &identity.server_id)).transpose()?;
         let (group, stored_group) = group.unzip();
         let (jobs, recovered) = match dir.as_ref().filter(|_| is_master) {
@@ -345,7 +345,7 @@ impl Setup {
     }
 }
 
-/// Adds the capabilities of every worker that runs commands, such as its Python versions.
+/// Adds to `resources` the capabilities that a worker advertises if it runs commands, such as its Python versions.
 pub fn add_capabilities(
     resources: &mut mutirao_wire::needs::WorkerResources,
     services: &[Box<dyn mutirao_service::Service>],

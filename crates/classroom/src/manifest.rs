@@ -27,7 +27,8 @@ fn parse_entry<T: DeserializeOwned>(value: &Value, path: &str, errors: &mut Vec<
     serde_path_to_error::deserialize(value).map_err(|error| errors.push(format!("{path}: {error}"))).ok()
 }
 
-/// Reads the identity first, because errors in a flattened struct do not name their key.
+/// Parses a master's entry. Its `Party` fields are first parsed on their own, because serde's errors for a flattened
+/// struct do not name the key.
 fn parse_master(value: &Value, path: &str, errors: &mut Vec<String>) -> Option<Master> {
     parse_entry::<Party>(value, path, errors).and_then(|_| parse_entry(value, path, errors))
 }

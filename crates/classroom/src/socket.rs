@@ -92,7 +92,7 @@ impl TrafficLog {
         steps.push(TranscriptStep { at: Instant::now(), channel, event, text: text.to_owned() });
     }
 
-    /// Replaces the entries with those that [`TrafficLog::take`] has returned.
+    /// Puts back entries that were removed with [`TrafficLog::take`], replacing the current ones.
     pub(crate) fn restore(&self, steps: Vec<TranscriptStep>) {
         *lock(&self.0) = steps;
     }

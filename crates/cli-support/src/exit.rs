@@ -19,15 +19,15 @@ pub const STATE_IN_USE: u8 = 4;
 pub const STATE_UNUSABLE: u8 = 5;
 /// The job has not finished yet, or did not finish within the `--wait` timeout. It keeps running.
 pub const UNFINISHED: u8 = 6;
-/// `node class check` found no failure, but most of its cases were not reached.
+/// No test case of `node class check` failed, but most could not be run or were inconclusive.
 pub const NOT_REACHED: u8 = 7;
 /// `node lock run --within` did not obtain the lease in time, and did not start the command. This is `EX_TEMPFAIL`.
 pub const NOT_OBTAINED: u8 = 75;
 /// Aborted by Ctrl-C (for a node, by a second Ctrl-C). This is the shell's code for SIGINT.
 pub const INTERRUPTED: u8 = 130;
 
-/// The exit codes and their descriptions. The code of `node class check` is omitted because the array length is part of
-/// the public API.
+/// The exit codes and their descriptions. `NOT_REACHED` is left out, because adding it would change the array's length,
+/// which is part of the public API.
 pub const TABLE: [(u8, &str); 9] = [
     (OK, "success"),
     (FAILURE, "runtime failure: no response, an error response or a system error"),

@@ -121,14 +121,15 @@ pub struct PeerArg {
     pub address: Address,
     /// The peer's protocol dialect, if the operator specified one.
     pub dialect: Option<Dialect>,
-    /// Whether the operator specified the course's 2026/2 protocol, which, unlike the dialects, is not translated.
+    /// Whether the operator said that the peer uses protocol generation 2026/2. This is separate from `dialect`,
+    /// because 2026/2 messages are not translated as those of dialects are.
     pub speaks_course: bool,
     /// The peer's separate port for workers (1 to 65535), if it has one.
     pub workers: Option<u16>,
 }
 
 impl PeerArg {
-    /// Creates a peer with an address and no hints.
+    /// Creates a peer with only an address, and no `dialect` or `workers` setting.
     pub fn new(address: Address) -> PeerArg {
         PeerArg { address, dialect: None, speaks_course: false, workers: None }
     }
@@ -176,7 +177,8 @@ impl FromStr for PeerListArg {
         let mut peers: Vec<String> = Vec::new();
         for word in text.split_whitespace() {
             for (at, part) in word.split(',').enumerate() {
-                // A part that is an address starts another peer. Any other part is a hint for the peer before it.
+                // A part that is an address starts another peer. Any other part, such as `dialect=NAME`, is a setting
+                // of the preceding peer.
                 match peers.last_mut() {
                     Some(peer) if at > 0 && Address::parse_user_input(part).is_err() => *peer += &format!(",{part}"),
                     _ => peers.push(part.to_owned()),

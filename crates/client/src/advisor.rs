@@ -20,7 +20,8 @@ const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration:
 /// How long the final poll may delay the command's exit.
 const FINAL_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Polls for advice about a job and similar ones. Dropping it polls one last time.
+/// Polls the master for advice about a submitted job and similar jobs, such as why they are waiting. Dropping it polls
+/// one last time.
 pub struct JobAdvisor {
     stop: Sender<()>,
     ended: Receiver<()>,

@@ -36,7 +36,8 @@ pub struct NodeReply {
 }
 
 impl NodeReply {
-    /// The cause codes of a job's reason or of an error. This works for nodes of any release.
+    /// Machine-readable codes for the cause of an error, or for the reason given in a job's status. This also works for
+    /// older nodes, which do not send the codes.
     pub fn cause_codes(&self) -> CauseCodes {
         CauseCodes::from_answer(&self.line, &self.message.body)
     }
@@ -107,7 +108,8 @@ impl AskError {
         }
     }
 
-    /// Like `retry`, for a read-only request, which is safe to repeat even if the leader may have executed it.
+    /// Like `retry`, but also true for a `TimedOut` error code. Use it only for read-only requests, because a request
+    /// that timed out may still have been executed.
     #[doc(hidden)]
     pub fn is_retryable_read(&self) -> bool {
         self.retry() || self.is_code(&ErrorCode::TimedOut)
@@ -241,7 +243,8 @@ pub trait RequestChannel {
     fn timeout(&self) -> Duration;
     /// Whether the open connection has been used before, so that the node may have closed it in the meantime.
     fn is_reused(&self) -> bool;
-    /// Whether a master has answered this client before, so that its address is not simply wrong.
+    /// Whether any master has answered this client before. If so, a failure to connect means an outage rather than a
+    /// wrong address.
     fn has_reached_master(&self) -> bool {
         false
     }
@@ -356,7 +359,8 @@ fn ask_once(channel: &mut dyn RequestChannel, message: &Message, extra_time: Dur
     let deadline = Instant::now() + channel.timeout() + extra_time;
     loop {
         let reply = channel.receive(Some(deadline))?;
-        // Skip answers with an ID: they are late answers to side requests from `waiting`.
+        // This request has no ID, so skip answers that have one. They are late answers to extra requests that the
+        // `waiting` module sent on this connection.
         if reply.message.id.is_none() {
             return Ok(reply);
         }
@@ -374,8 +378,8 @@ pub fn submit(
     let mut submission = PendingSubmission::new(submit.key.clone(), Some(options));
     let mut backoff = RETRY_BACKOFF;
     let mut waited = Duration::ZERO;
-    // Replicating files to a second master can take minutes, during which the first answers STORE_SLOW every ten
-    // seconds.
+    // Use a longer timeout for a job with files. Replicating them to a second master can take minutes, and meanwhile
+    // the submission is answered with STORE_SLOW every ten seconds.
     let may_be_slow = submit.key.is_some() && options.files.is_some();
     let wait = if may_be_slow { Duration::from_secs(10) } else { Duration::ZERO };
     loop {

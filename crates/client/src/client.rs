@@ -183,7 +183,8 @@ impl Client {
         Ok(job)
     }
 
-    /// Runs `requests`, restricted to masters that support `newer_option`. Later requests may go to any master again.
+    /// Runs `requests` only on masters that are recent enough to support the job option named by `newer_option`. The
+    /// restriction is lifted afterwards.
     pub(super) fn with_required_option<T>(
         &mut self,
         newer_option: Option<&'static str>,

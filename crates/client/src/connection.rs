@@ -23,7 +23,8 @@ use super::ask::refusal;
 use super::credentials::{Credentials, TokenSource};
 use super::masters::KnownMasters;
 
-/// Longest answer that is accepted. A page of the registry is far shorter, so a peer that sends more is not a node.
+/// The maximum size of an answer. Even a page of a node's peer table is far shorter, so a peer that sends more is not a
+/// node.
 const MAX_ANSWER_BYTES: usize = 1024 * 1024;
 
 /// A complete JSON object followed by this much silence counts as an answer: some programs send no newline at the end.
@@ -116,7 +117,7 @@ pub struct Connection {
     reports_waits: bool,
     pub(super) credentials: Credentials,
     masters: KnownMasters,
-    /// Whether the next connection may go to any master.
+    /// Whether the next connection attempt may fail over to another known master if `address` is unreachable.
     may_fail_over: bool,
     /// Whether the peer has only a replica of the job that was last looked up.
     pub(super) is_at_replica: bool,
@@ -133,9 +134,10 @@ struct OpenStream {
     start: usize,
     answers: u64,
     opened: Instant,
-    /// Whether the peer has announced support for the newer job options.
+    /// Whether the peer announced the `NEWER_JOBS` capability, which covers job options that the oldest masters lack.
     has_newer_options: bool,
-    /// Whether the peer supports checkpoints, which were added later.
+    /// Whether the peer supports checkpoints. They have their own capability flag, because they are more recent than
+    /// `NEWER_JOBS`.
     has_checkpoints: bool,
     has_batch_records: bool,
     /// Whether the answer to a probe is still to come.
@@ -226,9 +228,11 @@ impl Connection {
         self.link.as_ref().map_or(Duration::ZERO, |link| link.opened.elapsed())
     }
 
-    /// Probes an idle connection, which a firewall or an address change can break silently. Returns how long the probe
-    /// has gone unanswered while the peer was answering on other connections (`answers_others`). The caller must read
-    /// from the connection between two calls, so that the probe's answer is seen.
+    /// Checks whether an idle connection still works, because a firewall or an address change can break it silently.
+    /// `answers_others` says whether the peer responds on other connections. If so, this sends a probe, or returns how
+    /// long the previous probe has gone unanswered. Otherwise it returns zero.
+    ///
+    /// The caller must read from the connection between two calls, so that the probe's answer is seen.
     pub(crate) fn probe(&mut self, answers_others: bool) -> Result<Duration, ConnectionError> {
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(self.address.clone())) };
         if !answers_others {
@@ -267,8 +271,8 @@ impl Connection {
     /// Reads an answer, treating EOF as an error. Without a deadline it waits indefinitely. A failure closes the
     /// connection, so that a late answer cannot be mistaken for the answer to the next request.
     pub fn answer(&mut self, deadline: Option<Instant>) -> Result<String, ConnectionError> {
-        // A later deadline means that the answer is expected to be slow, as when waiting for a job, so no delay is
-        // reported.
+        // Tell the user about a late answer only if the deadline is within the normal timeout. A longer deadline means
+        // that a slow answer is expected, as when waiting for a job.
         let received = match deadline {
             Some(deadline) if deadline <= Instant::now() + self.timeout => self.next_answer(deadline),
             deadline => self.next_line(deadline),

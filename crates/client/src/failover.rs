@@ -16,12 +16,13 @@ use super::question::question;
 use super::stalls::StallNotifier;
 use super::waiting::status_query;
 
-/// How often a client that waits on a replica checks whether the job's own master is back.
+/// How often a client checks whether a job's original master is back, while it is waiting at the master that has the
+/// job's replica.
 const FAILBACK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a client checks its master if there are other masters. After a failure, the client must reach the master
-/// with the replica before that master takes the job over, because an attempt sends its output only if it is watched
-/// from its start.
+/// How often a client checks that its master is alive, if there are other masters. The interval is short so that, after
+/// a failure, the client reaches the replica's master before that master takes the job over. An attempt streams its
+/// output only if a client is watching from its start.
 const FAST_LIVENESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A connection is considered dead if a probe goes unanswered for this long while new connections work. Including the
@@ -81,7 +82,7 @@ impl Connection {
         self.find_job_except(job, None)
     }
 
-    /// Like [`Connection::find_job`], but does not wait again for a master that has just been `silent`.
+    /// Like [`Connection::find_job`], but does not wait again for `silent`, a master that has just failed to answer.
     fn find_job_except(&mut self, job: &JobRef, silent: Option<&Address>) -> JobLocation {
         if !self.masters().is_unavailable(self.address()) {
             self.refresh_masters();
@@ -239,8 +240,9 @@ pub fn ask_about(connection: &mut dyn RequestChannel, job: &JobRef, body: &Body)
     }
 }
 
-/// Before submitting with a user's key, switches to the master that already has that key, if several could. Returns a
-/// master that may have the key but is unreachable.
+/// Switches to the master that already has a job with this idempotency key, if more than one master could have it. Call
+/// this before submitting with a key that the user chose. Returns the address of an unreachable master that may have
+/// the job, if there is one.
 pub fn switch_to_key_holder(connection: &mut Connection, key: &str) -> Option<Address> {
     let has_choice = connection.masters().has_multiple_named() || *connection.address() != connection.masters().first();
     if !has_choice || connection.connect().is_err() {
@@ -256,7 +258,7 @@ pub fn switch_to_key_holder(connection: &mut Connection, key: &str) -> Option<Ad
 /// The state of a submission that has not been answered yet.
 pub(crate) struct PendingSubmission {
     key: Option<String>,
-    /// Whether the job's inputs were uploaded to the current master, so that no other can take it.
+    /// Whether the job's inputs were uploaded to the current master. If so, the job cannot be sent to another master.
     has_inputs: bool,
     /// Whether the current master may have received the job.
     pub(crate) is_in_doubt: bool,
@@ -286,7 +288,8 @@ impl PendingSubmission {
         error: &AskError,
         cause: Cause,
     ) -> SubmitRecovery {
-        // Check the cause, because a stopping master uses the same error code to end waits for jobs that it did accept.
+        // The error code alone does not show that the job was rejected: a master that is shutting down also sends it to
+        // clients that are waiting for accepted jobs. So check the cause.
         let was_rejected = cause == Cause::NotAccepted;
         if !error.is_unavailable() {
             return SubmitRecovery::Fail;

@@ -27,7 +27,7 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of masters to remember. Each is queried on its own thread.
 const MAX_MASTERS: usize = 64;
 
-/// The maximum number of reported wait reasons to remember.
+/// How many messages about why a job is waiting are remembered, to avoid showing them again.
 const MAX_REPORTED: usize = 32;
 
 /// Parses one or more addresses, separated by commas or spaces. A port alone means this machine. The result is never
@@ -159,7 +159,8 @@ impl KnownMasters {
         self.state().is_protected
     }
 
-    /// Records the identity of the node at an address. Returns false if it is not a master that the client may use.
+    /// Records the identity of the node at an address. Returns false if the address belonged to one of the cluster's
+    /// masters, but the node that answers there now is not one.
     pub(crate) fn on_hello(&self, address: &Address, hello: &HelloAnswer) -> bool {
         let mut known = self.state();
         let is_member = hello.presence.role == Role::Master && known.is_member(&hello.presence);
@@ -233,7 +234,8 @@ impl KnownMasters {
 }
 
 impl Connection {
-    /// Chooses the first reachable master that supports this job option, and discovers the others through it.
+    /// Connects to the first reachable master, and discovers the others through it. If `newer_option` names a job
+    /// option that older releases lack, the master must support it.
     pub fn join(mut self, newer_option: Option<&'static str>) -> Result<Connection, AskError> {
         self.require(newer_option)?;
         self.connect()?;

@@ -49,7 +49,7 @@ answers! {
 pub trait PagedAnswer: TypedAnswer {
     /// The cursor with which the next page is requested.
     type Key: Clone + Ord;
-    /// The last entry of this page, if there are further pages.
+    /// The cursor for the next page, which is the key of this page's last entry. `None` if this is the last page.
     fn next(&self) -> Option<Self::Key>;
 }
 

@@ -23,7 +23,8 @@ const MIN_REPORT_BYTES: usize = 16 * 1024;
 
 /// Reports the read position for the duration of one request.
 pub(crate) struct PositionReporter {
-    /// The connection for the reports, which moves to a thread when the first output arrives.
+    /// The connection on which the read position is reported. A background thread takes it over when the first output
+    /// arrives.
     connection: Option<Connection>,
     state: Arc<Mutex<PositionReporterState>>,
 }

@@ -55,7 +55,8 @@ impl RequestChannel for ScriptedNode {
     }
 
     fn send(&mut self, message: &Message) -> Result<(), AskError> {
-        // Ignore side queries, which have an id.
+        // A message with an id is an auxiliary query, such as why a job is waiting. It is not part of the script, so
+        // ignore it.
         if message.id.is_some() {
             return Ok(());
         }

@@ -114,18 +114,19 @@ impl Client {
     }
 }
 
-/// The changes of shared values, each with its whole value, however long it is.
+/// An iterator over changes to shared values. Each change has the complete value, however long it is.
 ///
-/// After an error it connects again and reports what has changed meanwhile, followed by another [`Change::Current`]. A
-/// removal that it has missed carries the last known version. It ends only after an error about the token or the
-/// certificates.
+/// After an error it reconnects and reports what has changed meanwhile, followed by another [`Change::Current`]. A key
+/// that was removed while it was disconnected is reported with its last known version. The iteration ends only after an
+/// error about the token or the certificates.
 pub struct Changes {
     stream: Option<EventStream<Change>>,
     /// Fetches the values that are too long for the stream.
     reader: Client,
     /// The version of each key that was last delivered to the caller.
     delivered: SortedMap<String, Version>,
-    /// The versions delivered on earlier connections, until the current one confirms their keys.
+    /// The keys and versions delivered before a reconnection that the new stream has not listed yet. Any that remain
+    /// once it has caught up are reported as removed.
     unconfirmed: SortedMap<String, Version>,
     /// Whether the node has sent `CURRENT`, which is delivered after any missed removals.
     has_caught_up: bool,

@@ -220,7 +220,8 @@ impl JobWaiter<'_> {
             id: RequestId::new(CURSOR_ID),
             body: status_query(job, None).with(ExtraKeys::Cursor(OutputCursor { is_here: true, ..cursor })),
         });
-        // The master needs the cursor before the query, but a new job exists only after its SUBMIT.
+        // Send the output cursor first, so that the master knows where to resume the output. The exception is the first
+        // SUBMIT, because the job does not exist before it.
         if (wait_state.has_sent || question.as_submit().is_none())
             && let Some(cursor) = &cursor
         {
@@ -350,9 +351,10 @@ struct JobWaitState {
     job: Option<JobId>,
     /// The last state of the job.
     last: Option<JobView>,
-    /// The attempt that has printed last, and the position after its output.
+    /// The number of the attempt whose output was forwarded last, and the offset up to which it was forwarded.
     printed: (u32, u64),
-    /// The reader id for output cursors, if this wait sends any.
+    /// The id that identifies this client when it reports how much output it has read. `None` if it sends no such
+    /// reports.
     reader: Option<String>,
     /// Whether the request has been sent before.
     has_sent: bool,

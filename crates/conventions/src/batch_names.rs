@@ -16,7 +16,8 @@ pub const MAX_LISTED_USERS: usize = 16;
 /// The maximum length of the owner in a full name, in bytes.
 const MAX_OWNER_BYTES: usize = 32;
 
-/// The prefix of this owner's full names. An owner that is not valid in a batch name is shortened and given a digest.
+/// The `OWNER__` prefix of this owner's batch names. If the owner's name is too long or not valid in a batch name, a
+/// shortened form followed by a digest is used.
 fn prefix(owner: &str) -> String {
     if owner.len() <= MAX_OWNER_BYTES && owner.split('_').all(|part| BatchName::new(part).is_some()) {
         return format!("{owner}{SEPARATOR}");
@@ -50,7 +51,8 @@ pub fn full_name_required(owner: &str, name: &BatchName) -> ErrorAnswer {
 /// Translates between stored batch names and the names that one user sees.
 pub struct BatchNameResolver<'a> {
     pub user: &'a str,
-    /// Returns the owners of a stored batch. There are several only if their masters did not keep the batches apart.
+    /// Returns the owners of a stored batch. There are several only if different users submitted under the same name to
+    /// masters that did not separate their batches.
     pub owners: &'a dyn Fn(&BatchName) -> Vec<String>,
 }
 
@@ -76,8 +78,9 @@ impl BatchNameResolver<'_> {
         }
     }
 
-    /// The stored batch that receives the user's jobs under this name, and its owner, who is someone else only if
-    /// `name` is a full name. `None` if the user needs a full name that is too long or already taken.
+    /// Resolves the batch to which the user's jobs are added under this name. Returns its stored name and its owner,
+    /// who is another user only if `name` has the form `OWNER__NAME`. `None` if another user has the plain name, and
+    /// the `OWNER__NAME` form needed instead is too long or already taken.
     pub fn resolve_for_write(&self, name: &BatchName) -> Option<(BatchName, String)> {
         let stored = self.resolve_for_read(name);
         let owners = (self.owners)(&stored);

@@ -50,7 +50,8 @@ pub fn mismatch(resources: Option<&WorkerResources>, needs: &Needs) -> Option<St
     if let Some((own, needed)) = names().find(|name| is_platform(name)).zip(lacking().find(|name| is_platform(name))) {
         return Some(format!("the platform {own} instead of {needed}"));
     }
-    // Earlier releases do not report their glibc version.
+    // A missing internal resource means that the worker runs an earlier release. Check this before glibc, because those
+    // releases do not report their glibc version.
     if lacking().any(|name| name.starts_with(INTERNAL_PREFIX)) {
         return Some(TOO_OLD.to_owned());
     }
@@ -64,7 +65,7 @@ pub fn default_python(resources: &WorkerResources, is_sandboxed: bool) -> Option
     Some(format!("3.{}", guest_version.or_else(|| minor(RUNS_PYTHON))?))
 }
 
-/// Like [`default_python`], for a member of a circle that the worker does not trust.
+/// Like [`default_python`], for a guest job that comes from a circle that the worker does not trust.
 pub fn default_python_for_circles(resources: &WorkerResources) -> Option<String> {
     let minor = resources.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(CIRCLES_PYTHON));
     minor.map(|minor| format!("3.{minor}")).or_else(|| default_python(resources, true))

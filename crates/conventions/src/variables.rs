@@ -35,12 +35,12 @@ pub fn exported_function_name(variable: &str) -> Option<&str> {
     name.strip_suffix("%%").or(name.strip_suffix("()"))
 }
 
-/// Computes a variable's entry in `TerminalSnapshot::settings`. Environment modules (`module load`) are compared by
-/// their effect on the search paths, because a lab stores only that effect.
+/// Computes the checksum by which a client and a worker compare an environment variable, as stored in
+/// `TerminalSnapshot::settings`. Environment modules (`module load`) are compared through `PATH` and `LD_LIBRARY_PATH`,
+/// because a lab stores only their effect on those paths.
 pub fn setting_checksum(name: &str, value_of: &dyn Fn(&str) -> Option<OsString>) -> u32 {
     if name == "LANG" {
-        // `LANG` is compared only for the sort order, which other variables may override, and which is the same in all
-        // C locales.
+        // Only the sort order of `LANG` matters. `LC_ALL` and `LC_COLLATE` override it, and all C locales sort alike.
         let locale = ["LC_ALL", "LC_COLLATE", name].into_iter().filter_map(value_of).find(|value| !value.is_empty());
         let locale = locale.unwrap_or_default().to_string_lossy().into_owned();
         return checksum(locale.split('.').next().filter(|it| !matches!(*it, "C" | "POSIX")).unwrap_or_default());

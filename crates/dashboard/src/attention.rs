@@ -56,7 +56,8 @@ pub(super) fn add(state: &mut ClusterState, surveys: &[(String, &SurveyFindings)
             findings.failing.iter().map(|it| (AlertKind::Worker, key_of(it.worker.as_str()), failing_worker(it))),
         );
         let neighbours = findings.guests.iter().flat_map(|answer| &answer.neighbours);
-        // Skip members of circles, because in a circle some lab is always offline.
+        // Raise no alert for a disconnected neighbour in a circle (labs that are all neighbours), where it is normal
+        // for some to be offline.
         let missed = neighbours.filter(|view| !view.is_connected && view.circle.is_none());
         own.extend(missed.map(|view| (AlertKind::Worker, format!("~{}", view.name), absent_neighbour(view))));
         for lifetime in findings.credentials.iter().filter(|it| urgency(it, state.now) >= ExpiryUrgency::Soon) {
@@ -74,7 +75,8 @@ pub(super) fn add(state: &mut ClusterState, surveys: &[(String, &SurveyFindings)
     found.extend(failing_work(state));
     let mut counts = [0; AlertKind::Queue as usize + 1];
     for (kind, subject, item) in found {
-        // Several masters may report the same problem. The first report wins, and this node comes first.
+        // Several masters may report the same problem. Keep only the first report. This node's own reports are
+        // processed first.
         let key = format!("{}:{subject}", kind as usize);
         if counts[kind as usize] < MAX_ALERTS_PER_KIND && !state.attention.contains_key(&key) {
             counts[kind as usize] += 1;
@@ -89,12 +91,14 @@ fn alert(text: String, remedy: &str, command: String, link: String) -> OperatorA
 
 fn absent_neighbour(neighbour: &NeighbourView) -> OperatorAlert {
     let text = format!("Neighbour {}", neighbour.describe());
-    // A neighbour that connects to this master may have left for good, so a viewer can dismiss the alert.
+    // A neighbour that used to connect to this master may have left for good. A non-empty `occasion` lets a viewer
+    // dismiss the alert.
     let occasion = if neighbour.is_outbound { "" } else { "gone" }.to_owned();
     OperatorAlert { occasion, ..alert(text, "To diagnose this", "doctor".into(), String::new()) }
 }
 
-/// The keys and names of the missing voters, if the rest are not a majority. An election alone raises no alert.
+/// The keys and names of the voters that are down, if the remaining voters are not a majority. `None` otherwise, so
+/// that an ordinary election raises no alert.
 fn missing_voters<'a>(state: &ClusterState, group: &'a ElectAnswer) -> Option<Vec<(String, &'a str)>> {
     let voters = group.voters.iter().map(|voter| (key_of(voter.server_id.as_str()), voter.name.as_str()));
     let missing: Vec<_> =
@@ -254,8 +258,8 @@ fn failing_work(state: &ClusterState) -> Vec<(AlertKind, String, OperatorAlert)>
         let command = if is_plain(name) { format!("why {name}") } else { "batch ls".to_owned() };
         let text = format!("Batch {name} has {}", counted(batch.jobs.failed, "failed job"));
         let item = alert(text, advice, command, link("batches", name));
-        // A dismissed alert returns when `occasion` changes. Include the total run time, because after a retry the same
-        // number of jobs may fail, but hardly with the same run time.
+        // A dismissed alert reappears when `occasion` changes. Include the batch's total run time, so that the alert
+        // reappears after a retry even if the same number of jobs fail.
         let occasion = format!("{} {}", batch.jobs.failed, if batch.jobs.is_open() { 0 } else { batch.work });
         found.push((AlertKind::Batch, name.clone(), OperatorAlert { occasion, ..item }));
     }

@@ -1,8 +1,8 @@
-//! Polls each master for its statistics, using the same tasks as any client.
+//! Polls each master for its statistics, using the same request types (tasks) as any client.
 //!
 //! A polling round is a chain of requests: [`ClusterCollector::begin`] returns the first, and
-//! [`ClusterCollector::on_answer`] each later one. If an older master does not know a task, only those statistics are
-//! missing. Times count from 1970.
+//! [`ClusterCollector::on_answer`] each later one. If an older master does not support a task, only that task's
+//! statistics are missing. Times are durations since 1970.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ struct MasterPoller {
 /// Collects the masters' answers, from which the cluster state is built.
 #[derive(Default)]
 pub struct ClusterCollector {
-    /// Whether the masters belong to a lab, and so support full batch names (`OWNER__NAME`).
+    /// Whether the masters belong to a lab, and so support batch names qualified with their owner (`OWNER__NAME`).
     pub is_lab: bool,
     /// The lab's members. [`ClusterCollector::state`] marks the absent ones.
     pub presence: LabPresence,
@@ -140,7 +140,7 @@ impl ClusterCollector {
         self.sources.get_mut(master)?.survey.on_answer(answer)
     }
 
-    /// Whether all rounds and surveys have ended.
+    /// Whether no polling round or survey is in progress.
     pub fn is_idle(&self) -> bool {
         self.sources.values().all(|source| source.round.is_none() && source.survey.is_idle())
     }
@@ -169,7 +169,8 @@ impl ClusterCollector {
     }
 }
 
-/// Adds a page to a list. Returns its last entry if the next page is wanted.
+/// Appends a page of results to `list`. If another page should be fetched, returns the last entry, as the cursor for
+/// that request.
 pub(super) fn append<T>(list: &mut Vec<T>, page: Vec<T>, more: bool) -> Option<&T> {
     let more = more && !page.is_empty();
     list.extend(page);

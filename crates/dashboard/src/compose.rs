@@ -19,11 +19,12 @@ const STALE_AFTER: Duration = Duration::from_secs(3);
 /// The maximum number of workers listed in a state. Others are only counted.
 const MAX_WORKERS: usize = 2000;
 
-/// The maximum number of lending credit entries per master, so that the state does not grow quadratically with the
-/// masters.
+/// The maximum number of partners per master for which lent and borrowed slot time is listed. Without it, the state
+/// would grow quadratically with the number of masters.
 const MAX_CREDIT_ENTRIES: usize = 5;
 
-/// The number of throughput steps in a state. STATS covers one more, which is incomplete.
+/// The number of intervals in the throughput history of a state. The STATS answer covers one more interval, which is
+/// incomplete.
 const THROUGHPUT_STEPS: u64 = 58;
 
 /// A master as the registry knows it.
@@ -182,8 +183,8 @@ fn master(
     }
 }
 
-/// The largest lending credit entries. Partners that currently borrow slots come first, because the dashboard needs
-/// them to draw the arrows between farms.
+/// The largest entries in a master's account of slot time lent to and borrowed from each partner. Partners that
+/// currently borrow slots come first, because the dashboard needs them to draw the arrows between farms.
 fn largest_credit_entries(report: &RoundResults) -> SortedMap<String, CreditOverview> {
     let mut account: Vec<_> = report.credit.iter().collect();
     account.order_by_key(|it| Reverse((it.lent_slots > 0, it.exchanged())));
@@ -212,7 +213,7 @@ fn add_borrowers(state: &mut ClusterState, lender: &str, report: &RoundResults) 
             continue;
         }
         let borrower = find_or_add_master(state, &loan.peer);
-        // This node's registry may not know the borrower, but the lending credit has its name.
+        // This node's registry may not know the borrower, so take its name from the lender's credit records.
         if let Some(credit) = report.credit.iter().find(|it| it.peer.as_str() == loan.peer)
             && let Some(master) = state.masters.get_mut(&borrower).filter(|master| master.id.is_empty())
         {
@@ -224,7 +225,8 @@ fn add_borrowers(state: &mut ClusterState, lender: &str, report: &RoundResults) 
     }
 }
 
-/// Adds either the connected workers of a master, or those that are `away`.
+/// Adds the workers in the report of the master with the key `at`: only those in the AWAY state if `away` is true, or
+/// else all the others.
 fn add_workers(state: &mut ClusterState, at: &str, report: &RoundResults, away: bool) {
     for view in report.workers.iter().filter(|view| (view.status == WorkerState::Away) == away) {
         let key = key_of(view.worker.as_str());

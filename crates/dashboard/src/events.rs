@@ -61,8 +61,8 @@ impl EventLog {
         self.insert(&events);
     }
 
-    /// Creates events for drains and resumptions, which histories do not record. Each drain has a shared value, whose
-    /// version shows where and when it was made.
+    /// Creates an event for each node that was drained or resumed, because the masters' histories do not record this.
+    /// Each drain is stored as a shared value, whose version gives the time and the master that wrote it.
     pub(super) fn record_drain_events(&mut self, own: &ServerId, findings: &SurveyFindings, now: Duration) {
         let event = |time, master: &ServerId, about: &String, kind: &str, text| DashboardEvent {
             time,
@@ -119,8 +119,8 @@ impl EventLog {
         }
     }
 
-    /// Replaces keys with names in the event texts. A master that learns of another through gossip knows only its key
-    /// at first.
+    /// Replaces masters' keys (short ids) with their names in the event texts. A text may contain a key because gossip
+    /// does not reveal a master's name at first.
     pub(super) fn name_masters(&mut self, masters: &SortedMap<String, MasterOverview>) {
         for event in self.all.values_mut() {
             let Some(master) = masters.get(&event.about).filter(|it| !it.name.starts_with(&event.about)) else {
@@ -138,8 +138,8 @@ impl EventLog {
 
     /// The events by key. Those that only duplicate another master's event are marked with `echo`.
     pub(super) fn by_key(&self) -> SortedMap<u64, DashboardEvent> {
-        // For each summary text: when it was last new, and the masters that have reported it since. A repeat by the
-        // same master is a new event.
+        // Maps each summary text to the time of its last non-duplicate event, and the masters that have reported it
+        // since. If the same master reports it again, that is a new event and not a duplicate.
         let mut seen: SortedMap<&str, (u64, Vec<&str>)> = SortedMap::new();
         let mut events = SortedMap::new();
         for ((time, key), event) in self.all.iter() {

@@ -1,4 +1,4 @@
-//! Tracks lost workers. Their master forgets them, but the dashboard should still show that they are missing.
+//! Remembers lost workers, so that the dashboard can still show them as missing after their master has forgotten them.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::facts::Facts;

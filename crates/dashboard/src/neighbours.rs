@@ -4,7 +4,8 @@ use mutirao_wire::guests::GuestsAnswer;
 
 use super::{ClusterState, NeighbourOverview};
 
-/// Whether the peer of a slot loan is a neighbour. A neighbour's id starts with our name for it and a slash.
+/// Whether the peer id in a slot loan belongs to a neighbour. A neighbour's id has a prefix: this cluster's name for
+/// the neighbour, and a slash.
 pub(super) fn is_neighbour(peer: &str) -> bool {
     peer.contains('/')
 }

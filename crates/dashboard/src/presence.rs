@@ -55,7 +55,8 @@ pub struct LabMember {
     pub seen: Option<u64>,
     /// The member's version. Empty if it has not reported one.
     pub version: String,
-    /// Whether no master is connected to the member's worker, or to this neighbour. A client is never absent.
+    /// Whether the member's worker (or the member itself, for a neighbour) is connected to none of the lab's masters.
+    /// Always false for a client.
     pub absent: bool,
     /// Whether the member has left or was revoked. Such members are omitted from answers.
     #[serde(skip)]
@@ -68,7 +69,7 @@ impl LabMember {
         matches!(self.role, LabRole::Master | LabRole::Worker)
     }
 
-    /// The name of the member's worker, unless its owner has renamed it since joining.
+    /// The name that the member's worker had when it joined. The machine's owner may have renamed the worker since.
     pub fn worker_name(&self) -> String {
         if self.role == LabRole::Master { format!("{}-worker", self.name) } else { self.name.clone() }
     }
@@ -78,7 +79,8 @@ impl LabMember {
         self.is_machine() && (id == self.worker || name == self.worker_name())
     }
 
-    /// Whether the member is the neighbour that lists show as `NAME` or `NAME (ITS MASTER)`.
+    /// Whether the member is the neighbour with the display name `shown`, which has the form `NAME` or `NAME (ITS
+    /// MASTER)`.
     pub fn is_neighbour(&self, shown: &str) -> bool {
         self.role == LabRole::Neighbour && shown.split(' ').next() == Some(&self.name)
     }
@@ -101,7 +103,8 @@ impl LabPresence {
         Some(Duration::from_secs(self.now.saturating_sub(member.seen?)))
     }
 
-    /// Whether the machine has stopped polling for its credentials, so that not just its worker is missing.
+    /// Whether the member's machine has stopped polling for its credentials. If so, the whole machine is out of
+    /// contact, and not just its worker.
     pub fn is_silent(&self, member: &LabMember) -> bool {
         self.age(member).is_none_or(|age| age.as_secs() >= SILENT_AFTER)
     }
@@ -177,12 +180,14 @@ impl LabPresence {
         if state.workers.values().filter(works).any(|worker| member.has_worker(&worker.id, &worker.name)) {
             return false;
         }
-        // A master's `reason` is set while its statistics are missing or late.
+        // Whether a live master may have workers that are not in the state. A non-empty `reason` means that its
+        // statistics are missing or late.
         let may_have_more = |master: &MasterOverview| {
             master.native && master.status == "ALIVE" && (!master.reason.is_empty() || master.unlisted > 0)
         };
-        // A member running version 0.3.0 does not report its worker's id, and may have renamed the worker, so not
-        // finding that worker proves nothing.
+        // The member's worker was not found. That proves nothing if a master's list is incomplete, or if the member
+        // runs version 0.3.0, which does not report its worker's id and may have renamed the worker. In those cases,
+        // the member is absent only if its machine is silent.
         let would_be_found = !member.version.is_empty() && !state.masters.values().any(may_have_more);
         would_be_found || self.is_silent(member)
     }

@@ -19,7 +19,8 @@ pub const ABSENT: &str = "ABSENT";
 #[serde(default)]
 pub struct ClusterState {
     pub now: u64,
-    /// The key of the master that serves this state. Empty for a supervisor, which offers no actions and no history.
+    /// The key of the master that serves this state. Empty if the course's supervisor (report collector) serves it, in
+    /// which case no actions or history are available.
     pub viewer: String,
     /// Whether requests need a token.
     pub(crate) protected: bool,
@@ -32,7 +33,8 @@ pub struct ClusterState {
     pub throughput: SortedMap<u64, u64>,
     /// The events of the last hour, excluding job completions. Later events of a master have larger keys.
     pub events: SortedMap<u64, DashboardEvent>,
-    /// The proxies that use this master as their registry, by URL, each with its number of servers per service.
+    /// The proxies that discover their backend servers through this master, by URL, each with its number of servers per
+    /// service.
     pub proxies: SortedMap<String, SortedMap<String, usize>>,
     /// The apps of this master's group, by name.
     pub apps: SortedMap<String, AppOverview>,
@@ -41,7 +43,8 @@ pub struct ClusterState {
     pub batches: SortedMap<String, BatchOverview>,
     /// The queues that have a configured weight or limit, or that have unfinished jobs and do not belong to a batch.
     pub queues: SortedMap<String, QueueOverview>,
-    /// The other members of the lab's circles, by name. Those that are connected are also neighbours of a master.
+    /// The other labs in this lab's circles, by name. Those that are connected are also listed under a master's
+    /// `neighbours`.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub circle_members: SortedMap<String, CircleMember>,
 }
@@ -64,7 +67,7 @@ pub struct OperatorAlert {
     pub urgent: bool,
     /// What is wrong, in one sentence without a full stop.
     pub text: String,
-    /// The remedy, worded to lead into `command`.
+    /// The suggested fix, as a phrase that is displayed directly before `command`.
     pub remedy: String,
     /// The suggested command, without the leading `node`. It needs no quoting.
     pub command: String,
@@ -116,7 +119,7 @@ pub struct AppOverview {
     /// The desired number of instances.
     pub wanted: u32,
     pub ready: usize,
-    /// Whether the problem is that an instance keeps crashing.
+    /// Whether any instance of the app is in a crash loop.
     #[serde(skip)]
     pub crashes: bool,
     /// The app's problem, as a phrase that follows its name, such as "keeps crashing". Empty if there is none.
@@ -165,13 +168,15 @@ pub struct MasterOverview {
     pub id: String,
     pub name: String,
     pub tag: Option<String>,
-    /// `host:port`. Empty if the master is known only from a loan. A supervisor knows only the IP address.
+    /// `host:port`. Empty if the master is known only from a loan. Only the IP address if the state was built from
+    /// classroom reports.
     pub address: String,
     /// `ALIVE`, `TIMEOUT`, `LEFT` or `UNKNOWN`.
     pub status: String,
     /// Why the master is not ALIVE, or why its statistics are missing.
     pub reason: String,
-    /// The time of the master's last answer, if that is too long ago. Its statistics and workers date from then.
+    /// The time of the master's last answer if it has stopped responding, or else `None`. Its statistics and worker
+    /// list date from that time.
     pub stale: Option<u64>,
     /// Whether the master runs this program, and so supports the dashboard's actions.
     pub native: bool,
@@ -194,7 +199,8 @@ pub struct MasterOverview {
     /// The number of the master's workers that are not listed in [`ClusterState::workers`].
     pub unlisted: u64,
     pub services: SortedMap<String, JobsOverview>,
-    /// The largest entries of the master's lending credit, by the partner's key. The partner may no longer be listed.
+    /// The slot time lent to and borrowed from this master's main lending partners, by the partner's key. A partner may
+    /// no longer be in `ClusterState::masters`.
     #[serde(rename = "favours", skip_serializing_if = "SortedMap::is_empty")]
     pub credit: SortedMap<String, CreditOverview>,
     /// The slots currently lent, including those of whole workers. `None` if there are none or the master does not
@@ -202,7 +208,8 @@ pub struct MasterOverview {
     pub lent_slots: Option<u64>,
     /// The slots currently borrowed, counted like `lent_slots`.
     pub borrowed_slots: Option<u64>,
-    /// Whether the master is known to lend slots, in which case `capacity` and `release` do not control loans.
+    /// Whether the master is known to lend individual slots. If so, the saturation thresholds `capacity` and `release`
+    /// do not control its loans.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lends_slots: bool,
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
@@ -268,7 +275,8 @@ impl JobsOverview {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkerOverview {
-    /// The worker's id. Like `name`, it is empty if a supervisor report does not identify the worker.
+    /// The worker's id. Both `id` and `name` are empty if the worker is known only from a classroom report that does
+    /// not identify it.
     pub id: String,
     pub name: String,
     /// The key of the worker's home master.
@@ -285,7 +293,7 @@ pub struct WorkerOverview {
     pub instances: u32,
     /// The number of slots, or 0 if unknown.
     pub slots: u32,
-    /// The keys of the masters that borrow slots of this worker. Each value is true.
+    /// The keys of the masters that borrow slots of this worker. The map is used as a set: every value is `true`.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub borrowers: SortedMap<String, bool>,
     /// The names of the neighbours that borrow slots of this worker.
@@ -314,7 +322,8 @@ impl WorkerOverview {
 #[serde(default)]
 pub struct DashboardEvent {
     pub time: u64,
-    /// The key of the master on which the event happened. Empty for a supervisor's own event.
+    /// The key of the master on which the event happened. Empty for an event of the course's supervisor itself, such as
+    /// a rejected report.
     pub master: String,
     /// The key of the master or worker that the event is about, which may no longer be listed.
     pub about: String,
@@ -324,14 +333,15 @@ pub struct DashboardEvent {
     pub text: String,
     /// A short summary of `text`. Empty if `text` is already short.
     pub sentence: String,
-    /// Whether the event is an intermediate step or a repeat, which is shown only on request.
+    /// Whether the event is of a minor kind, such as a step in negotiating a loan or a recurring notice. These events
+    /// are hidden by default.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub routine: bool,
     /// Whether the event duplicates one from another master.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub echo: bool,
-    /// Whether the event is about a slot loan. Such a loan moves no worker, so a worker that leaves at the same time is
-    /// really gone.
+    /// Whether the event is about a loan of slots rather than of a whole worker. A slot loan moves no worker, so it
+    /// cannot explain a worker's departure at the same time.
     #[serde(skip)]
     pub of_slots: bool,
 }

@@ -10,7 +10,8 @@ use mutirao_wire::{HistoryEntry, LoanView};
 
 use super::key_of;
 
-/// Whether events of this kind are intermediate steps or repeats, which are hidden by default.
+/// Whether events of this kind are minor, such as the steps in negotiating a loan or recurring notices. They are hidden
+/// by default.
 pub(super) fn is_routine(kind: &str) -> bool {
     matches!(EventKind::parse(kind), Some(LoanAsked | LoanAccepted | LoanRefused | PeerLearnt | Hot | Cool))
 }

@@ -23,7 +23,7 @@ use serde_json::Value;
 
 use super::collector::{MAX_LISTED, append};
 
-/// The minimum time between surveys. Rounds begin every second, so every other round starts a survey.
+/// The minimum time between surveys. Polling rounds begin every second, so 1.5 s gives one survey for every two rounds.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// A job counts as stuck only after this time, because until then its worker may simply not have connected yet.
@@ -47,7 +47,7 @@ pub(super) struct SurveyFindings {
     pub(super) guests: Option<GuestsAnswer>,
     pub(super) failing: Vec<FailingWorker>,
     pub(super) credentials: Vec<CredentialLifetime>,
-    /// The apps as last reported. They cannot be queried without a majority.
+    /// The group's apps, as last reported. They can only be queried while the group has a quorum.
     pub(super) apps: Option<Vec<AppView>>,
     /// The shared values about schedules, tags and drained members, by key.
     pub(super) records: SortedMap<String, (Version, Value)>,
@@ -139,8 +139,8 @@ impl MasterSurvey {
             (_, Body::DiskAnswer(disk)) => found.disk = Some(*disk),
             (_, Body::ExpiryAnswer(answer)) => found.credentials = answer.credentials,
             (_, Body::ElectAnswer(group)) => {
-                // Without a leader, the request could make a master found its own group. Monitoring must not change
-                // anything.
+                // Ask for the apps only if the group has a quorum and a leader. Otherwise the request could make the
+                // master create a group of its own, and monitoring must have no side effects.
                 let may_ask = self.is_own && group.quorum && group.leader.is_some();
                 if may_ask {
                     self.requests.push_back(apps(None));
@@ -205,7 +205,8 @@ fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
 fn is_stuck(job: &JobRecord) -> bool {
     let codes = job.cause_codes();
     let is_unoffered = codes.cause() == Cause::NotOffered && !codes.help.contains(&Cause::MayBorrow);
-    // A job is not stuck while a lender is merely busy, because that lender may have a worker that fits.
+    // A job that fits no local worker is not stuck if a lender is merely busy, because that lender may have a worker
+    // that fits.
     let is_unfit = codes.cause().is_unplaceable() && !codes.help.contains(&Cause::Busy);
     (is_unoffered || is_unfit) && job.view.age >= Some(STUCK_AFTER)
 }

@@ -18,13 +18,13 @@ const MAX_REMEMBERED: usize = 1024;
 /// Formats events, and remembers what it has already printed in order to omit redundant lines.
 #[derive(Debug, Default)]
 pub struct EventFormatter {
-    /// The last refusal for each master, with any later request that has not been printed yet.
+    /// For each master, the last refusal of a loan request, and any later request that has not been printed yet.
     refusals: SortedMap<String, (String, Option<String>)>,
     /// Whether a lender has promised workers since this master became saturated.
     expects_borrowed: bool,
     /// The workers on loan, whose arrivals and departures are not printed.
     on_loan: SortedSet<String>,
-    /// The worker whose return the previous entry reported.
+    /// The lent or borrowed worker whose return was reported by the previous history entry, if any.
     returned: Option<String>,
 }
 

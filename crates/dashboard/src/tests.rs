@@ -111,7 +111,7 @@ fn worker(id: &str, name: &str) -> Value {
         "FAILED": 0, "SERVICES": [], "LAST_SEEN_MS": 0})
 }
 
-/// A shared value that was written at this second.
+/// Builds a shared value whose version says that master `b` wrote it at time `second`.
 fn value(key: &str, second: u64, record: Value) -> Value {
     let version = format!("{:016x}-b", (second * 1000) << 16);
     json!({"KEY": key, "VERSION": version, "SIZE": record.to_string().len(), "VALUE": record.to_string()})

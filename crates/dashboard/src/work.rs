@@ -41,7 +41,8 @@ pub(super) fn add_group(state: &mut ClusterState, own: &SurveyFindings) {
         };
         state.apps.insert(app.name.to_string(), summary);
         for name in app.instances.iter().filter_map(|instance| instance.worker.as_ref()) {
-            // An instance identifies its worker only by name, and names need not be unique.
+            // An instance identifies its worker only by name. If several workers have that name, credit the instance to
+            // the one with the fewest instances.
             let namesakes = state.workers.values_mut().filter(|worker| worker.name == *name);
             if let Some(worker) = namesakes.min_by_key(|worker| worker.instances) {
                 worker.instances += 1;
@@ -95,7 +96,8 @@ pub(super) fn add_jobs<'a>(state: &mut ClusterState, is_lab: bool, masters: impl
     let shared_names = SortedSet::from_iter(views.filter_map(|view| short_name(view.owners.first()?, &view.name)));
     for findings in masters {
         for view in &findings.batches {
-            // All viewers get the same state, so add the owner to a batch name that several users share.
+            // If several users have a batch of this name, qualify it with the owner. A bare name would be ambiguous,
+            // because all viewers get the same state.
             let full = match view.owners.first() {
                 Some(owner) if is_lab && shared_names.contains(&view.name) => full_name(owner, &view.name),
                 _ => None,

@@ -66,8 +66,9 @@ pub(super) struct DemoJobTotals {
     pub(super) by_worker: SortedMap<String, u64>,
 }
 
-/// Counts a master's jobs. If `ended` is true, the master has reported that all jobs have finished, so this polls until
-/// the listing agrees. That only happens once the results are on disk.
+/// Counts a master's jobs by listing them. If `ended` is true (the master has reported that all jobs have finished),
+/// retries until none is listed as unfinished or `PERSIST_TIMEOUT` passes. The listing shows a result only once it is
+/// on disk.
 pub(super) fn settled_totals(address: &Address, ended: bool) -> Result<DemoJobTotals, AskError> {
     let until = Instant::now() + PERSIST_TIMEOUT;
     loop {

@@ -73,7 +73,8 @@ pub fn demo(rule: DemoLendingRule, page: bool) -> u8 {
 
 fn sprints_and_tour(rule: DemoLendingRule, signals: &Receiver<()>) -> Result<u8, DemoAbort> {
     let mut screen = PacedScreen::stdout(signals.clone());
-    // The sprint nodes are dropped at the end of this statement, so they do not slow down the measurement.
+    // The `Testbed` is a temporary, so its nodes are killed at the end of this statement and do not slow down the
+    // benchmark.
     sprints::show(&mut testbed::Testbed::new(signals.clone())?, &mut screen)?;
     let plan = ClusterPlan::for_tour(rule);
     let mut tour = tour::Tour::begin(screen, &plan)?;

@@ -131,7 +131,7 @@ mod tests {
                 let own: Vec<usize> = output.iter().filter(|(_, item)| item.0 == source).map(|(_, item)| item.1).collect();
                 prop_assert!(own.is_sorted());
             }
-            // All items arrived within the delay.
+            // The output is sorted, because no item arrived later than the reorder window allows.
             prop_assert!(output.iter().map(|(at, _)| at).is_sorted());
         }
     }

@@ -23,7 +23,7 @@ pub(super) enum DemoPhase {
     Working,
     /// A borrowed slot is no longer needed and has been returned.
     Returned,
-    /// The queue is short again.
+    /// The master's queue is short again, so it is no longer saturated.
     Released,
     /// All workers are back at their own masters.
     Home,
@@ -99,8 +99,8 @@ impl PhaseTracker {
         if kind == EventKind::WorkerLent {
             self.lenders.insert(master);
         } else if matches!(kind, EventKind::WorkerReturned | EventKind::LoanEnded) {
-            // Take the lender's log as proof that a worker was away: on a busy machine, a whole loan can fall between
-            // two polls.
+            // If this master had lent a worker, its log line proves that the worker was away. Polling alone could miss
+            // that, because on a busy machine a whole loan can fall between two polls.
             self.was_away |= self.lenders.remove(&master);
         }
         let phase = match kind {
@@ -121,8 +121,8 @@ impl PhaseTracker {
         self.record(phase, at)
     }
 
-    /// Records that all workers are back at their own masters, and returns that phase the first time. The lender must
-    /// also have logged the return, which may arrive later than its polled state.
+    /// Records that polling shows all workers back at their own masters. Returns the `Home` phase once, and only after
+    /// the lenders have also logged the end of their loans, because log lines can lag behind polling.
     pub(super) fn on_all_home(&mut self, at: u64) -> Option<DemoPhase> {
         if self.was_away && self.lenders.is_empty() { self.record(DemoPhase::Home, at) } else { None }
     }

@@ -24,7 +24,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A timeout long enough not to expire on a heavily loaded machine.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Added to the node timeout to get the loan lease and the time until orphaned workers are adopted.
+/// The loan lease, and the delay before orphaned workers are adopted, are both the node timeout plus this margin.
 const LEASE_MARGIN: Duration = Duration::from_secs(3);
 
 /// Additional options for every master.
@@ -266,7 +266,8 @@ impl ClusterPlan {
             add(&MASTER_OPTIONS);
             let lease = (self.timeout + LEASE_MARGIN).as_secs_f64().to_string();
             add(&["--lease", &lease, "--forget-owner", &lease]);
-            // A long timeout implies a busy machine, where elections with a short timeout would never converge.
+            // A long node timeout implies a busy machine. Use a longer election timeout too, or elections would never
+            // converge.
             if self.timeout >= BUSY_TIMEOUT {
                 add(&["--election", "1"]);
             }

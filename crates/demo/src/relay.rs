@@ -113,8 +113,8 @@ fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name("relay".to_owned()).spawn(work)
 }
 
-/// Connects a client to the master. Lines are reported once the client has sent its `NAME` or, failing that, its
-/// `SERVER_ID`.
+/// Connects a client to the master, and relays traffic in both directions. Lines are captured only once the client has
+/// identified itself with a `NAME` or, failing that, a `SERVER_ID`.
 fn connect(client: TcpStream, address: SocketAddr, name: &str, sender: &Sender<CapturedLine>) -> io::Result<()> {
     let master = TcpStream::connect(address)?;
     let client_name = Arc::new(OnceLock::<String>::new());
@@ -130,7 +130,7 @@ fn connect(client: TcpStream, address: SocketAddr, name: &str, sender: &Sender<C
             }
             let Some(client) = client_name.get() else { return };
             client.clone_into(if is_request { &mut line.from } else { &mut line.to });
-            // The receiver is gone once the sprints are over.
+            // Ignore a send error, because the receiver is dropped when the sprint demos end.
             let _ = sender.send(line);
         };
         spawn(move || copy(source, sink, report))?;

@@ -231,7 +231,8 @@ struct ClusterRunner<'a> {
     accepted: Option<u32>,
     /// When the last job finished.
     all_ended: Option<Instant>,
-    /// When everything was done, apart from orphaned workers that may still be looking for a new master.
+    /// When the run's work was complete. The runner may then still wait for workers whose master died to find a new
+    /// one.
     settled: Option<Instant>,
     /// When the first master, which holds the jobs, died.
     first_master_died: Option<Instant>,
@@ -370,7 +371,7 @@ impl<'a> ClusterRunner<'a> {
             self.logged_ends = (self.logged_ends.0.saturating_add(1), at);
         }
         let phase = if self.plan.is_master(node) { self.phase_tracker.on_log_line(node, &text, at) } else { None };
-        // Strip the counts from the line, because more recent ones are printed separately.
+        // Strip the trailing worker counts from the log line, because more recent counts are printed separately.
         let text = without_counts(&text).to_owned();
         if let Some(phase) = phase {
             self.merge.push(at, node.0, OutputItem::Phase { phase, node, text: text.clone() });
@@ -600,7 +601,7 @@ impl<'a> ClusterRunner<'a> {
             return;
         }
         let (own, orphans) = self.away_workers();
-        // A worker that is moving between masters is not registered with either.
+        // Check `is_lending` too, because a worker that is moving between masters is not registered with either.
         if !own.is_empty() || !orphans.is_empty() || self.is_lending() {
             return self.phase_tracker.on_worker_away();
         }
@@ -620,7 +621,7 @@ impl<'a> ClusterRunner<'a> {
         let (own, orphans) = self.away_workers();
         let done = self.all_ended.is_some() && own.is_empty() && !self.is_lending();
         self.settled = if done { self.settled.or_else(|| Some(Instant::now())) } else { None };
-        // The last phases come from the log, which may arrive later than the polled state.
+        // Also wait for the log to show the end of the loan, because log lines can lag behind the polled state.
         let is_loan_finished = !self.phase_tracker.is_loan_in_progress();
         let all = self
             .settled

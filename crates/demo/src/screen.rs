@@ -109,8 +109,10 @@ impl PacedScreen {
 }
 
 /// Wraps a line into rows of at most [`WIDTH`] characters. Continuation rows are indented by `indent`, which must be
-/// less than that. A row breaks after the last occurrence of a separator, trying `separators` in order, or at the
-/// margin if there is none. A quotation mark at the end of a separator moves to the next row.
+/// less than `WIDTH`.
+///
+/// Each row ends after the last separator that fits, trying `separators` in order, or at the margin if none does. If
+/// the separator ends in a quotation mark, that mark starts the next row.
 pub(super) fn wrap(text: &str, indent: usize, separators: &[&str]) -> Vec<String> {
     let mut rows = Vec::new();
     let mut rest = text.to_owned();

@@ -94,7 +94,7 @@ fn election(nodes: &mut Testbed, screen: &mut PacedScreen) -> Result<(), DemoAbo
         }
         nodes.request(M2, ELECT).filter(|[_, answer]| answer.json["LEADER_NAME"] == "m1")
     })?;
-    // Once m2 knows that m1 is saturated, it will not ask the dead m1 for workers.
+    // m1 is about to be killed. Wait until m2 knows that m1 is saturated, so that m2 will not later ask it for workers.
     nodes.request_until("m2 to learn the load of m1", M2, NODES, |answer| entry(answer, "m1")["SATURATED"] == true)?;
     screen.heading("Sprint 3: the masters elect a leader")?;
     screen.paragraph("The masters reach agreement with Raft. At the moment, m1 leads.")?;

@@ -101,8 +101,8 @@ impl Testbed {
 
     /// Kills a node like `kill -9`, and waits until it has ended.
     pub(super) fn kill(&mut self, node: NodeIndex) -> Result<(), DemoAbort> {
-        // Close the relay first. If it accepted connections for a dead master, that master's peers would try other
-        // dialects.
+        // Close the relay first. If it kept accepting connections for a dead master, the peers would get no answers and
+        // would retry with other dialects of the protocol.
         if let Some(relay) = self.relays.get_mut(node.0) {
             relay.close().map_err(failure("keep a port on 127.0.0.1"))?;
         }
@@ -199,7 +199,8 @@ impl Testbed {
         }
     }
 
-    /// Records a line. A node that only sent its id gets the name from its earlier heartbeats.
+    /// Records a captured line. If its sender or receiver is known only by id, substitutes the name from that node's
+    /// earlier heartbeats.
     fn record(&mut self, mut line: CapturedLine) {
         for node in [&mut line.from, &mut line.to].into_iter().filter(|node| !NAMES.contains(&node.as_str())) {
             let heartbeats = self.lines.iter().map(|line| &line.json).filter(|json| json["TASK"] == "HEARTBEAT");

@@ -85,7 +85,8 @@ impl Tour {
 
     fn end(&mut self, plan: &ClusterPlan, summary: &RunSummary) -> Result<(), DemoAbort> {
         let mut figures = summary_lines(plan, summary);
-        // After Ctrl-C or a failure, the user should not have to wait for the captions.
+        // Print the phase captions only after a successful run. They are printed slowly, and the user should not have
+        // to wait after Ctrl-C or a failure.
         if summary.succeeded {
             self.screen.end_step()?;
             let missing = self.print_phases(plan)?;

@@ -34,7 +34,8 @@ use crate::{FileEntry, Object, ObjectSource, Tree, TreeNode, TreePath, refused};
 /// The subdirectory in which a job finds the outputs of its dependencies.
 pub const DIRECTORY: &str = "after";
 
-/// Names with a special meaning at the top level. No output is duplicated under them unless `TAKE` asks for it.
+/// File names with a special meaning at the top level of a job's directory. A dependency's output with one of these
+/// names is copied there only if `TAKE` asks for it.
 const RESERVED: [&str; 3] = [STDIN_FILE, OUTPUT_FILE, PARAMS_FILE];
 
 /// The maximum number of files and directories of all dependencies together.
@@ -49,7 +50,7 @@ pub const MAX_SELECTED: usize = 4 * MAX_OUTPUTS;
 pub struct DependencyHeader {
     /// The name by which `AFTER` refers to the dependency.
     pub name: String,
-    /// The 1-based position of the job among the dependencies with this name, with leading zeroes.
+    /// This job's 1-based position among the dependencies that share `name`, padded with leading zeroes.
     pub number: String,
     pub job_id: String,
     /// `row`, `params` and `result` are kept as JSON text, so that they arrive byte for byte.
@@ -162,7 +163,8 @@ impl DependencyLayout {
         append("stdout", Some(printed))
     }
 
-    /// Stores the summary files of each name. Call it after adding the last dependency.
+    /// Stores the summary files, such as `NAME.jsonl` and `NAME.stdout`, of each dependency name. Call it after adding
+    /// the last dependency.
     pub fn finish(
         &mut self,
         store: &ObjectStore,
@@ -206,7 +208,8 @@ impl DependencyLayout {
             paths.any(|path| patterns.iter().any(|pattern| pattern.matches(&path)))
         };
         for (job, names) in &self.left_behind {
-            // A long list is truncated and ends with a count, so it does not say which files are missing.
+            // A long list of names is truncated and ends with a count, so it fails to parse. In that case any needed
+            // file may be among those left behind.
             let listed = serde_json::from_str::<Vec<String>>(&format!("[{names}]")).ok();
             if take.is_empty() || listed.is_none_or(|names| names.iter().any(is_taken)) {
                 let advice = "make that job delete those files, or name the needed files with --take";
@@ -254,8 +257,8 @@ impl DependencyLayout {
                 .is_some_and(|top| top == DIRECTORY || (take.is_empty() && RESERVED.contains(&top)));
             let mut files = writers.iter().filter(|it| it.node != TreeNode::Directory && !it.is_internal);
             let (Some(first), false) = (files.next(), is_reserved) else { continue };
-            // A file is no clash if all its writers are the same job, which appears twice if it is named both by its id
-            // and by its batch.
+            // It is not a clash if the same job wrote every copy. A job appears twice if `AFTER` names it both by its
+            // id and by its batch.
             if files.all(|other| self.jobs[other.job].0 == self.jobs[first.job].0) {
                 // Ignore a conflict: another dependency may have a file where this one has a directory.
                 let _: io::Result<()> = tree.insert(name.clone(), first.node.clone());
@@ -287,8 +290,9 @@ impl DependencyLayout {
     }
 }
 
-/// Puts the empty directory `a.several-writers.out` in place of a clashing `a.out`, if it has siblings with the same
-/// extension. A script that reads `*.out` then fails instead of silently using an incomplete set.
+/// Marks outputs that are omitted from the top level because several dependencies wrote them. If `a.out` is omitted but
+/// other `.out` files are beside it, adds the empty directory `a.several-writers.out`. A script that reads `*.out` then
+/// fails instead of silently using an incomplete set.
 fn mark_clashes(tree: &mut Tree, clashes: &[TreePath]) {
     let kind =
         |name: &TreePath| (name.parent(), name.last().to_string().rsplit_once('.').map(|(_, end)| format!(".{end}")));
@@ -331,8 +335,8 @@ pub fn words(params: &Json) -> Vec<String> {
 /// The words of a command that may refer to files of its dependencies by their top-level paths.
 pub fn top_level_read_candidates(params: &Json) -> Vec<String> {
     let words = words(params);
-    // If the command refers to the numbered folders, its bare file names may mean files in those folders, so none of
-    // them is a candidate.
+    // A command that mentions the per-dependency folders (`after/NAME/001/`) may use bare file names for files inside
+    // them. Its words therefore cannot be assumed to be top-level paths.
     if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
         return Vec::new();
     }

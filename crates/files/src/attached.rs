@@ -28,14 +28,16 @@ const MAX_INLINE_BYTES: u64 = 1024;
 /// The approximate maximum size of the `PATHS` field of a result.
 const MAX_PATHS_BYTES: usize = 16 << 10;
 
-/// The entry in a command's `outputs` that means that the client merges the whole directory.
+/// A special entry in a command's `outputs`. It says that the client will merge all changes in the job's directory back
+/// into its own.
 pub const WHOLE_DIRECTORY: &str = ".";
 
-/// The internal output that lists the deleted inputs, one escaped path per line, if they may not fit into the result.
-/// It is stored under its [`hidden_name`].
+/// The name of a worker-generated output that lists the inputs that the command deleted, one escaped path per line. It
+/// is written if the list may not fit into the result, and is stored under its [`hidden_name`].
 pub const DELETED_FILE: &str = "deleted";
 
-/// The plain names of the outputs that the worker itself creates.
+/// The usual names of the outputs that the worker itself creates. See `hidden_name` for the name used if the job has a
+/// file of the same name.
 pub const INTERNAL_OUTPUTS: [&str; 5] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, "stdout", "stderr"];
 
 /// The field `mutirao.files` of a result.
@@ -115,12 +117,14 @@ impl OutputsSummary {
         Ok(fits && summary.listing.is_some())
     }
 
-    /// Records in the summary of a result that the command has opened no file in `after`.
+    /// Adds a flag to a result's outputs summary, saying that the command opened none of its dependencies' files in
+    /// `after/`.
     pub fn record_unread(result: &mut Json) {
         OutputsSummary::extend(result, "AFTER_UNREAD", true.into());
     }
 
-    /// Records in the summary of a result the deletions and permission changes that a merge needs, as far as they fit.
+    /// Adds the command's deletions and permission changes to a result's outputs summary, as far as they fit. The
+    /// client needs them to merge the job's changes into its own directory.
     pub fn record_changes(result: &mut Json, deleted: &[TreePath], directory_with_mode: Option<&TreePath>) {
         OutputsSummary::extend(result, "MODES_KEPT", true.into());
         OutputsSummary::extend(result, "DELETED", deleted.iter().map(listing::escape).collect());
@@ -188,20 +192,21 @@ pub fn has_output_files(result: &Json) -> bool {
     OutputsSummary::from_result(result).is_some_and(|summary| summary.count > 0)
 }
 
-/// The name of an internal output if the job has a file with its plain name.
+/// The alternative name of a worker-generated output, used if the job has written a file with the usual name, `plain`.
 pub fn hidden_name(plain: &str) -> TreePath {
     TreePath::parse(format!(".mutirao-{plain}")).expect("our names are valid")
 }
 
-/// Finds the internal output with this plain name among the outputs of a job that has this result.
+/// Finds the path of the worker-generated output whose usual name is `plain`, such as `stdout`, given a job's outputs
+/// and result.
 pub fn internal_output(tree: &Tree, result: &Json, plain: &str) -> Option<TreePath> {
     let is_truncated = |field| result.member(field).is_some_and(|count| count.as_str() != "0");
     let is_expected = || match plain {
         "stdout" => is_truncated("STDOUT_LEFT_OUT"),
         "stderr" => is_truncated("STDERR_LEFT_OUT"),
         RESULT_FILE => result.as_str() == RESULT_IN_FILE,
-        // A command's result normally lists the outputs left on the worker itself. The file is used only for another
-        // service, or if the result is nearly full.
+        // The names of the outputs left on the worker are normally in the command's result. They are written to a file
+        // only if the job is not a command, or if its result is nearly at the size limit.
         LEFT_BEHIND_FILE => result.member("STDOUT").is_none() || result.as_str().len() > MAX_JSON_BYTES / 4 * 3,
         _ => true,
     };
@@ -209,7 +214,7 @@ pub fn internal_output(tree: &Tree, result: &Json, plain: &str) -> Option<TreePa
     hidden.or_else(|| TreePath::parse(plain).filter(|_| tree.file(plain).is_some() && is_expected()))
 }
 
-/// All internal outputs except `output`, which represents a file of the job.
+/// The paths of all worker-generated outputs, except `output`, which counts as one of the job's own files.
 pub fn internal_outputs(tree: &Tree, result: &Json) -> Vec<TreePath> {
     INTERNAL_OUTPUTS
         .iter()
@@ -218,8 +223,9 @@ pub fn internal_outputs(tree: &Tree, result: &Json) -> Vec<TreePath> {
         .collect()
 }
 
-/// The output that `--output PATH` refers to: the one at that path, or else the one named like its last component. If
-/// `is_only`, no other output is requested, so the job's file `output` also matches.
+/// Finds the output that `--output PATH` refers to: the one at that path, or else the one named like its last
+/// component. If neither exists and this is the only requested output (`is_only`), falls back to the job's file
+/// `output`.
 pub fn requested_output(tree: &Tree, result: &Json, path: &TreePath, is_only: bool) -> Option<TreePath> {
     let named = [path.clone(), path.last()].into_iter().find(|name| tree.get(name).is_some());
     named

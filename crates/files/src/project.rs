@@ -5,16 +5,19 @@ use std::path::Path;
 
 use crate::TreePath;
 
-/// The directory in a project that has a folder for each job whose files could not be merged.
+/// A directory in the user's project. It has a folder for each job whose outputs could not be merged back into the
+/// project.
 pub const CONFLICTS_DIR: &str = ".mutirao-conflicts";
 
-/// The name prefix of a trash directory on a different file system from the state directory. The user id follows.
+/// The name prefix of a trash directory, used for files on a different file system from the state directory. The user
+/// id follows the prefix.
 pub const TRASH_PREFIX: &str = ".mutirao-trash-";
 
 /// The directory among a job's outputs that contains the files which the job wrote to `..`.
 pub const PARENT: &str = ".mutirao-parent";
 
-/// The labels in `.NAME.LABEL-N`, which say why a file was set aside.
+/// The values of `LABEL` in backup file names of the form `.NAME.LABEL-N`. Each says why the client moved the file
+/// aside.
 const LABELS: [&str; 4] = ["edited", "deleted", "earlier", "outdated"];
 
 /// A directory that contains one of these entries is a Python or conda environment, which cannot be relocated.
@@ -46,8 +49,8 @@ pub fn is_environment(dir: &Path) -> bool {
         || ENVIRONMENT_MARKERS.iter().any(|marker| dir.join(marker).exists())
 }
 
-/// Whether a path is `.git` or inside it. Git runs hooks and commands from its configuration, so aliases count too:
-/// some file systems ignore case or invisible characters, or have short names.
+/// Whether a path is `.git` or inside it. Writing there could make Git run hooks or commands, so other spellings of
+/// `.git` count too: some file systems ignore case or invisible characters, or have 8.3 short names.
 pub fn is_in_git(path: &Path) -> bool {
     let is_invisible =
         |it| matches!(it, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');

@@ -47,8 +47,9 @@ struct InputWalker<'a> {
 }
 
 impl InputScan {
-    /// Adds a file or a directory under this name, which is empty for the content of a directory. The input itself is
-    /// never excluded. `typed` is its path relative to `base`, to which patterns also refer.
+    /// Adds a file or directory as the input `name`. An empty `name` puts a directory's contents at the top level.
+    /// `typed` is the path that the user gave, relative to `base`. Exclusion patterns are also relative to `base`, and
+    /// never exclude the input itself.
     pub fn add(&mut self, name: TreePath, base: &Path, typed: &Path, exclusions: &Exclusions) -> io::Result<()> {
         let path = &base.join(typed);
         let metadata = path.metadata().map_err(with_path(path))?;
@@ -97,8 +98,9 @@ impl InputScan {
 }
 
 impl InputWalker<'_> {
-    /// Adds a file or directory. `within` is its path relative to the input. `depth` is how many levels a symlink in it
-    /// may go up without leaving the input, or the target of a symlink that was followed.
+    /// Adds a file or directory. `within` is its path relative to the input. `depth` is the number of leading `..` that
+    /// a symlink inside it may have and still be preserved. It is counted from the input's root, or from the target of
+    /// the last symlink that was followed.
     fn add(
         &mut self,
         name: TreePath,
@@ -191,7 +193,8 @@ impl InputWalker<'_> {
             && let Some(other) = fs::read_link(path).ok().as_deref().and_then(Path::parent)
             && let Ok(metadata) = other.metadata()
         {
-            // An input that links to the entries of another one, as an edited software bundle does, is not hashed again.
+            // This input may consist of symlinks to the entries of another input, as an edited software bundle does.
+            // Load that input's cached hashes too, so that its files are not hashed again.
             self.hashes.include(HashCache::open(self.scan.hash_cache_dir.as_deref(), other, &metadata));
         }
         self.add(name, path, within, &target, 0)

@@ -77,7 +77,7 @@ mod system {
 
 #[cfg(not(target_os = "linux"))]
 mod system {
-    /// This system does not report which files are opened.
+    /// A stub for systems that do not report which files are opened.
     pub enum OpenWatch {}
 
     impl OpenWatch {

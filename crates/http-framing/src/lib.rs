@@ -26,7 +26,8 @@ pub const MAX_HEAD_BYTES: usize = 16 * 1024;
 /// The maximum number of header fields. Browsers send about twenty.
 pub const MAX_FIELDS: usize = 100;
 
-/// The maximum size of a body that [`Reader`] collects. A body becomes a message, so it has the same limit as a line.
+/// The maximum size of a body that [`Reader`] collects. A body is converted to a message of the line protocol, so it
+/// has the same limit as a line of that protocol.
 pub const MAX_BODY_BYTES: usize = mutirao_primitives::limits::MAX_LINE_BYTES;
 
 /// Why a request cannot be read. The connection must be closed, because the start of the next request is unknown.

@@ -7,8 +7,8 @@ use mutirao_primitives::time::Time;
 
 use super::{BodyDecoder, Head, Length, MAX_BODY_BYTES, MAX_HEAD_BYTES, Violation, field_space};
 
-/// The time limit from the first byte of a request to the end of its body. Uploading the largest shared value within it
-/// takes 35 KiB/s.
+/// The time limit from the first byte of a request to the end of its body. A client needs 35 KiB/s to upload the
+/// largest allowed body (a 1 MiB shared value) in this time.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Handles the requests that a [`Reader`] collects.

@@ -117,8 +117,8 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
     // Encode the page to find its last entry, because encoding truncates a page that is too long.
     let mut line = Vec::new();
     encode(&Message::plain(body.clone()), &mut line);
-    // Skip parsing if the line's end shows that no page follows. That shortcut fails for a page with facts, because
-    // they come after `MORE`.
+    // Skip parsing if the end of the line shows that no page follows. This shortcut is not used if the answer has extra
+    // explanatory fields (`facts`), because they are encoded after `MORE`.
     (list.is_empty() || line.ends_with(b"\"MORE\":true}\n") || !body.facts().is_empty()).then_some(())?;
     let page: serde_json::Value = serde_json::from_slice(&line).ok()?;
     (page["MORE"] != false).then_some(())?;

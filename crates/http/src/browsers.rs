@@ -49,7 +49,8 @@ impl AllowedSites {
             }
             // Ignore the scheme, because a proxy may terminate TLS.
             Some(origin) => origin.split_once("://").is_some_and(|(_, host)| host.eq_ignore_ascii_case(head.host)),
-            // Images and scripts are fetched without `Origin`. Following a link is harmless.
+            // Browsers fetch images and scripts without `Origin`, so use the `Sec-Fetch-*` headers to detect a
+            // cross-site request. Allow one if the user is only following a link, which is harmless.
             None => {
                 !matches!(head.field("sec-fetch-site"), Some("cross-site" | "same-site"))
                     || (head.method == "GET" && head.field("sec-fetch-mode") == Some("navigate"))

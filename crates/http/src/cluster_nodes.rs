@@ -21,7 +21,8 @@ pub struct NodeListing {
     /// The masters that have not answered yet.
     awaited: Vec<NodeEntry>,
     unreachable: Vec<Value>,
-    /// The smallest key after which some master has more workers than it listed. The page must end there.
+    /// The key up to which the listing is complete, if any master truncated its list of workers: the smallest last key
+    /// of those lists. The page must end there.
     complete_up_to: Option<String>,
 }
 

@@ -6,8 +6,8 @@ use super::answers::AnswerFormat;
 use super::context::{HandlerResult, RequestContext, RouteAction, respond};
 use super::{PendingAction, Response, documents};
 
-/// Serves the dashboard page. A user who opens a busy node wants to see that node, so the page only links to the less
-/// busy one (`better`).
+/// Serves the dashboard page. `better` is the URL of a less busy node, if there is one. The page links to it rather
+/// than redirecting, because the user asked to see this node.
 pub(super) fn page(context: &RequestContext<'_>, better: Option<&str>) -> HandlerResult {
     require_master(context)?;
     // No escaping is needed, because addresses cannot contain HTML special characters.

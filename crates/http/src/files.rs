@@ -30,9 +30,9 @@ pub struct FileRequest {
     /// The file name. Empty if the request is not about a single file.
     pub name: String,
     pub operation: FileOperation,
-    /// The creator of the set, if this is an input upload and the caller's token has a subject.
+    /// The user to record as owner of the file set. Set only for an upload of inputs whose token names a subject.
     pub owner: Option<String>,
-    /// Whether the set must be protected from deletion, because a job that uses it may be about to arrive.
+    /// Whether the file set must be protected from deletion, because a job that uses it may be about to arrive.
     pub claims_set: bool,
     pub(super) options: ResponseOptions,
 }
@@ -52,7 +52,7 @@ pub enum FileOperation {
     /// List the paths of the job's inputs. The list may be truncated.
     ListInputs,
     Delete,
-    /// Set or release the hold that keeps the set while no job uses it.
+    /// With `true`, protect the file set from deletion even while no job uses it. With `false`, remove that protection.
     Hold(bool),
     /// Download a file. `range` holds the bounds from `Range: bytes=FIRST-LAST`.
     Get {
@@ -92,7 +92,8 @@ fn folder<'a>(head: &Head<'a>) -> Option<&'a str> {
     head.field("file-folder")
 }
 
-/// Whether the request is authorised by a ticket, in which case it needs no token.
+/// Whether the request has a valid ticket (a signed permission to access one file set), in which case it needs no
+/// token.
 pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &HttpCaller, view: NodeView<'_>) -> bool {
     head.path.starts_with("/files/")
         && !matches!(head.method, "DELETE" | "POST")
@@ -169,8 +170,8 @@ fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str
     let job = job.ok_or_else(unknown)?;
     let (after, tag) = node.after_of(&job).zip(node.dependencies_tag(&job)).ok_or_else(unknown)?;
     if context.argument(1) == AFTER_VERSION_FILE {
-        // Include the methods and patterns in the version, so that a worker does not reuse files fetched with other
-        // rights or patterns.
+        // The worker caches these files by this version string. Include the submitter's permitted methods and the
+        // `TAKE` file patterns, so that it does not reuse files fetched with other rights or patterns.
         let methods = after.methods.as_ref().map_or_else(String::new, |all| all.join(" "));
         let version = format!("{tag} {methods} {}", format_stable("%", &[&after.take]).0);
         return respond(Response::new("text/plain", version.into_bytes()));
@@ -218,7 +219,8 @@ pub fn outputs_of(
 ) -> Result<(String, String), ErrorAnswer> {
     let (set, job) = job_file_set(node, rights, job_id, now)?;
     if !job.status.is_ended() {
-        // The client may have learned that the job ended before this master restarted.
+        // The client may already have been told that the job ended, before this master restarted. Until the replica
+        // confirms the result, ask the client to retry.
         if node.has_unconfirmed_end(&job.job_id, now) {
             let detail = format!("the result of job {job_id} is being copied to another master; try again");
             return Err(ErrorAnswer::new("", ErrorCode::Busy, detail));
@@ -332,7 +334,8 @@ fn transfer(context: &RequestContext<'_>, set: &str, folder: &str) -> HandlerRes
         method => FileOperation::Get { range: range(head).unwrap_or_default(), head_only: method == "HEAD" },
     };
     let owner = context.caller.rights.owner().filter(|_| head.method == "PUT" && folder == INPUTS).map(str::to_owned);
-    // A master lists a folder before replicating to it, to skip the files that are already there.
+    // A listing with a `File-Folder` header protects the set from deletion too. It comes from a master that is about to
+    // replicate the folder, and will skip the files that are listed.
     let claims_set = match operation {
         FileOperation::List => self::folder(head).is_some(),
         _ => matches!(operation, FileOperation::Put { .. } | FileOperation::Hold(true)),

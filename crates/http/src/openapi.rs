@@ -33,7 +33,8 @@ struct OperationNote {
     summary: Option<String>,
     /// The summary for the task's POST operation, if it differs.
     change: Option<String>,
-    /// The task that a route sends, and the fields that the route sets itself.
+    /// The task that the route sends. `without` lists the task's fields that the route sets itself, which are left out
+    /// of its documentation.
     task: Option<String>,
     without: Vec<String>,
     /// The query parameters, as keys of the `parameters` table.
@@ -42,7 +43,8 @@ struct OperationNote {
     body: Option<Value>,
     /// An example body for the task's first request form.
     example: Option<Value>,
-    /// The response with status 200: its [`shape`] as JSON, and its other media types.
+    /// The JSON body of the 200 response, in the shorthand that [`shape`] expands. `media` lists the response's other
+    /// media types.
     answer: Option<Value>,
     media: Vec<String>,
     /// The protocol to which the connection is upgraded. If set, the success status is 101 rather than 200.
@@ -101,15 +103,17 @@ impl OpenApiBuilder<'_> {
         let mut requests = task.requests.clone();
         requests.retain(|(_, needs)| !is_get || matches!(needs, Permission::Public | Permission::Read));
         requests.retain(|(form, _)| shows_usage || !form.fields.is_empty() || JobTask::parse(task.name).is_none());
-        // Drop the form of SUBMIT without options. The other form covers it, and it would let invalid options validate.
+        // SUBMIT has a request schema with options and one without. Drop the latter: the former covers it, and a
+        // request with invalid options would still match it.
         requests.retain(|(form, _)| task.name != "SUBMIT" || form.fields.is_empty() || form.get("BATCH").is_some());
         if requests.is_empty() {
             return;
         }
-        // Put the form that users are most likely to try first.
+        // Put the request variants that need admin rights last, because users are most likely to try the others.
         requests.order_by_key(|(_, needs)| *needs == Permission::Admin);
         for (form, _) in &mut requests {
-            // Job output can only be streamed over the line protocol.
+            // Leave out `OUTPUT` and `BASE64`, because job output can only be streamed over the line protocol. Also
+            // leave out the fields that the route sets itself.
             form.fields
                 .retain(|it| !matches!(it.key, "OUTPUT" | "BASE64") && !route_note.without.contains(&it.key.into()));
         }
@@ -193,7 +197,8 @@ impl OpenApiBuilder<'_> {
                 // Any other field would turn the request into a different message.
                 schema["additionalProperties"] = false.into();
             } else if is_bare && requests.len() > 1 {
-                // Exclude the other forms' required fields, or any invalid request of those forms would match this one.
+                // Forbid the fields that the task's other request variants require. Otherwise an invalid request of
+                // such a variant would match this schema.
                 let others = requests.iter().flat_map(|(form, _)| &form.fields).filter(|it| it.required);
                 let keys: SortedSet<_> = others.map(|it| it.key).filter(|key| form.get(key).is_none()).collect();
                 // A `null` field normally counts as absent, but `null` is a valid `VALUE`, so that key must be missing

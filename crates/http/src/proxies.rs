@@ -44,8 +44,8 @@ impl ProxyRegistry {
     }
 }
 
-/// Records the caller if it is a proxy. The host is always the caller's own address, so nobody can put a link to
-/// another site on the dashboard.
+/// Records the caller if it is a proxy. The host in the recorded URL is always the caller's own IP address, so nobody
+/// can put a link to another site on the dashboard.
 pub(super) fn record_proxy(context: &mut RequestContext<'_>, service: Option<&ServiceName>) -> Result<(), Response> {
     let url = context.parse_parameter("proxy", "http:PORT or https:PORT", |text| {
         let (scheme, port) = text.split_once(':').filter(|(scheme, _)| matches!(*scheme, "http" | "https"))?;

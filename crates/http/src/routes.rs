@@ -93,8 +93,8 @@ routes! {
     GET "/assets/{file}" Read documents::serve, "Styles and scripts of the pages";
 }
 
-/// The routes that a token with the role `user` may use. Each one reveals no state, or sends a task that is checked as
-/// in the line protocol, or checks file ownership itself.
+/// The routes that a token with the role `user` may use. Each is safe for one of three reasons: it reveals no state,
+/// its task is authorised as in the line protocol, or its handler checks who owns the files.
 const USER_ROUTES: [&str; 18] = [
     "/rpc/{service}/{method}",
     "/local/call/{service}/{method}",

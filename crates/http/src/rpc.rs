@@ -33,7 +33,7 @@ pub(super) fn call(context: &mut RequestContext<'_>) -> HandlerResult {
 
 pub(super) fn call_local(context: &mut RequestContext<'_>) -> HandlerResult {
     let call = read_call(context, &context.argument(0), &context.argument(1), or_null(context.json("null")?))?;
-    // Use up the call's hops, so that it is neither redirected nor forwarded to a peer.
+    // Set the hop count to the maximum, so that the call is neither redirected nor forwarded to a peer.
     ask_core(Body::Call(Box::new(Call { hops: MAX_HOPS, ..call })), AnswerFormat::LocalCall)
 }
 

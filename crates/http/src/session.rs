@@ -102,7 +102,7 @@ struct CurrentRequest {
     route: Option<usize>,
     form: AnswerFormat,
     target: RequestTarget,
-    /// Held while the request may have a long body.
+    /// Counts this request towards the limit on concurrent large uploads, for as long as it is set.
     upload: Option<UploadCounter>,
 }
 
@@ -356,7 +356,8 @@ impl CurrentRequest {
             tokens::authorize(caller, head, route.permission)?;
         }
         self.check_conditions(head)?;
-        // Probes must never be answered from a cache.
+        // Give health probes (the public routes without path arguments) no ETag, so that they are never answered from a
+        // cache.
         self.options.has_etag &= route.permission != Some(Permission::Public) || !arguments[0].is_empty();
         Ok((route, arguments))
     }

@@ -18,7 +18,8 @@ use super::answers::AnswerFormat;
 use super::context::{HandlerResult, RequestContext, RouteAction, ask_core, invalid};
 use super::{PendingAction, Response, tokens};
 
-/// The tasks that `at` can relay to another master. Each has a single answer and keeps no per-connection state.
+/// The tasks that can be relayed to another master with the `at` query parameter. Each has a single answer and keeps no
+/// per-connection state.
 pub(super) const RELAYED: [&str; 15] = [
     "SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "RECORDS", "BATCHES", "QUEUES", "WHY", "WORKERS", "LOANS",
     "CONTROL", "TIMELINE", "RETRY",
@@ -117,8 +118,8 @@ fn choose_destination(context: &RequestContext<'_>, task: &str, request: Body) -
         return Ok(PendingAction::Core(request));
     };
     if context.caller.rights.user().is_some() {
-        // The other master would treat the request as coming from this node, and so would not apply the user's
-        // restrictions.
+        // Refuse to relay: the other master would treat the request as coming from this node, and so would not apply
+        // the user's restrictions.
         return Err(forbidden(
             "a token with the role `user` cannot use the `at` parameter; send the request directly to the \
              master that `at` names",
@@ -131,7 +132,8 @@ fn choose_destination(context: &RequestContext<'_>, task: &str, request: Body) -
         Body::Result(query) => query.wait,
         _ => None,
     };
-    // The other master's answer to this node names its callers, so relay it only to a caller with read permission.
+    // The other master answers an expiry query with this node's rights, and so includes the names of its callers. Relay
+    // that query only for a caller with read permission.
     let asks_expiry = matches!(&request, Body::Expiry(it) if it.expiry) && context.caller.rights.has(Permission::Read);
     if !(RELAYED.contains(&task) || asks_expiry) || wait > Some(MAX_RELAYED_WAIT) {
         let detail = format!("`at` works only with {}, and with waits of at most 20 s", RELAYED.join(", "));

@@ -28,8 +28,8 @@ use crate::{CredentialError, LabResult, renewal};
 /// One day, in seconds.
 pub const DAY: u64 = 86_400;
 
-/// The lifetime of a token. On a client, a command that runs this long loses its token unless another command is run
-/// there in the meantime.
+/// The lifetime of a token. On a client machine, tokens are renewed only when a command starts, so a command that runs
+/// this long loses its token unless another is run there in the meantime.
 const TOKEN_TTL: Duration = Duration::from_secs(365 * DAY);
 
 /// The body of `POST /lab`.
@@ -63,7 +63,7 @@ pub struct AdmissionRequest {
     /// The contents of `ca.pem` and `ca.key`, used to create the `lab` proof.
     #[serde(skip)]
     pub ca_files: Option<(String, String)>,
-    /// Whether the receiving lab is already allowed to connect to this neighbour.
+    /// For a request from a neighbouring lab: whether the sender already allows the receiving lab to connect to it.
     #[serde(rename = "called")]
     pub accepts_connection: bool,
     /// The sender's addresses, if it is a master.
@@ -95,7 +95,7 @@ pub struct AdmissionAnswer {
     pub roster: Option<LabRoster>,
     /// The lab's circles, which are only sent to masters.
     pub circles: Option<Circles>,
-    /// The response to a circle greeting or to a request to join a circle.
+    /// The circle's part of the response, if the request came from another member of a circle or asked to join one.
     pub circle: Option<CircleGreeting>,
     /// The requester's member id, if it is a member.
     #[serde(skip)]
@@ -178,7 +178,8 @@ fn admit(
     if let Some(member) = roster.members.get_mut(&id).filter(|member| member.is_unknown_lab()) {
         member.lab.clone_from(&lab);
     }
-    // If two labs both connect to each other, the connections displace each other, so one lab stops connecting.
+    // If two labs each connect to the other, each new connection replaces the other one. So the lab with the lower
+    // fingerprint stops connecting.
     if let Some(lab) = &lab
         && !roster.members[&id].revoked
         && roster.inbound_name(lab).is_some()

@@ -18,7 +18,8 @@ use crate::profile::MemberProfile;
 use crate::renewal;
 use crate::roster::{LabRoster, MemberRole, RosterMember, parse_name};
 
-/// After this many seconds without a request, a machine loses its claim to the membership.
+/// After this many seconds without a request, a machine no longer counts as the original user of a membership, and
+/// another machine can use it without counting as a clone.
 const IDLE_TIMEOUT_SECS: u64 = 20;
 
 /// The maximum number of clones in a lab, and of machines tracked for one membership.
@@ -127,8 +128,8 @@ pub fn rejoin_as_clone(home: &LabHome) -> LabResult<String> {
     Ok(name)
 }
 
-/// Detects a cloned master: returns the address at which this directory's master answers although it is not running on
-/// this machine.
+/// Detects whether this machine is a clone of a master. If the master of this lab directory is not running here but
+/// answers elsewhere, returns the address at which it answers.
 pub fn original_master(home: &LabHome) -> LabResult<Option<String>> {
     let mut profile = renewal::current_profile(home, MemberRole::Master)?;
     let id = profile.id();

@@ -18,8 +18,8 @@ const STORE_INTERVAL_SECS: u64 = 60;
 /// A member's last contact is persisted once the member has been silent for this many seconds.
 const STORE_AFTER_IDLE_SECS: u64 = 10;
 
-/// A machine's report on what it is running. The worker writes the report, because the worker may run an older version
-/// than the process that sends it.
+/// A machine's report on what it is running. The worker process writes the report to a file, because it may run an
+/// older version than the process that sends the report to the masters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineInfo {

@@ -38,7 +38,8 @@ impl LabHome {
     pub fn find() -> LabResult<LabHome> {
         let base = mutirao_os::state_directory().map_err(|missing| mutirao_os::no_state_directory(missing.0))?;
         let plain = LabHome(base.join("lab"));
-        // Keep a directory that release 0.4.0 set up on a cluster file system, because its nodes may still be running.
+        // Release 0.4.0 used the plain `lab` directory on cluster file systems too. Keep using it if it exists, because
+        // its nodes may still be running.
         let is_kept = mutirao_os::is_on_cluster_filesystem(&base) && plain.path("machine.json").exists();
         // Network home directories are often shared, so each host gets its own lab directory. On a local disk, the
         // directory must survive a change of host name.

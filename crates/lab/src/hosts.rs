@@ -14,7 +14,7 @@ use crate::home::{LabFile, LabHome, host_name};
 /// The environment variable that selects the `HOST` whose directory this machine uses.
 pub const HOST_VARIABLE: &str = "MUTIRAO_HOST";
 
-/// The machine that last ran the nodes of a lab directory. Unknown fields are empty.
+/// The machine that last ran the nodes of a lab directory. A field is empty if its value could not be determined.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct HostIdentity {
     name: String,
@@ -65,7 +65,8 @@ fn find_with_override(base: &Path, chosen: Option<String>) -> LabHome {
 }
 
 impl LabHome {
-    /// The `HOST` part of the directory name. `None` if the directory is on a local disk or has been moved aside.
+    /// The `HOST` in a directory named `lab-HOST`. `None` for the plain `lab` directory used on a local disk, and for a
+    /// directory that was retired by adding a suffix with a dot.
     pub fn host(&self) -> Option<&str> {
         self.0.file_name()?.to_str()?.strip_prefix("lab-").filter(|host| !host.contains('.'))
     }

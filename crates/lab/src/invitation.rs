@@ -58,7 +58,8 @@ impl Invitation {
     }
 }
 
-/// The checksum distinguishes a copying mistake from an impostor, which a wrong fingerprint would otherwise suggest.
+/// The checksum in an invitation code. Without it, a copying mistake would yield a wrong fingerprint, and make the real
+/// master look like an impostor.
 fn checksum(bytes: &[u8]) -> [u8; 2] {
     (crc32fast::hash(bytes) as u16).to_be_bytes()
 }
@@ -94,8 +95,8 @@ impl fmt::Display for Invitation {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IssuedInvitation {
     pub role: MemberRole,
-    /// The name of the invited client or neighbour. Machines choose their own names, so for them it only identifies the
-    /// invitation for revoking.
+    /// The name of the invited client or neighbour. Invited workers and masters choose their own names, so for them
+    /// this only identifies the invitation, so that it can be revoked.
     pub name: String,
     /// The number of remaining uses.
     pub uses: u32,

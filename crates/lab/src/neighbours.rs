@@ -98,8 +98,9 @@ impl LabRoster {
         }
     }
 
-    /// Clears any earlier pairing with a `lab` that was invited under `name`, and returns the name that it gets.
-    /// `accepts_connection` means that it already lets this lab connect. The error is a refusal.
+    /// Prepares to admit a neighbour that was invited under `name`: ends any earlier pairing with the lab whose
+    /// fingerprint is `lab`, and returns a unique name for it. `accepts_connection` means that the other lab already
+    /// lets this one connect. Fails with a message for the other lab if the two are already neighbours.
     pub(crate) fn admit_neighbour(
         &mut self,
         name: &str,
@@ -122,7 +123,8 @@ impl LabRoster {
 
     /// The fingerprint of a member's lab, if the member is a neighbour.
     pub(crate) fn lab_of<'a>(&'a self, member: &'a RosterMember) -> Option<&'a String> {
-        // Release 0.3.0 appended a number if the lab had the same name as a member.
+        // A lab on release 0.3.0 proves no fingerprint, so find it among the inviters by name. That release appended a
+        // number to an inviter's name if a member had the same name.
         let has_same_name = |name: &str| name == member.name || name == numbered(&member.name, 2);
         if member.is_unknown_lab() && !member.revoked {
             return self.inviters.keys().find(|lab| self.outbound_name(lab).is_some_and(has_same_name));

@@ -35,7 +35,7 @@ const STAGGER_DELAY: Duration = Duration::from_millis(250);
 pub const MAX_ADDRESSES: usize = 6;
 const MAX_MASTERS: usize = 64;
 
-/// The maximum number of previous routes remembered per master.
+/// The maximum number of previously working addresses remembered per master.
 const MAX_FALLBACK_ROUTES: usize = 16;
 
 const MAX_ANSWER_BYTES: usize = 8 << 20;
@@ -53,7 +53,8 @@ pub struct MemberProfile {
     pub masters: MasterAddresses,
     /// The address at which each master was last reached from here.
     pub routes: SortedMap<String, String>,
-    /// Previous routes, most recent first. They are kept because masters do not advertise tunnels or forwarded ports.
+    /// The addresses at which each master was reached earlier, most recent first. They are kept because masters do not
+    /// advertise tunnels or forwarded ports.
     #[serde(rename = "spare", default)]
     pub fallback_routes: MasterAddresses,
     /// Whether this machine is a clone, as last reported by a master.
@@ -175,7 +176,8 @@ impl MemberProfile {
                 Ok((address, Ok(Ok(_)))) => {
                     errors.push(format!("{address}: this address belongs to a different master of the lab"))
                 }
-                // Another master may know an invitation or a new member that this one does not.
+                // Keep trying after a refusal: another master may know an invitation or a new member that the refusing
+                // one does not.
                 Ok((_, Ok(Err(why)))) => errors.push(refusal.insert(why).to_string()),
                 Ok((address, Err(why))) => errors.push(format!("{address}: {why}")),
                 Err(_) => {}

@@ -33,8 +33,8 @@ const SECRET_OVERLAP: Duration = Duration::from_secs(30);
 /// The validity period of a master's certificate. Safari rejects much longer periods.
 const CERTIFICATE_DAYS: u32 = 730;
 
-/// The age, in 30-day months, at which a certificate is replaced. This is late because browsers warn about each new
-/// one.
+/// The age, in 30-day months, at which a certificate is replaced. It is close to the expiry, because browsers warn
+/// about each new certificate.
 const CERTIFICATE_MONTHS: u64 = 22;
 
 const PREVIOUS_SECRET: &str = "secret.accepted/previous";
@@ -86,7 +86,8 @@ pub fn renew_own(home: &LabHome, user: &str, addresses: &[Address]) -> LabResult
     Ok(())
 }
 
-/// Whether a certificate is recent enough and covers all hosts, judging by the title in its first line.
+/// Whether a certificate is recent enough and covers all hosts, judging by the comment `For HOSTS, month N` in the
+/// first line of its PEM file.
 fn is_certificate_current(certificate: &str, hosts: &[String], month: u64) -> bool {
     let title = certificate.lines().next().and_then(|line| line.strip_prefix("For ")?.split_once(", month "));
     let Some((covered, issued)) = title else { return false };
@@ -242,7 +243,8 @@ pub fn renew_neighbours(home: &LabHome) -> LabResult<()> {
     for (fingerprint, inviter) in home.load::<LabRoster>()?.without_circles().inviters {
         let theirs = home.neighbour_dir(&fingerprint);
         let Some(first) = inviter.profile else {
-            // If this notification fails, the neighbour would merely keep listing this lab.
+            // This lab has ended the pairing, so tell the neighbour. Ignore a failure: the neighbour would merely keep
+            // listing this lab.
             let _: LabResult<()> = leave(&theirs, MemberRole::Neighbour);
             let _: std::io::Result<()> = fs::remove_dir_all(&theirs.0);
             continue;

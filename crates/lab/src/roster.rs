@@ -124,7 +124,8 @@ impl LabRoster {
     }
 
     /// The members and inviters affected by revoking a name: those with that name, the same labs under other names, and
-    /// all clones. Without the clones, a stolen disk could survive its revocation.
+    /// all their clones. Clones are included because a stolen disk could otherwise keep access by having rejoined as a
+    /// clone.
     pub fn affected_by_revoking(&self, name: &str) -> LabRoster {
         // If a new member has reused the name, the labs and clones of its previous holders are not affected.
         let is_in_use = self.names().any(|(known, _)| known == name);

@@ -79,7 +79,8 @@ pub fn follow_moves(home: &LabHome) {
 /// The fingerprint of a lab, and the id of one of its masters.
 type MasterId = (String, String);
 
-/// The addresses by which a running process refers to masters. They stay valid when a master's route changes.
+/// Stable aliases by which a running process refers to masters. An alias is an original or advertised address, and
+/// stays usable when the master moves to another address.
 #[derive(Clone, Default)]
 pub struct MasterAliases {
     /// The route on which each master was first reached.

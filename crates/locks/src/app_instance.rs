@@ -46,8 +46,8 @@ fn lease_of(KillDeadlines { term_at, kill_at }: KillDeadlines) -> KillSchedule {
     KillSchedule { term_at, kill_at }
 }
 
-/// Starts an instance with this port, under a watchdog. `files` is the directory with its inputs. Unless it fails, it
-/// reports the output and the end from other threads.
+/// Starts an instance with this port, under a watchdog. `files` is the directory with its inputs. If it starts,
+/// background threads report its output and its exit through `notify`.
 pub fn launch(
     launch: &ProcessLaunch,
     port: u16,
@@ -83,7 +83,7 @@ pub fn launch(
     let script = spec.command.iter().skip(1).find(is_script).map(|word| dir.join(word)).filter(|path| !path.exists());
     let missing = script.map(|path| format!("; its worker has no file {}{HINT}", path.display())).unwrap_or_default();
     command.args(spec.command.iter().skip(1));
-    // Python buffers output to a pipe. A value set by the worker or the app takes precedence.
+    // Disable Python's buffering of output to a pipe. A value set by the worker or the app takes precedence.
     command.env("PYTHONUNBUFFERED", env::var_os("PYTHONUNBUFFERED").unwrap_or("1".into()));
     command.envs(spec.env.pairs()).envs(launch.variables.iter().cloned()).env("PORT", port.to_string());
     command.envs(launch.grant.iter().flat_map(|grant| mutirao_service::allotment_variables(Some(grant))));

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct ScheduleRecord {
     /// The schedule, in words.
     pub schedule: String,
-    /// The fencing token of the grant under which `next_run` is planned.
+    /// The fencing token of the lease acquisition during which `next_run` was planned.
     pub fence: u64,
     /// When the next run is due.
     pub next_run: u64,
@@ -24,7 +24,7 @@ pub struct ScheduleRecord {
 pub struct RunRecord {
     /// The time at which the run was due.
     pub tick: u64,
-    /// The fencing token of the grant under which the run started.
+    /// The fencing token of the lease acquisition during which the run started.
     pub fence: Option<u64>,
     /// The name of the holder that started the run.
     pub holder: Option<String>,

@@ -147,7 +147,8 @@ impl HomeAssistantDevices {
         }
     }
 
-    /// Builds the CONTROL request for a switch message. `level` is the topic level that identifies the worker.
+    /// Builds the CONTROL request that drains or resumes a worker when its Home Assistant switch is toggled. `level` is
+    /// the topic level that identifies the worker.
     pub(super) fn switch(&self, level: &str, message: &BrokerMessage) -> Result<Control, ErrorAnswer> {
         let bad = |detail: &str| Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
         let action = match message.payload.trim_ascii() {
@@ -251,7 +252,8 @@ impl HomeAssistantDevices {
     fn worker_config(&self, object: &str, topic: &str, name: &str) -> Value {
         let mut config = self.config(object, topic, (name, "Worker"), WORKER_SENSORS);
         config["device"]["via_device"] = self.unique_id("master").into();
-        // A component that only has a `platform` key removes the entity, which a previous run may have announced.
+        // By default, tell Home Assistant to remove the switch, which a previous run may have announced. A component
+        // with only a `platform` key means removal.
         config["components"]["enabled"] = json!({"platform": "switch"});
         if self.switches {
             config["components"]["enabled"] = json!({

@@ -36,7 +36,8 @@ const MAX_SUBMITTING: usize = 256;
 
 /// The size limit for messages waiting to be submitted, counting `OVERHEAD` extra bytes each. Further messages stay at
 /// the broker. Above three quarters of the limit, a job that finds the node's queue full is refused instead of waiting.
-/// That point is reached with fewer jobs than the broker may send at once.
+/// `OVERHEAD` makes even small jobs reach that level before the broker's limit on unacknowledged messages stops
+/// delivery.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 const OVERHEAD: usize = 1024;
 
@@ -45,12 +46,13 @@ const OVERHEAD: usize = 1024;
 const FULL_QUEUE_TIMEOUT: Duration = Duration::from_secs(300);
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A message without a key is remembered, so that its redelivery does not create a second job, until the broker has
-/// read its acknowledgement, and for this many more messages in case the broker lost its latest state.
+/// A message without a key is remembered so that its redelivery does not create a second job. It is kept until the
+/// broker has read its acknowledgement, and then for this many more messages, in case the broker loses its latest
+/// state.
 const DEDUP_WINDOW: u64 = 1024;
 
-/// The `REQUEST_ID` of the query for jobs from before this start. `SUBMIT` requests use their sequence number as the
-/// id, and `RESULT` requests use the job id.
+/// The `REQUEST_ID` of the query for jobs submitted before this master started. `SUBMIT` requests use their sequence
+/// number as the id, and `RESULT` requests use the job id.
 const SEARCH_REQUEST_ID: &str = "search";
 
 /// A received message that has not been parsed yet.
@@ -63,7 +65,7 @@ struct QueuedMessage {
 
 /// A submitted message that has not been acknowledged to the broker yet.
 struct PendingSubmit {
-    /// The publisher's key and the job. `None` once the node has answered.
+    /// The job key chosen by the publisher, and the job. `None` once the node has answered.
     job: Option<(String, SubmitWith)>,
     since: Instant,
     ack: Option<u16>,
@@ -96,8 +98,8 @@ pub(super) struct MqttJobs {
     /// The last message with each packet id: its arrival number, its checksum and its generated key.
     recent: SortedMap<u16, (u64, u32, Uuid)>,
     arrivals: u64,
-    /// The arrival number up to which the broker has read our acknowledgements, and the number that its next ping
-    /// response will confirm.
+    /// Messages are numbered in order of arrival. The broker has read the acknowledgements of those up to `confirmed`.
+    /// Its next ping response will prove the same for those up to `confirming`.
     confirmed: u64,
     confirming: u64,
 }
@@ -117,8 +119,8 @@ impl MqttJobs {
         self.waiting.is_empty() && self.submitting.is_empty()
     }
 
-    /// Handles a new connection. Acknowledgements are only valid on their own connection, and packet ids only in their
-    /// session.
+    /// Handles a new broker connection. Acknowledgements owed on the old connection can no longer be sent, and
+    /// remembered packet ids stay valid only if the session was `resumed`.
     pub(super) fn on_connected(&mut self, resumed: bool, is_v5: bool) {
         self.is_v5 = is_v5;
         self.confirming = self.confirmed;
@@ -131,7 +133,8 @@ impl MqttJobs {
         }
     }
 
-    /// Records that the broker has read the acknowledgements sent before the previous call.
+    /// Handles a ping response, which proves that the broker has read the acknowledgements sent before the previous
+    /// call.
     pub(super) fn confirm_acks(&mut self) {
         self.confirmed = self.confirming;
         self.confirming = self.arrivals.saturating_sub((self.waiting.len() + self.submitting.len()) as u64);
@@ -258,7 +261,8 @@ impl MqttJobs {
             |(arrival, known, _): &&(u64, u32, Uuid)| *known == sum && arrival + DEDUP_WINDOW > self.confirmed;
         let earlier = self.recent.get(&packet).filter(|_| message.is_duplicate).filter(is_same);
         let earlier = earlier.map(|(.., key)| *key);
-        // If the original from the previous connection is still waiting, the redelivery replaces it.
+        // If the original message arrived on the previous connection and has not been submitted yet, replace it with
+        // this redelivery.
         let mut old = self.waiting.iter().take_while(|waiting| waiting.message.ack.is_none());
         let at = earlier.and_then(|key| old.position(|waiting| waiting.generated_key == key));
         if let Some(replaced) = at.and_then(|at| self.waiting.remove(at)) {
@@ -271,8 +275,9 @@ impl MqttJobs {
     }
 
     fn acknowledge(&mut self, outbox: &MqttOutbox) {
-        // Acknowledge a refused job only after its error is sent, unless the buffer is nearly full. A full buffer stops
-        // reading from the broker, whose confirmations the outbox needs in order to send more.
+        // Acknowledge a refused job only after its error message has been sent. Skip this wait if the buffer of
+        // incoming messages is nearly full, to avoid a deadlock: a full buffer stops reading from the broker, and the
+        // outbox cannot send more without reading the broker's confirmations.
         let is_nearly_full = self.is_nearly_full();
         while let Some((number, first)) = self.submitting.pop_first_if(|number, first| {
             first.job.is_none()
@@ -320,7 +325,8 @@ impl MqttJobs {
         self.resubmit(1, node);
     }
 
-    /// Watches the earlier jobs that were unfinished when this master started.
+    /// Handles a page of jobs submitted before this master started. Requests the result of each one that was unfinished
+    /// at that time, so that it can be published.
     fn on_search_page(&mut self, page: RecordsAnswer, node: &InProcessLink) {
         for job in &page.jobs {
             let ended_ago = job.started.zip(job.duration).map(|(started, took)| started.saturating_sub(took));

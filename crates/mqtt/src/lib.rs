@@ -48,10 +48,12 @@ const SWITCH_REQUEST_ID: &str = "switch";
 /// The maximum number of switch requests waiting to be persisted. Further messages stay at the broker.
 const MAX_PENDING_SWITCHES: usize = 64;
 
-/// Mosquitto drops a client's packets once 1,000 are queued for its socket, and only redelivers those jobs on the next
-/// connection. The bridge therefore reconnects after a burst of this many messages. Before it does, it waits until a
-/// tick brings fewer than `QUIET_THRESHOLD` messages, and until it has acknowledged all jobs, unless the broker seems
-/// to have dropped its own acknowledgements too.
+/// The number of messages in a burst after which the bridge reconnects. Mosquitto drops a client's packets once 1,000
+/// are queued for its socket, and only redelivers those jobs on the next connection.
+///
+/// Before reconnecting, the bridge waits until a tick brings fewer than `QUIET_THRESHOLD` messages. It also waits until
+/// it has acknowledged all jobs, unless the broker seems to have dropped its confirmations of the bridge's publications
+/// too.
 const BURST_THRESHOLD: usize = 1000;
 const QUIET_THRESHOLD: usize = 10;
 
@@ -119,7 +121,8 @@ struct MqttBridge {
     /// The topic on which Home Assistant announces that it has started.
     birth_topic: String,
     pending_switches: usize,
-    /// The number of QoS 1 messages since the last tick, and in the burst before that tick.
+    /// `arrived` counts the QoS 1 messages since the last tick. `burst` counts those of earlier ticks in the current
+    /// burst.
     arrived: usize,
     burst: usize,
 }
@@ -236,7 +239,8 @@ impl MqttBridge {
         }
     }
 
-    /// Publishes the remaining messages. A master that will not return under the same topic removes its devices.
+    /// Publishes the remaining messages. Unless `is_persistent`, the master will not return under the same topic, so
+    /// its Home Assistant devices are removed.
     fn shut_down(&mut self, link_events: &Receiver<BrokerEvent>, is_persistent: bool) {
         if self.outbox.client.is_none() && !self.outbox.is_subscribed {
             return;

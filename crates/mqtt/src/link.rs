@@ -50,7 +50,8 @@ pub(super) enum BrokerEvent {
 
 pub(super) enum LinkCommand {
     Send(Vec<u8>),
-    /// Sends a QoS 0 publication, and reports it as confirmed under this packet id once the broker has read it.
+    /// Sends a QoS 0 publication. MQTT does not acknowledge these, so `BrokerEvent::Confirmed` is reported with this
+    /// packet id once a ping response proves that the broker has read it.
     SendQos0(u16, Vec<u8>),
     /// Subscribes to one more topic, with QoS 0.
     Subscribe(String),
@@ -86,8 +87,8 @@ pub(super) struct MqttSession {
 }
 
 impl MqttSession {
-    /// How long the session should outlive a connection. Even a master without a stable name needs it to survive an
-    /// outage.
+    /// How long the broker should keep the session after a disconnect, in seconds. Even a non-persistent session is
+    /// kept for a while, so that it survives a network outage.
     pub(super) fn expiry_seconds(&self) -> u32 {
         if self.persistent { u32::MAX } else { 600 }
     }
@@ -117,7 +118,8 @@ struct BrokerLink {
     last_logged: String,
     /// The broker's limits on the last accepted connection.
     limits: BrokerLimits,
-    /// Whether the last connection was closed immediately because its last will did not fit the broker's limits.
+    /// Whether the last connection was closed immediately in order to reconnect with a last will whose QoS and retain
+    /// flag match the broker's limits.
     is_changing_will: bool,
     connection: ConnectionProgress,
 }
@@ -192,8 +194,8 @@ impl BrokerLink {
                 );
                 failures =
                     if started_at.elapsed() > 2 * RECONNECT_BACKOFF.longest { 0 } else { failures.saturating_add(1) };
-                // If the connection had been accepted, let the delay grow more slowly: the outbox needs several
-                // connections to find the messages that make a broker disconnect.
+                // If the broker had accepted the connection, increase the delay more slowly. It may have disconnected
+                // because of a message, and the outbox needs several connections to find out which one.
                 thread::sleep(RECONNECT_BACKOFF.delay(if self.connection.is_up { failures / 8 } else { failures }));
             }
         }
@@ -310,8 +312,9 @@ impl BrokerLink {
             let warnings = limits.warnings(Duration::from_secs(self.session.expiry_seconds().into()));
             warnings.iter().for_each(|warning| log::warn!("mqtt: the broker {warning}"));
         }
-        // The last will was sent before the broker's limits were known, so reconnect if they call for another. Never do
-        // so twice in a row, because several brokers with different limits may share one address.
+        // The last will was sent in CONNECT, before the broker's limits were known, so reconnect if those limits call
+        // for a different QoS or retain flag. Never do so twice in a row, because several brokers with different limits
+        // may share one address.
         let is_outdated =
             limits.will() != before.will() && self.connection.will.is_some_and(|will| will != limits.will());
         self.is_changing_will = is_outdated && !self.is_changing_will;

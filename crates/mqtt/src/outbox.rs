@@ -20,7 +20,7 @@ use crate::refused::{RefusedMessages, topic_kind};
 /// The maximum number of unconfirmed publications, unless the broker sets a lower limit.
 const WINDOW: usize = 64;
 
-/// The queue length at which new messages are dropped. Results are never dropped by this limit.
+/// The queue length at which new messages are dropped, except for job results.
 const MAX_QUEUED: usize = 20_000;
 
 /// How long the broker may take to confirm a message that it has read. The timeout doubles after each late
@@ -50,7 +50,7 @@ pub(super) struct Publication {
     pub(super) key: Option<String>,
     /// Whether a connection was lost while this message was unconfirmed, so that it may be the cause.
     pub(super) is_suspect: bool,
-    /// Whether the message is sent to test if the broker still refuses such messages.
+    /// Whether the message is sent to test if the broker still refuses messages on this kind of topic.
     pub(super) is_probe: bool,
     pub(super) refusals: u32,
 }
@@ -81,14 +81,16 @@ pub(super) struct MqttOutbox {
     queued: VecDeque<Publication>,
     /// The sent messages that await confirmation, oldest first.
     unconfirmed: VecDeque<SentPublication>,
-    /// The ids of packets that timed out on this connection. They still count against the broker's window.
+    /// The ids of packets whose confirmation timed out on this connection. They still count against the broker's limit
+    /// on unconfirmed publications.
     abandoned: Vec<u16>,
     /// How many times the broker has confirmed a packet after it timed out.
     late_confirmations: u32,
     last_packet: u16,
     /// The topics that [`MqttOutbox::subscribe`] has subscribed to on this connection.
     subscribed_topics: SortedSet<String>,
-    /// The refused messages, by kind of topic. There are about ten kinds.
+    /// The refused messages, grouped by `topic_kind`, which treats topics that differ only in a worker id as one. There
+    /// are about ten groups.
     refused: SortedMap<String, RefusedMessages>,
     is_dropping: bool,
 }
@@ -251,7 +253,7 @@ impl MqttOutbox {
         }
     }
 
-    /// Sends as much as the window allows.
+    /// Sends queued messages until the limit on unconfirmed publications is reached.
     pub(super) fn flush(&mut self, now: Instant) {
         while self.is_subscribed
             && self.unconfirmed.len() + self.abandoned.len() < self.window()

@@ -68,8 +68,8 @@ pub(super) fn connect(broker: &BrokerConfig, session: &MqttSession, is_v5: bool,
     flags |= flag(!is_v5 && !session.persistent, 0x02);
     let mut body = [&text("MQTT")[..], &[if is_v5 { 5 } else { 4 }, flags], &KEEP_ALIVE_SECONDS.to_be_bytes()].concat();
     if is_v5 {
-        // Request the highest Receive Maximum, because messages in flight do not count against the broker's queue
-        // limit.
+        // Request the highest Receive Maximum, so that fewer jobs are dropped: messages in flight do not count against
+        // the limit of the broker's queue for this client.
         body.extend([&[8, 0x11][..], &session.expiry_seconds().to_be_bytes(), &[0x21, 0xff, 0xff]].concat());
     }
     body.extend(text(&session.id));

@@ -11,11 +11,12 @@ use mutirao_wire::time::Backoff;
 
 use crate::outbox::{Publication, PublicationKind};
 
-/// After this many consecutive refusals, further messages are held without being tried. A notice that has itself been
-/// refused this often is dropped.
+/// After this many consecutive refusals, further messages are held without being tried. A message that is neither a job
+/// result nor retained is dropped once it has itself been refused this often.
 const MAX_STREAK: u32 = 3;
 
-/// The limit on untried messages of one kind, and also on refused ones. Beyond it, the oldest are dropped.
+/// The maximum number of held messages for one kind of topic. It applies separately to those never sent and to those
+/// refused. Beyond it, the oldest are dropped.
 const MAX_HELD: usize = 10_000;
 
 /// The backoff between retries, and a longer one for retries that make the broker disconnect.

@@ -31,7 +31,7 @@ fn host() -> String {
     env::var("COMPUTERNAME").unwrap_or_default()
 }
 
-/// Identifies the running kernel, or the machine if the system has no boot id.
+/// A checksum of the boot id, which changes at each reboot. Uses the host name if the system has no boot id.
 pub fn boot_id() -> u32 {
     static BOOT: LazyLock<u32> =
         LazyLock::new(|| checksum(fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| host())));
@@ -62,7 +62,7 @@ pub fn file_version(path: &Path) -> Option<u16> {
 
 /// The text of a file, if it is a script.
 pub fn read_script(path: &Path) -> Option<String> {
-    // Reading a pipe would consume it.
+    // Only read regular files, because reading a pipe would consume its data.
     path.metadata().ok().filter(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES)?;
     let has_extension =
         path.extension().is_some_and(|own| SCRIPT_EXTENSIONS.iter().any(|it| own.eq_ignore_ascii_case(it)));

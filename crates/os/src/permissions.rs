@@ -25,8 +25,8 @@ pub fn is_write_protected(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.is_file() && found.permissions().readonly())
 }
 
-/// Copies the extended attributes of `from` to `to`. Only failing to copy an ACL is an error: without it, the mode's
-/// group bits, which were just the ACL's mask, would grant real access.
+/// Copies the extended attributes of `from` to `to`. Only failing to copy an ACL is an error. On a file with an ACL,
+/// the mode's group bits hold the ACL's mask, so without the ACL they could give the group access that it did not have.
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 pub fn copy_extended_attributes(from: &Path, to: &File) -> io::Result<()> {
     use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr, listxattr};

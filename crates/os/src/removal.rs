@@ -33,6 +33,6 @@ fn unlock(dir: &Path) {
     }
 }
 
-/// On this system, the standard library deletes read-only files by itself.
+/// Does nothing, because on this system the standard library deletes read-only files by itself.
 #[cfg(not(unix))]
 fn unlock(_: &Path) {}

@@ -69,8 +69,8 @@ impl FileStamp {
         path.as_ref().metadata().map(|metadata| FileStamp::of(&metadata))
     }
 
-    /// Clears the ctime, which also changes when a hard link is created or removed. The result misses a write that
-    /// keeps the size and restores the modification time.
+    /// A copy without the ctime, so that creating or removing a hard link does not count as a change. Comparing such
+    /// stamps misses a write that keeps the size and restores the modification time.
     pub fn ignoring_links(self) -> FileStamp {
         FileStamp { changed: 0, ..self }
     }
@@ -83,7 +83,8 @@ impl FileStamp {
     /// Hashes the file type, permissions and inode and, except for a directory, the size and modification time. The
     /// ctime is included only if `is_private`, meaning that the file is never hard-linked.
     ///
-    /// Setups store this digest, so changing the algorithm would rerun all of them.
+    /// Workers store this digest to decide whether a setup command must run again, so changing the algorithm would
+    /// rerun all setups.
     pub fn digest(&self, is_private: bool) -> u64 {
         let mut hasher = DefaultHasher::new();
         if !self.kind.is_dir() {
@@ -114,7 +115,8 @@ impl FileStamp {
     /// How much longer the file could change without its stamp changing, given the granularity of file timestamps. Zero
     /// if any later change will show.
     pub fn settles_in(&self) -> Duration {
-        // The coarsest file systems have two-second timestamps. All others follow the kernel's clock tick.
+        // A ctime that is a multiple of 10 ms suggests a file system with coarse timestamps, so assume the coarsest:
+        // two seconds. All others follow the kernel's clock tick.
         let step: i64 = if self.changed % 10_000_000 == 0 { 2_100_000_000 } else { 20_000_000 };
         let left = self.changed.saturating_add(step).saturating_sub(nanoseconds_of(SystemTime::now()));
         Duration::from_nanos(left.clamp(0, step).unsigned_abs())

@@ -1,4 +1,4 @@
-//! Tells whether two machines see the same files at a path, without reading them.
+//! Hashes the metadata of a directory tree. Two machines compare the hashes to check that they see the same files.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};

@@ -27,8 +27,8 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 /// recovered peer should be noticed within half a minute.
 const MAX_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// After this many connections without an answer, every heartbeat format has been tried twice. Some masters never
-/// answer heartbeats on their worker port.
+/// After this many connections without an answer, every heartbeat format has been tried twice, and attempts slow down
+/// to `UNANSWERED_BACKOFF`. Some third-party masters never answer heartbeats on the port for workers.
 const MAX_UNANSWERED: u32 = 8;
 
 /// The delay between attempts after `MAX_UNANSWERED` connections without an answer.
@@ -81,11 +81,11 @@ pub(crate) struct HeartbeatSender {
     unanswered_links: u32,
     /// Whether heartbeats are paused. An open connection then counts as a sign of life.
     paused: bool,
-    /// Whether to keep the connection open when a heartbeat goes unanswered. The heartbeat is resent on it only if an
-    /// earlier one was answered.
+    /// Whether to keep the connection open when a heartbeat goes unanswered. Another heartbeat is sent on that
+    /// connection only if the peer has answered on it before.
     keeps_open: bool,
-    /// `Some` while gossip monitors the peer, with whether it is alive. Only explicitly requested heartbeats are sent
-    /// then.
+    /// `Some(is_alive)` while gossip monitors the peer instead of heartbeats. Only explicitly requested heartbeats are
+    /// sent then.
     gossip_live: Option<bool>,
     /// Whether the next heartbeat was explicitly requested, rather than being periodic.
     is_requested: bool,
@@ -217,7 +217,8 @@ impl HeartbeatSender {
         self.keeps_open = true;
     }
 
-    /// Sends no heartbeat for half an interval, because a task may follow the answer of a third-party master.
+    /// Sends no heartbeat for half an interval. A third-party master may follow its answer with a task on the same
+    /// connection, and a heartbeat must not interfere with that exchange.
     pub(crate) fn delay_next(&mut self, now: Time) {
         self.next = self.next.max(now + self.interval / 2);
     }
@@ -290,7 +291,8 @@ impl HeartbeatSender {
         self.is_requested = true;
     }
 
-    /// With `Some`, stops the regular heartbeats to a live peer, or the connection attempts to a dead one.
+    /// Hands monitoring of the peer over to gossip. `Some(true)` (alive) stops regular heartbeats, and `Some(false)`
+    /// (down) stops connection attempts. `None` restores both.
     pub(crate) fn suppress(&mut self, is_live: Option<bool>) {
         self.gossip_live = is_live;
     }
@@ -317,7 +319,7 @@ impl HeartbeatSender {
 
     /// Drops the connection and reconnects immediately. The caller must close the returned link.
     pub(crate) fn reconnect(&mut self, now: Time) -> Option<LinkId> {
-        // An attempt in progress is as good as a new one.
+        // If a connection is still being opened, keep it, because a new attempt would be no better.
         self.open_link().and_then(|_| self.disconnect_until(now))
     }
 
@@ -328,7 +330,7 @@ impl HeartbeatSender {
         link
     }
 
-    /// Discounts a suspension of this process for `lost`, which must not count as the peer's silence.
+    /// Excludes the time `lost`, during which this process was suspended, from the wait for the peer's answer.
     pub(crate) fn compensate_for_suspend(&mut self, lost: Duration) {
         if let HeartbeatLink::Open { sent_at: Some(asked), .. } = &mut self.channel {
             *asked = *asked + lost;

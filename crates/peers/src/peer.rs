@@ -44,9 +44,11 @@ pub struct RegistryPeer {
     pub is_named: bool,
     /// The master expected at this address. `None` accepts any responder.
     pub occupant: Option<ExpectedMaster>,
-    /// Whether the heartbeats on the current connection hide that this node is a master.
+    /// Whether the heartbeats on the current connection claim that this node is a worker. That stops a master of
+    /// another cluster, which may have taken over the address, from connecting back and joining this cluster.
     pub is_masked: bool,
-    /// The id of a master from another cluster that answers at this address, and the explanation for users.
+    /// Set if the master that answers at this address was rejected because it belongs to another cluster: its id, and
+    /// the explanation for users.
     pub(crate) refusal: Option<(ServerId, String)>,
     /// The id in the peer's last answer.
     pub server_id: Option<ServerId>,
@@ -121,8 +123,9 @@ impl RegistryPeer {
         }
     }
 
-    /// Whether the node reports that it listens on another machine's loopback address. Unless it also answers as a
-    /// native node, this row then reaches only its heartbeat port, to which no client or worker may be sent.
+    /// Whether the peer advertises a loopback address although it is on another machine, so that the address is
+    /// unreachable from here. Unless the peer also answers `HELLO` as a native node, `self.address` is then only its
+    /// heartbeat port, to which no client or worker may be sent.
     pub(crate) fn cannot_reach(&self, node: &Presence) -> bool {
         node.address.is_loopback() && !self.address.is_loopback()
     }
@@ -147,8 +150,8 @@ impl RegistryPeer {
         std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
     }
 
-    /// Suppresses heartbeats if gossip agrees with the peer's status. The load then comes from gossip, because a value
-    /// from a rare heartbeat would go stale.
+    /// Suppresses heartbeats if gossip agrees with this entry on whether the peer is alive. The peer's load then comes
+    /// from gossip, because a value from a rare heartbeat would go stale.
     pub(crate) fn apply_gossip_status(&mut self) {
         let agreed = self.gossip_status.filter(|it| !self.is_self && it.is_live == (self.status == Status::Alive));
         self.heartbeat.suppress(agreed.map(|it| it.is_live));
@@ -177,8 +180,8 @@ impl RegistryPeer {
         self.probes.implementation == Implementation::Native
     }
 
-    /// Whether the peer may serve calls and the other tasks of native masters. A third-party program must offer a
-    /// service.
+    /// Whether the peer may be sent calls and the other requests that native masters serve. A third-party program
+    /// qualifies only if it advertises a service.
     pub(crate) fn serves_native_tasks(&self) -> bool {
         let Some(presence) = &self.presence else { return false };
         let says_no_group =
@@ -204,7 +207,7 @@ impl RegistryPeer {
         }
     }
 
-    /// The peer's score as seen from this node.
+    /// The peer's score as seen from this node, which ranks it among peers by its CPU load and round-trip time.
     pub(crate) fn score(&self) -> Score {
         let cpu = self.load().and_then(|load| load.cpu).unwrap_or(Permille::new(UNKNOWN_CPU));
         Score::of(cpu, Duration::from_micros(self.rtt_us.unwrap_or_default()))
@@ -216,15 +219,16 @@ impl RegistryPeer {
         self.left_unanswered && self.learnt == Learnt::Configured && self.server_id.is_none() && !self.is_self
     }
 
-    /// Whether a worker may put its id and port into its heartbeats to this peer. Some masters need them there. But a
-    /// master that neither answers nor disconnects may mistake that connection for a second worker, and push tasks into
-    /// it.
+    /// Whether a worker may put its id and port into its heartbeats to this third-party master, as some masters
+    /// require. They are sent only once the master has answered a heartbeat or disconnected on one. A master that does
+    /// neither may mistake the heartbeat connection for a second worker, and push tasks into it.
     pub fn may_send_worker_id(&self) -> bool {
         self.has_no_presence() && (self.last_seen.is_some() || self.has_disconnected)
     }
 
-    /// Whether a worker's heartbeat must omit `SERVER_UUID`, which a master without heartbeat support would mistake for
-    /// a borrowed worker's owner. A master that requires the field keeps disconnecting, and is eventually sent it.
+    /// Whether a worker's heartbeat must omit `SERVER_UUID`. A master without heartbeat support would read that field
+    /// as the owner of a borrowed worker. A master that requires the field keeps disconnecting, and is sent it once all
+    /// heartbeat formats have been tried.
     pub fn may_mistake_sender(&self) -> bool {
         self.last_seen.is_none() && self.heartbeat.has_untried_forms()
     }

@@ -93,10 +93,11 @@ pub struct Registry {
     next_link: u64,
     rng: Rng,
     out: Outbox<RegistryNotice>,
-    /// Whether the group verifies that a responder with this node's id really is this node, and not a duplicate.
+    /// Whether the consensus group checks if a peer that answers with this node's id really is this process, rather
+    /// than another one with the same id.
     checks_duplicates: bool,
-    /// Only a master remembers which master belongs at each address. A worker serves whichever master is at the address
-    /// that it is given.
+    /// Whether this node is a master. Only a master remembers which master belongs at each address. A worker serves
+    /// whichever master is at the address that it is given.
     is_master: bool,
     has_unstored_occupants: bool,
     has_probes: bool,
@@ -141,7 +142,7 @@ impl Registry {
             peer.heartbeat.resume(now);
             peer.probes.on_heartbeat_failed();
             let detail = format!("no answer for {} s", Seconds(now.since(peer.silent_since)));
-            // An answer on the old connection would come too late, and a new connection may work.
+            // Reconnect, because an answer on the old connection would come too late, and a new connection may work.
             let stale = if peer.heartbeat.keeps_open() { None } else { peer.heartbeat.reconnect(now) };
             self.out.notice(RegistryNotice::changed(peer, EventKind::PeerTimeout, detail));
             self.disconnect(stale);
@@ -233,8 +234,8 @@ impl Registry {
         self.by_link.remove(&link);
     }
 
-    /// Handles an error response to a heartbeat, which still shows that the peer is alive. If `may_be_about_form` is
-    /// set, the next connection tries a plain heartbeat.
+    /// Handles an error response to a heartbeat, which still shows that the peer is alive. `may_be_about_form` means
+    /// that the peer may have rejected the heartbeat's format, so the next connection tries a plain heartbeat.
     pub fn on_rejected(&mut self, link: LinkId, reason: String, may_be_about_form: bool, now: Time) {
         let Some(&key) = self.by_link.get(&link) else { return };
         let waited =
@@ -254,7 +255,7 @@ impl Registry {
 
     /// Handles a peer that follows its heartbeat answer with a task, as if this node were a worker. Each heartbeat
     /// would trigger another task, so heartbeats are paused for as long as the peer accepts connections. Returns
-    /// `false` if it has not answered.
+    /// `false` if they were not paused, because the peer has never answered or a heartbeat is still pending.
     pub fn on_unexpected_task(&mut self, link: LinkId) -> bool {
         let is_paused = self.with_link(link, |peer, _| {
             let known = peer.heartbeat.is_paused();
@@ -272,8 +273,8 @@ impl Registry {
         is_paused
     }
 
-    /// Pauses heartbeats on this link while a task from it runs, because the master waits for the result. Returns the
-    /// peer's address.
+    /// Pauses heartbeats on this link while this worker runs a task received on it, because the master expects the
+    /// result as the next message. Returns the peer's address.
     pub fn pause(&mut self, link: LinkId) -> Option<Address> {
         self.with_link(link, |peer, _| {
             peer.heartbeat.pause();
@@ -339,7 +340,8 @@ impl Registry {
         let Some(rtt) = peer.heartbeat.on_answer(echo, now) else { return };
         let HeartbeatAnswer { server_id, presence } = answer;
         let address = peer.address.clone();
-        // Some third-party programs answer with the SERVER_UUID of the sender.
+        // Some third-party programs echo the `SERVER_UUID` of the heartbeat they received. Do not mistake that for a
+        // connection to this node itself.
         let echoes = server_id == self.own_id
             && presence.is_none()
             && !peer.is_own_port
@@ -354,7 +356,7 @@ impl Registry {
             peer.status = Status::Unknown;
             let asked = self.checks_duplicates && presence.is_some_and(|presence| presence.role == Role::Master);
             if !asked {
-                // Another program may use this address later.
+                // Check the address again later, because another program may have taken it over by then.
                 let stale = peer.heartbeat.disconnect_until(now + SELF_RECHECK_DELAY);
                 self.disconnect(stale);
             }
@@ -477,8 +479,8 @@ impl Registry {
         self.peers.get(self.by_link.get(&link)?)
     }
 
-    /// Sets the display name and remark of a peer that does not describe itself. The remark lasts until its next
-    /// answer.
+    /// Sets the display name of a peer that does not describe itself, and a remark for users on why loans with it will
+    /// fail. The remark lasts until the peer's next answer.
     pub fn set_description(&mut self, link: LinkId, label: String, remark: Option<String>) {
         self.with_link(link, |peer, _| (peer.label, peer.remark) = (peer.server_id.clone().zip(Some(label)), remark));
     }
@@ -651,7 +653,7 @@ impl Registry {
         self.peers.iter().find(|(_, peer)| wanted(peer)).map(|(key, _)| *key)
     }
 
-    /// Whether any peer has neither answered nor refused a connection yet, and so may just be slow.
+    /// Whether any peer has neither answered nor refused a connection yet, and so may be slow rather than down.
     pub fn has_untried_peer(&self) -> bool {
         self.find(|peer| {
             peer.status == Status::Unknown && (peer.last_error.is_none() || peer.left_unanswered) && !peer.is_self

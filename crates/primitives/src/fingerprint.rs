@@ -19,7 +19,8 @@ pub fn checksum(value: impl AsRef<OsStr>) -> u32 {
     crc32fast::hash(value.as_ref().as_encoded_bytes())
 }
 
-/// A checksum of a file's content, deliberately too short to confirm a guess of that content.
+/// A checksum of a file's content. It has only 16 bits, so that someone who sees it cannot use it to verify a guess at
+/// a secret file's content.
 pub fn short_checksum(bytes: &[u8]) -> u16 {
     crc32fast::hash(bytes) as u16
 }
@@ -32,7 +33,7 @@ pub struct DirectoryId {
     /// The device, whose number may change at a reboot.
     pub device: u32,
     pub inode: u32,
-    /// The host name and the time at which the directory was created.
+    /// A checksum of the host name and the time at which the directory was created.
     pub origin: u32,
     pub mount: MountKind,
 }

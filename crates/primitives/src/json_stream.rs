@@ -15,8 +15,8 @@ impl JsonStream {
         JsonStream(LineFramer::new())
     }
 
-    /// Returns the next value, which either ends in `input` or is ended by the idle timeout. `None` once `input` is
-    /// consumed.
+    /// Returns the next value. A value is complete when its end is in `input`, or when the sender has paused after it
+    /// for the idle timeout. `None` once `input` is consumed.
     pub fn next(&mut self, input: &mut &[u8], now: Time) -> Option<Result<Value, InvalidInput>> {
         loop {
             let from = *input;

@@ -22,8 +22,8 @@ pub const MAX_HOST_BYTES: usize = 253;
 /// escaped characters make it longer, the encoder truncates the page to [`MAX_LINE_BYTES`] and sets `MORE`.
 pub const NODES_PAGE: usize = 60;
 
-/// Idle time after which a complete object counts as a line. Several classroom programs send the last object without a
-/// newline. Recordings show that their pauses within a line are shorter than this.
+/// Idle time after which a complete JSON object without a trailing newline is treated as a line. Several classroom
+/// programs send their last object that way. In recorded traffic, their pauses within a line are shorter than this.
 pub const SILENCE_ENDS_LINE: Duration = Duration::from_millis(100);
 
 /// Idle time after which an unfinished multi-line object is refused. It is longer than the gaps between packets on a
@@ -37,8 +37,8 @@ pub const LINE_DEADLINE: Duration = Duration::from_secs(60);
 /// Time limit for confirming the protocol of a connection whose first bytes look like HTTP.
 pub const HEAD_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long a node delays its answer to a registration. Some workers follow the registration with an ALIVE, and expect
-/// an answer only to the ALIVE. In recorded traffic the two are a few milliseconds apart.
+/// How long a node delays its answer to a third-party worker's registration. Some workers follow the registration with
+/// an ALIVE, and expect an answer only to the ALIVE. In recorded traffic the two are a few milliseconds apart.
 pub const REGISTER_WAIT: Duration = Duration::from_millis(250);
 
 /// Maximum number of addresses whose dialect a node remembers. It exceeds the number of peers that a node can know at
@@ -166,7 +166,7 @@ pub const LEASES_PAGE: usize = 50;
 /// Maximum number of workers in one loan request, offer or renewal. A master that needs more sends another request.
 pub const MAX_WORKERS_NEEDED: u32 = 64;
 
-/// Maximum number of orphaned workers in one adoption request. A large farm needs several requests.
+/// Maximum number of workers in one request to adopt the workers of a dead master. A large farm needs several requests.
 pub const MAX_ADOPTED: usize = 64;
 
 /// Maximum number of adopted workers that the ledger records. It equals the maximum number of workers that one master

@@ -232,7 +232,8 @@ impl LineFramer {
         Some(self.scan.idle_timeout().map_or(slow, |timeout| slow.min(self.last_byte_at + timeout)))
     }
 
-    /// Ends the unfinished line if its deadline has passed: as a line or as [`Framed::TooSlow`].
+    /// Ends the unfinished line if its deadline has passed. Returns it as a line if an idle timeout ends it, and
+    /// otherwise [`Framed::TooSlow`].
     pub fn expire(&mut self, now: Time) -> Option<Framed<'static>> {
         if self.deadline().is_none_or(|deadline| now < deadline) {
             return None;

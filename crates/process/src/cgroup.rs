@@ -28,7 +28,8 @@ fn own_cgroup_files(names: [&str; 2]) -> Vec<PathBuf> {
     cgroup_files(&fs::read_to_string("/proc/self/cgroup").unwrap_or_default(), Path::new("/sys/fs/cgroup"), names)
 }
 
-/// The candidate paths of a control file in these cgroups and their ancestors, innermost first. Some may not exist.
+/// The possible paths of a cgroup control file, in a process's cgroups and their ancestors, innermost first. `groups`
+/// is the text of `/proc/PID/cgroup`. Some of the paths may not exist.
 fn cgroup_files(groups: &str, root: &Path, [v1_name, v2_name]: [&str; 2]) -> Vec<PathBuf> {
     let hierarchies = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
         ("", group) => Some((root.to_owned(), group, v2_name)),

@@ -31,7 +31,7 @@ pub(crate) struct Backend {
     pub(crate) id: u64,
     pub(crate) url: String,
     pub(crate) host: Host,
-    /// The backend's own name as a value of `Host`: with the port, unless that is the default.
+    /// The `Host` header value that names this backend: its host name, and its port unless that is the default.
     pub(crate) authority: String,
     /// The certificates for an `https://` backend.
     pub(crate) tls: Option<Certificates>,
@@ -66,7 +66,7 @@ struct BackendAtomics {
     retries: AtomicU64,
     /// The moving average of the latency in microseconds, or 0 before the first sample.
     latency: AtomicU32,
-    /// The registry's score in thousandths, plus 1. 0 means no score.
+    /// The load score from service discovery, in thousandths, plus 1. 0 means no score.
     score: AtomicU32,
 }
 
@@ -147,7 +147,8 @@ impl Backend {
             && !state.connection_pressure.must_close_idle(unused, state.health.checks.client.has_service, now)
     }
 
-    /// Records a new connection. While it is unanswered, idle connections may be closed to free capacity for it.
+    /// Records a new connection to the backend. Until the returned guard is dropped, the connection counts as waiting
+    /// for its first response, and idle connections may be closed so that the backend can serve it.
     pub(crate) fn on_connect(self: &Arc<Backend>, now: Instant) -> UnansweredGuard {
         lock(&self.state).connection_pressure.enter(now);
         UnansweredGuard(Arc::clone(self))
@@ -314,8 +315,8 @@ impl Backend {
         self.live.draining.store(draining, SeqCst);
     }
 
-    /// Marks the backend as removed. A loop that still has the previous table may keep choosing it, so that a reload
-    /// loses no request.
+    /// Marks the backend as removed. An event loop that still has the previous routing table may keep choosing it, so
+    /// that a reload loses no request.
     pub(super) fn set_removed(&self) {
         self.live.removed.store(true, Relaxed);
     }
@@ -325,7 +326,7 @@ impl Backend {
     }
 }
 
-/// A new connection counts as unanswered until this is dropped.
+/// A new connection to a backend counts as waiting for its first response until this guard is dropped.
 pub(crate) struct UnansweredGuard(Arc<Backend>);
 
 impl Drop for UnansweredGuard {

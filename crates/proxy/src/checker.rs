@@ -49,8 +49,9 @@ fn check(backend: &Arc<Backend>, address: &Address, checks: &HealthChecks) -> io
     let to = socket.peer_addr()?;
     let mut path = path.clone();
     let (mut status, mut body) = send_check(backend, socket, &path, checks)?;
-    // Retry under the route's path prefix, because a server mounted there serves nothing outside it. Only accept an
-    // unambiguous status, because the server may interpret `health` as the name of a resource.
+    // If the default health path fails, retry it under the route's path prefix, because a server mounted there serves
+    // nothing outside it. Use the second answer only if its status is 2xx, 3xx or 503. Any other error may only mean
+    // that the server took `health` for the name of a resource.
     if path == DEFAULT_HEALTH_PATH && !checks.client.prefix.is_empty() && status >= 400 && status != 503 {
         let prefixed = format!("{}{path}", checks.client.prefix);
         let second =
@@ -89,8 +90,10 @@ fn send_check(
     http::read_short(http::get(stream, path, host, &fields)?)
 }
 
-/// Sets the backend's address to the first one in `found` that accepts a connection. Without active checks, it only
-/// connects if there are several addresses, and only fails if there are none.
+/// Sets the backend's address to the first one in `found` that accepts a connection, and returns that connection.
+///
+/// If active health checks are disabled, this connects only to choose among several addresses, and fails only if
+/// `found` is empty.
 fn select_address(
     backend: &Backend,
     mut found: Vec<SocketAddr>,

@@ -9,15 +9,17 @@ use std::time::{Duration, Instant};
 /// How long new connections wait without any answer before an idle one is closed.
 const CLOSE_AFTER: Duration = Duration::from_millis(25);
 
-/// Replaces `CLOSE_AFTER` for a server that is seen to serve several connections. An idle connection is also closed
-/// this often to make room for the health checks of workers and registries, which the proxy cannot see.
+/// The delay used instead of `CLOSE_AFTER` if the backend has several idle connections, which shows that it can serve
+/// more than one. If workers or registries also check the backend's health, an idle connection is closed this often to
+/// make room for their checks, which the proxy cannot see.
 const CLOSE_AFTER_LONG: Duration = Duration::from_millis(500);
 
 /// The new connections to one backend that have not been answered yet.
 #[derive(Default)]
 pub(super) struct ConnectionPressure {
     waiting: usize,
-    /// When the first connection began to wait, one was answered, or an idle one was closed.
+    /// The start of the current wait. It is set when the first connection begins to wait, and reset when one is
+    /// answered or an idle one is closed.
     since: Option<Instant>,
 }
 

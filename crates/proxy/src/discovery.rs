@@ -27,7 +27,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// The page size of `GET /nodes`.
 const PAGE_SIZE: usize = 100;
 
-/// A registration lasts this many seconds, so a registry that started more recently may not know every server yet.
+/// How long a server's registration lasts, in seconds. A registry with less uptime than this may not have heard from
+/// every server yet.
 const REGISTRY_WARMUP_SECS: u64 = 15;
 
 /// A healthy server of a service.
@@ -68,7 +69,7 @@ pub fn instances(
             break;
         }
     }
-    // A registry that lists one managed instance has read its ledger, and so knows all of them.
+    // If the registry lists any instance of `node app run`, it has read its ledger, and so knows all such instances.
     let has_ledger = found.values().any(|it| it.is_managed);
     let is_missing = |it: &&ServiceInstance| !(found.contains_key(&it.target.url) || (it.is_managed && has_ledger));
     let missing: Vec<_> = known.iter().filter(is_missing).collect();
@@ -109,8 +110,8 @@ fn is_quorate_leader(master: &mut Connection) -> Result<bool, AskError> {
 /// The instances of one service, as listed by one registry node and by the leader of its group.
 #[derive(Default)]
 struct ServiceListing {
-    /// The instances that only the registry node itself can withdraw: the registered servers, and everything that a
-    /// node without a group lists.
+    /// The instances for which the registry node itself is the only source: the servers that registered with it and, if
+    /// it belongs to no group of masters, all others too.
     local: Vec<ServiceInstance>,
     /// The instances of `node app run`, as recorded in the ledger at `version`.
     replicated: Vec<ServiceInstance>,
@@ -118,9 +119,9 @@ struct ServiceListing {
 }
 
 impl ServiceListing {
-    /// Replaces the ledger's instances, unless the current ones are newer. A leader is trusted even with a shorter
-    /// ledger, because its group may have been restored from a backup. A different group only takes over if it lists
-    /// instances.
+    /// Replaces the instances that come from the ledger, unless the stored ones are from a later version of it. A
+    /// leader that has applied its whole log is trusted even if its version is older, because its group may have been
+    /// restored from a backup. A list from a different group is accepted only if it is not empty.
     fn update_from_ledger(&mut self, replicated: Vec<ServiceInstance>, version: LedgerProgress, is_leader: bool) {
         let is_newer = self.version.as_ref().is_none_or(|known| match known.group == version.group {
             true => version.applied >= known.applied || (is_leader && version.is_complete),
@@ -176,8 +177,8 @@ impl RegistryFollower {
         // Fetch the version first, so that the list is at least as recent.
         let version = LedgerProgress::fetch(node);
         let fetched = instances(node, service, &known, Some(proxy));
-        // A failure clears the scores, since they go stale. Only the first failure in a row does so, because another
-        // registry node may supply newer ones.
+        // If the lookup failed, clear the backends' load scores, because they would go stale. Do so only on the first
+        // of consecutive failures, so as not to erase newer scores from another registry node.
         let scored = fetched.as_ref().map_or(if was_failing { &[][..] } else { &known }, Vec::as_slice);
         let edit = |listing: &mut ServiceListing| match (&fetched, version) {
             (Err(_), _) => {}

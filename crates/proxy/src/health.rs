@@ -59,7 +59,8 @@ pub(super) struct BackendHealth {
     /// The number of consecutive failed requests, excluding those during an ejection.
     failures: u32,
     starts_slowly: bool,
-    /// When the slow start begins. Until then the backend is ejected, if requests have failed.
+    /// When the slow start (the gradual increase of the backend's weight) begins. If failed requests have ejected the
+    /// backend, this is also when the ejection ends.
     ramp_up_at: Option<Instant>,
     /// Whether `ramp_up_at` marks the end of an ejection.
     was_ejected: bool,
@@ -79,7 +80,7 @@ impl BackendHealth {
                 self.count_check(false, now);
             }
             HealthInput::Readmitted => (self.is_up, self.was_up, self.last_check) = (None, false, None),
-            // Ignore requests that were still running when the backend was taken out.
+            // Ignore the results of requests that finish while the backend is down, ejected or unchecked.
             _ if !matches!(self.health_status(now), HealthStatus::Up(_)) => {}
             HealthInput::RequestSucceeded => self.failures = 0,
             HealthInput::RequestFailed(cause) => {
@@ -121,8 +122,8 @@ impl BackendHealth {
         }
     }
 
-    /// The status for a client whose session is on this backend. Requests may fail because of a single page, so failed
-    /// requests are ignored as long as active checks are enabled.
+    /// The status for a client whose sticky session is on this backend. If active checks are enabled and pass, an
+    /// ejection for failed requests is ignored, because a single broken page may have caused it.
     pub(super) fn status_for_session(&self, now: Instant) -> HealthStatus {
         let is_only_ejected = self.was_ejected && self.is_up == Some(true) && self.checks.path.is_some();
         if is_only_ejected { HealthStatus::Up(1.0) } else { self.health_status(now) }

@@ -58,8 +58,8 @@ struct TableSources {
     discovered: SortedMap<ServiceName, SortedMap<Address, Vec<BackendTarget>>>,
     /// The backends that the operator has added, by route and URL.
     added: SortedMap<(String, String), BackendTarget>,
-    /// The route and URL of each backend that the operator has removed. An entry lasts while another source lists that
-    /// backend.
+    /// The route and URL of each backend that the operator has removed. An entry is kept as long as the configuration
+    /// or service discovery still lists that backend.
     removed: SortedSet<(String, String)>,
     /// The CAs for backends. The system's CAs are loaded lazily, for the first `https://` backend.
     tls: Option<Certificates>,
@@ -207,8 +207,8 @@ impl TableSources {
             let mut members = Vec::new();
             for target in own {
                 let mut checks = checks.clone();
-                // If the route has no host, health checks use that of another route to the same backend, which the
-                // backend is more likely to recognise.
+                // If the route has no host name, take the `Host` header for health checks from another route to the
+                // same backend. The backend is more likely to recognise that name.
                 let mut sharing =
                     all_checks.iter().zip(&targets).filter(|it| it.1.iter().any(|it| it.url == target.url));
                 checks.client.host = checks.client.host.or_else(|| sharing.find_map(|it| it.0.client.host.clone()));

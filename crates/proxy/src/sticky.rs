@@ -63,7 +63,8 @@ pub fn stored_key(directory: &Path, encryption_key: Option<&SealKey>) -> io::Res
 }
 
 pub(super) fn cookie_value(key: &Secret, route: &str, url: &str) -> String {
-    // The signed text contains spaces, which tokens never do, so the signature cannot be reused for a token.
+    // The signed text contains spaces, which access tokens never do, so a cookie's signature cannot be used to forge a
+    // token.
     let signed = key.current().append_signature(&format!("sticky {url} {route}"));
     signed.expose()[signed.expose().len() - SIGNATURE_CHARS..].to_owned()
 }

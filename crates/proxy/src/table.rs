@@ -14,8 +14,8 @@ use super::health::HealthStatus;
 use super::shared::lock;
 use super::{Algorithm, Backend, BackendLease, ForwardingConfig, RouteConfig, sticky};
 
-/// How long pinned clients wait for their backend's first health check. Otherwise, restarting the proxy would move them
-/// to whichever backend responds first.
+/// How long a client with a sticky session waits for the first health check of its backend. Without this wait,
+/// restarting the proxy would move the client to whichever backend responds first.
 const FIRST_CHECK_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
@@ -87,7 +87,8 @@ impl RoutingTable {
     }
 }
 
-/// Whether some server could find `.` or `..` in the path: after decoding, with `\` for `/`, or before a `;` or `#`.
+/// Whether any server might interpret part of the path as a `.` or `..` segment. The path is percent-decoded first, `\`
+/// counts as `/`, and `;` or `#` also ends a segment.
 fn has_dot_segment(path: &str) -> bool {
     // The length of the segment so far, if it has only dots.
     let mut dots = Some(0_usize);

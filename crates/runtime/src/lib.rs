@@ -184,14 +184,15 @@ pub trait Watcher {
     fn registry(&mut self, identity: &Identity, load: &LoadAnswer, group: Option<GroupStanding>, nodes: &[NodeEntry]);
     /// Reports the workers of a master before each registry report. Does nothing by default.
     fn farm(&mut self, _farm: FarmView) {}
-    /// Reports that consensus features are in use. From then on it is called in each loop iteration, before the events.
+    /// Called in each loop iteration, before the events, once the node has begun to use consensus features.
     #[doc(hidden)]
     fn agreement_is_used(&mut self) {}
-    /// Reports, before each registry, why no other master lends workers for the waiting jobs. `None` if there are no
-    /// such jobs.
+    /// Called before each `registry` on a master, with the reason why no other master lends workers for the waiting
+    /// jobs. `None` if there are no such jobs.
     #[doc(hidden)]
     fn unassisted_reason(&mut self, _why: Option<String>) {}
-    /// Reports, before each empty registry, the peers that are omitted because they answer with this node's id.
+    /// Called before `registry` if the registry is empty, with the peers that were left out of it because they answer
+    /// with this node's own id.
     #[doc(hidden)]
     fn duplicate_ids(&mut self, _addresses: Vec<mutirao_wire::Address>) {}
     /// Whether the watcher displays live state, and so also wants the registry right after the start and after each

@@ -42,8 +42,9 @@ pub(super) const EARLY_FLUSH_MESSAGES: usize = 16;
 /// immediately.
 pub(super) const MAX_HELD_BYTES: usize = 32 * 1024;
 
-/// The longest time that output is held back. Under load, the next assignment for the same worker follows sooner, and
-/// one write for both saves more time than a job takes in the rest of this node.
+/// The longest time that non-urgent output, such as an acknowledgement, is delayed. Under load, the next assignment for
+/// the same worker follows sooner, and both go out in one write. The write that this saves costs more than all of this
+/// node's other work for a job.
 pub(super) const MAX_HOLD_TIME: Duration = Duration::from_millis(1);
 
 /// The maximum number of core outputs for one input. More would indicate an infinite loop. Checked in debug builds.
@@ -69,8 +70,8 @@ pub(super) const MAX_POOLED_BYTES: usize = 64 * 1024;
 /// The maximum number of pooled output buffers. Only connections answered in the same loop iteration need one.
 pub(super) const MAX_POOLED_BUFFERS: usize = 16;
 
-/// Output buffers up to this size are pooled for every connection served in one loop iteration, which takes at most 1
-/// MiB.
+/// Output buffers up to this size count as small. The pool keeps enough of them for all connections served in one loop
+/// iteration, which takes at most 1 MiB.
 pub(super) const SMALL_BUFFER: usize = 1024;
 
 /// A connection is closed if writing makes no progress for this long. Even a slow network accepts some data in that
@@ -87,11 +88,12 @@ pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The idle timeout for inbound connections without a stream. It is long because users may type requests into netcat.
 pub(super) const IDLE_DEADLINE: Duration = Duration::from_secs(600);
 
-/// How long input is discarded after the last byte was written. Without this, the operating system could destroy the
-/// answer with a reset.
+/// How long a closing connection keeps reading and discarding input after its last write. Closing with unread input
+/// would send a TCP reset, which could make the peer lose the answer.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
-/// The maximum number of refused connections that linger at a time. They count against [`RESERVED_DESCRIPTORS`].
+/// How many connections over the limit may be kept open briefly, so that they receive their refusal. They count against
+/// [`RESERVED_DESCRIPTORS`].
 pub(super) const LINGERING_REFUSALS: usize = 16;
 
 /// File descriptors reserved for standard streams, the poller, files and refused connections. Links to configured peers
@@ -159,9 +161,9 @@ pub(super) const STOP_DEADLINE: Duration = Duration::from_millis(800);
 /// messages at the end of the grace period, and writing them takes up to [`STOP_DEADLINE`].
 pub(super) const STOP_AFTER_GRACE: Duration = Duration::from_secs(1);
 
-/// How long services may take to exit after a graceful end of the loop. Their jobs have ended by then, and a program
-/// that notices the end of its input needs far less. Any other program gets TERM after half a second, and then its full
-/// grace time.
+/// How long services may take to exit after the event loop has ended gracefully. Their jobs have ended by then. A
+/// program that exits when its stdin closes needs far less time. Any other gets SIGTERM after half a second, and this
+/// leaves it its full grace period.
 pub(super) const SERVICES_DEADLINE: Duration = Duration::from_millis(2500);
 
 /// The maximum size of a discovery datagram. Classroom datagrams are under 200 bytes, and an Ethernet frame carries
@@ -172,9 +174,9 @@ pub(super) const DATAGRAM_BYTES: usize = 2 * 1024;
 /// meanwhile, datagrams are lost, which is acceptable.
 pub(super) const DATAGRAMS_PER_TURN: usize = 64;
 
-/// Discovery requests per second that one sender gets answers to. This allows a machine to start twelve workers at
-/// once, each of whose requests arrives by five routes. With a forged sender, an attacker can direct only some 10 KB
-/// per second at a victim.
+/// How many discovery requests from one sender are answered per second. This lets a machine start twelve workers at
+/// once, even if each request arrives five times, by broadcast and multicast. An attacker who forges the sender can
+/// direct only some 10 KB per second at a victim.
 pub(super) const DISCOVERIES_PER_SECOND: u32 = 64;
 
 /// The maximum number of discovery senders answered per second. It is enough for several classrooms, and stops spoofed
@@ -191,8 +193,8 @@ pub(super) const DISCOVERY_INTERFACES: usize = 16;
 /// The registry is first displayed after one interval or this delay, whichever is shorter.
 pub(super) const FIRST_REGISTRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How many times, and at which interval, a live watcher gets the registry after the start and after a change. Once is
-/// not enough: the connections that follow a change have no event of their own.
+/// How many times, and at which interval, the registry is shown to a watcher that displays live state, after startup
+/// and after each change. Once is not enough, because a change leads to new connections, and those raise no event.
 pub(super) const LIVE_REGISTRY_UPDATES: u8 = 10;
 pub(super) const LIVE_REGISTRY_INTERVAL: Duration = Duration::from_millis(50);
 

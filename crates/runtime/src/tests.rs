@@ -162,7 +162,7 @@ fn a_stream_continues_after_the_client_has_half_closed() {
     stream.shutdown(Shutdown::Write).unwrap();
     let mut answers = BufReader::new(stream.try_clone().unwrap());
     assert!(read_line(&mut answers).contains("\"RESPONSE\":\"OK\""));
-    // The node has read the end of input by the time that another client's exchange is over.
+    // Complete a request on another connection, to be sure that the node has seen the first client's EOF.
     let mut other = client(&node);
     other.write_all(b"{\"TASK\":\"LOAD\"}").unwrap();
     other.shutdown(Shutdown::Write).unwrap();
@@ -178,7 +178,8 @@ fn a_browser_gets_the_whole_refusal_even_while_it_is_still_sending() {
     let (node, _shown) = node("self", &[]);
     let mut stream = client(&node);
     stream.write_all(b"POST / HTTP/1.0\r\nContent-Length: 100000\r\n\r\n").unwrap();
-    // A reset instead of an orderly end would be an error here.
+    // Keep sending the body. If the node reset the connection instead of closing it gracefully, reading the response
+    // below would fail.
     let _ = stream.write_all(&[b'x'; 100_000]);
     let text = read_until_closed(&stream);
     assert!(text.starts_with("HTTP/1.1 413 "), "{text}");

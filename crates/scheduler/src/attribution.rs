@@ -1,11 +1,12 @@
 //! Decides whether a failure was caused by the job or by its worker, and where the job may run next.
 //!
 //! Only failures caused by the job use up attempts. After any other failure, the job moves to a ready queue with a
-//! different [`PlacementScope`], so that it does not block the jobs behind it. `worker_health` decides which workers
-//! each scope may use.
+//! different [`PlacementScope`] (set of permitted workers), so that it does not block the jobs behind it.
+//! `worker_health` decides which workers each scope may use.
 //!
-//! A job whose failure is *undecided* keeps the outcome of its attempt. If no other worker does better, it finishes
-//! with that outcome without running again. After a restart of this master it is simply rerun.
+//! A failure is *undecided* while it is unknown which of the two caused it. The job keeps the failed attempt's outcome
+//! meanwhile. If no other worker does better, the job finishes with that outcome without running again. After a restart
+//! of this master it is simply rerun.
 
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ impl Matcher<'_> {
     }
 }
 
-/// Replaces a failed attempt with the job's speculative attempt. Returns false if there is none, or if the failed
-/// attempt is not the job's current one.
+/// If a duplicate of the failed attempt was started speculatively, makes it the job's current attempt. Returns false if
+/// there is no duplicate, or if the failed attempt is not the job's current one.
 fn replace_attempt(queue: &mut Queue, attempt: &Attempt, now: Time) -> bool {
     let number = queue.job_running(attempt).map(|(number, ..)| number);
     number.is_some_and(|number| queue.replace_guest(number, now))
@@ -66,7 +67,8 @@ impl Scheduler {
         }
     }
 
-    /// Learns from an attempt's outcome, and records it in the queue. A failure counts against the job.
+    /// Records an attempt's outcome in the queue, and updates the workload's statistics. A failure is blamed on the
+    /// job, not on the worker.
     #[inline]
     pub fn finish(
         &mut self,
@@ -86,7 +88,8 @@ impl Scheduler {
             blames_jobs = stats.health.record_success(worker, job.run_time(now), now);
             stats.uploads.record_success();
             stats.done_by_guests += u64::from(queue.speculation().is_guest(number));
-            // A job with a checkpoint may have done only the rest of its work.
+            // Ignore the duration of a job with a checkpoint, because it may have resumed and done only part of its
+            // work.
             if stats.health.is_batch && !job.has_checkpoint() {
                 stats.durations.add(job.run_time(now));
             }
@@ -271,8 +274,8 @@ impl Scheduler {
 }
 
 impl WorkloadStats {
-    /// For a running command that has failed with a known cause, whether it should wait for another worker instead of
-    /// failing. `None` if the cause does not say who is at fault.
+    /// Whether a command that has just failed should wait for another worker (`true`) or fail (`false`). `None` if
+    /// `cause` does not show whether the job or the worker is at fault.
     fn may_start_elsewhere(
         &mut self,
         queue: &Queue,
@@ -286,7 +289,8 @@ impl WorkloadStats {
         let (fault, lacking) = match cause {
             Cause::Raised => return Some(false),
             Cause::SetupFailed => (FailureKind::Setup, None),
-            // A batch with spare attempts finds the workers that have its working directory by retrying on others.
+            // The worker lacks the job's working directory. If the job belongs to a batch and may be retried, treat
+            // this as an ordinary failure: retries on other workers will show which of them have the directory.
             Cause::NoDirectory if !health.is_unbatched && job.max_attempts() > 1 => return None,
             Cause::NoDirectory | Cause::NoDataset | Cause::NoEnvironment => {
                 (FailureKind::Dataset, Some(self.missing_datasets.record(&job.params(), failed_on, now)))
@@ -301,7 +305,7 @@ impl WorkloadStats {
             let mut same = queue.running_jobs().filter(|(_, other)| other.class().workload() == job.class().workload());
             same.any(|(_, other)| other.running().is_some_and(|(_, worker)| is_candidate(worker)))
         };
-        // Wait through the worker's first backoff, which gives lenders time to offer other workers.
+        // Assume that a lender may still offer a better worker until the failed worker's first backoff has ended.
         let is_early = health.failure_on(failed_on).is_none_or(|it| it.kind != fault || it.paused_until.is_some());
         let lender_may_help = || is_early || health.proven_workers().any(is_candidate) || runs_elsewhere();
         Some(others.local.iter().any(is_candidate) || others.may_borrow && lender_may_help())

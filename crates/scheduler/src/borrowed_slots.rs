@@ -1,5 +1,5 @@
-//! Places jobs on the slots that other masters offer, and tells slot lending which jobs are still waiting. This happens
-//! after `dispatch`, so a master's own workers come first.
+//! Places jobs on the slots that other masters offer, and tells the slot-lending state machine which jobs are still
+//! waiting. This happens after `dispatch`, so a master's own workers come first.
 
 use mutirao_farm::farm::Farm;
 use mutirao_loans::slots::{ReadyQueueInfo, SlotLoans, SlotOffer, WaitingJobs};
@@ -92,8 +92,9 @@ impl Matcher<'_> {
 }
 
 impl Scheduler {
-    /// Fills the slots that other masters offer, and preempts a guest if one of this master's jobs has waited too long
-    /// for its slot. `watch` says whether a job's output is wanted while it runs.
+    /// Assigns waiting jobs to the slots that other masters offer. Also preempts a guest on a local worker if one of
+    /// this master's jobs has waited too long for that slot. `watch` says whether a job's output is wanted while it
+    /// runs.
     #[inline]
     pub fn fill_borrowed_slots(
         &mut self,

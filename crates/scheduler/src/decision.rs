@@ -15,9 +15,10 @@ use crate::matching::{Constraints, Matcher};
 pub(crate) enum PlacementDecision {
     /// Start a waiting job. The same worker is also the best choice for the next `repeats` jobs of its class.
     Start { job: JobNumber, worker: WorkerKey, repeats: usize },
-    /// Take back a job that is still fetching its files, and start `job`, which is usually the same one.
+    /// Take the job `revoked` away from a worker that is still fetching its files, and start `job` on `worker`. The two
+    /// jobs are usually the same.
     TakeOver { revoked: JobNumber, job: JobNumber, worker: WorkerKey },
-    /// Keep capacity on this worker for the guest to which it has just been offered.
+    /// Start nothing in this worker's free slot, because it has just been offered to another master.
     Lend(WorkerKey),
     /// Stop this job's speculative attempt, because a waiting job can use its slot.
     Preempt(JobNumber),
@@ -36,8 +37,8 @@ pub struct OtherMasters<'a> {
 }
 
 impl OtherMasters<'_> {
-    /// Offers the capacity that a job is about to get to a user at another master who has fewer slots, if there is one.
-    /// Returns whether it did.
+    /// Applies fair share between masters. If a user at another master has fewer slots than the owner of the job picked
+    /// in `turn`, offers that master the slot instead. Returns whether it did.
     #[inline]
     fn take_turn(&mut self, queue: &Queue, farm: &Farm, turn: &FairSharePick<WorkerKey>, now: Time) -> bool {
         let Some(slots) = self.slots.as_deref_mut().filter(|slots| slots.has_competing_masters()) else { return false };
@@ -119,8 +120,9 @@ impl Scheduler {
 }
 
 impl Constraints {
-    /// Chooses the next job to start, and its worker. Large jobs that are ahead of it but fit nowhere get a reservation
-    /// first. If nothing can start, all large jobs get one, because the free slots would otherwise be lent.
+    /// Chooses the next job to start, and its worker. First reserves capacity for any large jobs (those that need more
+    /// than one plain slot) that are ahead of it but fit nowhere. If no job can start, all large jobs get reservations,
+    /// because the free slots would otherwise be lent.
     fn next_turn(&mut self, queue: &Queue, farm: &Farm) -> Option<FairSharePick<WorkerKey>> {
         if farm.available_variants() == 0 || queue.ready().waiting() == 0 {
             return None;
@@ -143,9 +145,11 @@ impl Constraints {
 }
 
 impl Matcher<'_> {
-    /// The job whose turn it is among those that fit on a worker. Without fair share, it searches either the classes
-    /// with waiting jobs or the services with idle workers, whichever are fewer, because thousands of jobs may be
-    /// waiting for workers that never come.
+    /// The next job to start among those that fit on a worker now.
+    ///
+    /// Without fair share, the search iterates over either the job classes with waiting jobs or the services with idle
+    /// workers, whichever are fewer. This matters because thousands of jobs may be waiting for a service that no worker
+    /// offers.
     fn next_startable(&self) -> Option<FairSharePick<WorkerKey>> {
         if FairShare::applies(self.queue) || self.queue.ready().waiting() > self.farm.available_variants() {
             return self.fair_share.pick(self.queue, self.startable_heads());
@@ -175,7 +179,8 @@ impl Matcher<'_> {
 
     /// How many further jobs of this job's class would certainly go to the same worker.
     fn repeats(&self, job: JobNumber, worker: WorkerKey) -> usize {
-        // The free slot count predicts how many jobs fit only if each job takes one slot.
+        // Repeating a choice is valid only if each job takes one slot and nothing can change the order. Fair share,
+        // reservations and large jobs rule that out.
         if FairShare::applies(self.queue) || !self.reservations.is_empty() || !self.large_heads().is_empty() {
             return 0;
         }

@@ -25,7 +25,8 @@ impl Scheduler {
     }
 
     /// Assigns waiting jobs to the farm's free slots. Call [`Scheduler::refresh`] first. `watch` says whether a job's
-    /// output is wanted while it runs, and `send` gets the assignments that need not pass through the farm's outbox.
+    /// output is wanted while it runs. `send` is called for each assignment that can go to its worker directly,
+    /// bypassing the farm's outbox.
     ///
     /// If a slot is deliberately left free, returns when to dispatch again.
     pub fn dispatch(
@@ -38,7 +39,8 @@ impl Scheduler {
     ) -> Option<Time> {
         queue.prune_fetches();
         self.exclude_slow_links(queue, farm, now);
-        // The class and worker of the last start, and how often it can be repeated without a search.
+        // The job class and worker of the last start, and how many more jobs of that class may go to that worker
+        // without a new search.
         let mut streak: Option<(JobClassId, WorkerKey, usize)> = None;
         loop {
             self.sync(queue);
@@ -80,8 +82,8 @@ impl Scheduler {
         }
     }
 
-    /// Starts a waiting job on a worker that has capacity for it. Returns the job's class, and the conditions that its
-    /// assignment waits for.
+    /// Starts a waiting job on a worker that has capacity for it. Returns the job's class, and the conditions that must
+    /// be met before the assignment is sent to the worker.
     #[inline]
     fn start_on(
         &mut self,

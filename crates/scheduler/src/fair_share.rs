@@ -14,14 +14,16 @@ use mutirao_state_machine::JobNumber;
 use mutirao_wire::QueueName;
 use mutirao_wire::slots::UserShare;
 
-/// The fixed-point value of weight 1, and the stride of one start at that weight. Chosen for its many divisors.
+/// Weight 1 in fixed-point form. It is also the virtual time that one start costs at that weight. The value has many
+/// divisors, so that dividing it by a weight is usually exact.
 const UNIT: u64 = 720_720;
 
 /// The stride-scheduling *pass* of each user or queue: the virtual time of its next turn.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct StridePasses {
     next: SortedMap<String, u64>,
-    /// The pass of the most recent turn. A contender that was idle resumes from here, so that it accumulates no credit.
+    /// The virtual time of the most recent start. A user or queue that was idle resumes from here, so that it gains no
+    /// credit by being idle.
     floor: u64,
 }
 
@@ -30,7 +32,8 @@ impl StridePasses {
         self.next.get(name).copied().unwrap_or(self.floor)
     }
 
-    /// Charges a start to `name`. Returns whether that name is new.
+    /// Advances the virtual time of the user or queue `name` for a job that starts. Returns whether `name` had no entry
+    /// before.
     fn advance(&mut self, name: &str, slots: u32, weight: u64) -> bool {
         let known = self.next.len();
         self.floor = self.floor.max(self.get(name));
@@ -117,15 +120,17 @@ impl FairShare {
     pub(crate) fn overtakes(&self, jobs: &Queue, one: JobNumber, other: JobNumber) -> bool {
         let [(user, queue), (other_user, other_queue)] = [one, other].map(|number| share_key(jobs, number));
         if user != other_user {
-            // Each start advances its user's virtual time, so `one`'s user cannot overtake `other` for ever. For the
-            // exception, see `starvation`.
+            // The user with the lower virtual time goes first. Each start advances that time, so `one`'s user cannot
+            // overtake `other` for ever. The module `starvation` handles the remaining case, in which the turns of
+            // `other`'s user go to their other jobs.
             return self.users.get(user) < self.users.get(other_user);
         }
         let urgency = |number| jobs.job(number).map(|job| (job.urgency(), number));
         queue == other_queue && urgency(one) < urgency(other)
     }
 
-    /// Whether the waiting job `one` is scheduled before `other`, so that capacity is reserved for it.
+    /// Whether the waiting job `one` comes before `other` in fair-share order. If so, capacity may be reserved for
+    /// `one` before `other` starts.
     pub(crate) fn precedes(&self, jobs: &Queue, one: JobNumber, other: JobNumber) -> bool {
         let [(user, queue), (other_user, other_queue)] = [one, other].map(|number| share_key(jobs, number));
         if user != other_user {

@@ -23,11 +23,13 @@ const MAX_RUNS: usize = 64;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Installations {
     installed: VecDeque<(u64, ServerId)>,
-    /// The shared file sets of the program runs whose first job has started.
+    /// The runs of Python programs whose first job has started. Each run is identified by the file set that its jobs
+    /// share.
     runs: VecDeque<String>,
 }
 
-/// A digest of the software that a worker installs for a long-lived (resident) command, and keeps for the next run.
+/// A digest of the software that a job has its worker install. `None` unless the job has a setup and may run in a
+/// long-lived (resident) process. The worker keeps that software for later runs.
 fn software_of(queue: &Queue, job: JobNumber) -> Option<u64> {
     let spec = CommandSpec::parse(&queue.params_of(job).filter(may_be_resident)?);
     let conda = spec.conda.as_ref().map_or("", |conda| &conda.id);

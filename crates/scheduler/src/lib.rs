@@ -57,7 +57,8 @@ pub use worker_health::FailureSite;
 #[derive(Clone, Debug, Default)]
 pub struct Scheduler {
     constraints: matching::Constraints,
-    /// What workers have cached. The node passes on the event loop's reports and lookups.
+    /// Which inputs each worker has cached. It is public so that the node can pass in transfer reports and the results
+    /// of input lookups.
     pub locality: Locality,
     prefetches: prefetch::PrefetchPromises,
     installations: installations::Installations,
@@ -85,8 +86,8 @@ impl Scheduler {
             }
             SchedulingEvent::Removed { workload, is_last } => workloads.remove(workload, is_last),
             SchedulingEvent::JobAdded { workload, unfinished, at } => workloads.on_job_added(workload, unfinished, at),
-            // Worker pauses expire only during a review, and a workload without jobs is not reviewed. So a reopened
-            // workload needs a review, unless it has had no failures.
+            // A workload that had no jobs has some again. It was not reviewed in the meantime, and only a review ends
+            // the backoffs of its failing workers. So request one, unless the workload has had no failures.
             SchedulingEvent::Reopened(workload) if !workloads.get(workload).health.has_failures => {}
             SchedulingEvent::Reopened(workload) | SchedulingEvent::Restricted(workload) => {
                 self.reviews.request(workload)

@@ -22,8 +22,8 @@ use mutirao_wire::{JobId, ServerId};
 use crate::matching::Matcher;
 use crate::prefetch::{PrefetchPromises, has_own_inputs};
 
-/// How many queued jobs of a batch are considered for a free slot (`WINDOW`), and for how many of those the other free
-/// workers are also tried (`MAX_SEARCHED_JOBS`).
+/// When a slot is free, the first `WINDOW` queued jobs of a batch are considered for it. Up to `MAX_SEARCHED_JOBS` of
+/// them are also tried on the other free workers.
 const WINDOW: usize = 256;
 const MAX_SEARCHED_JOBS: usize = 16;
 
@@ -140,8 +140,8 @@ impl Locality {
         }
     }
 
-    /// Records that a starting job's inputs are now cached on its worker. No transfer is reported for inputs that were
-    /// prefetched.
+    /// Records that a starting job's inputs are now cached on its worker. Transfer reports alone would miss them,
+    /// because prefetched inputs cause no report.
     #[inline]
     pub(crate) fn record_start(&mut self, queue: &Queue, job: JobNumber, worker: &ServerId) {
         if !self.lookups.is_empty()
@@ -221,10 +221,12 @@ impl Locality {
         Some(jobs)
     }
 
-    /// Until when `worker` may stay idle rather than start `job` in place of `first`.
+    /// Until when `worker` should stay idle, in the hope of a job whose inputs it has cached. `first` is the next job
+    /// in the queue, and `job` is the best choice so far. `None` if it should not wait.
     fn wait_until(&self, queue: &Queue, [first, job]: [JobNumber; 2], worker: &ServerId, now: Time) -> Option<Time> {
         let wait = match self.inputs_of(queue, job) {
-            // Wait for the lookup: the transfer could not start before the master has read these listings anyway.
+            // The job's inputs are not known yet. Waiting for them costs nothing, because the transfer could not start
+            // before the master has read the same file listings.
             None => MAX_WAIT,
             Some(inputs) if queue.options_of(job).is_some_and(has_own_inputs) => {
                 let own = Vec::from_iter(inputs.iter().copied().filter(|content| !self.last_inputs.contains(content)));
@@ -267,7 +269,8 @@ impl Locality {
         queue.options_of(next)?.files.as_ref()?;
         let id = farm.id_of(default_worker)?;
         let first = prefetches.choose(queue, next, id, now);
-        // A promised job takes precedence, because its inputs are already being prefetched.
+        // If `first` is reserved for a worker that is already prefetching its inputs, do not choose by locality. The
+        // same applies if its memory estimate differs from that of `next`.
         if prefetches.is_promised(first) || matcher.memory_estimate(first) != matcher.memory_estimate(next) {
             return None;
         }
@@ -292,7 +295,8 @@ impl Locality {
         Some(LocalityChoice { job, worker, wait_until: self.wait_until(queue, [first, job], farm.id_of(worker)?, now) })
     }
 
-    /// A local worker with free capacity that would have to fetch fewer than `limit` bytes of this job's cached inputs.
+    /// A local worker with free capacity on which this job would need fewer than `limit` bytes to be transferred. Only
+    /// inputs that some worker has cached are counted.
     fn cheaper_than(
         &self,
         limit: u64,

@@ -19,7 +19,8 @@ use crate::worker_health::FailureSite;
 /// A job is restricted to local workers once this many lenders have been lost while running it.
 const MAX_LOST_LENDERS: u8 = 3;
 
-/// A job is restricted to local workers after this many recalls. If none can run it, it backs off instead.
+/// A job is restricted to local workers after lenders have taken its slot back this many times. If no local worker can
+/// run it, it backs off instead.
 const MAX_RECALLS: u8 = 2;
 const RECALL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
 

@@ -31,7 +31,7 @@ pub(crate) enum Constraint {
     Capacity,
     /// The job's needs would fit if the worker were idle.
     Size,
-    /// The worker is not borrowed, if the job is local.
+    /// The worker belongs to this master, if the job may not run on borrowed workers.
     Ownership,
     /// The worker offers the job's method, and is not draining, quarantined or promised to another master.
     Service,
@@ -68,7 +68,7 @@ impl Constraint {
 /// Restricts a job to some workers.
 #[derive(Clone, Copy)]
 pub(crate) enum WorkerFilter<'a> {
-    /// The workers that a workload does not avoid in this scope.
+    /// The workers that the workload's history of failures permits for a job with this placement scope.
     Healthy(&'a WorkloadStats, PlacementScope),
     /// The workers that a policy accepts, given each one's id and whether it is borrowed.
     Only(&'a dyn Fn(&ServerId, bool) -> bool),
@@ -87,7 +87,8 @@ pub struct JobRequirements<'a> {
     pub(crate) filter: Option<WorkerFilter<'a>>,
     /// The user who submitted the jobs. With `None`, the lending policies of desktops are ignored.
     pub user: Option<&'a str>,
-    /// The job to be started, if memory estimates may delay it.
+    /// The job to be started, whose memory must be checked against the estimated use of the worker's other jobs. `None`
+    /// skips that check.
     pub(crate) estimated: Option<JobNumber>,
 }
 
@@ -111,7 +112,8 @@ impl<'a> JobRequirements<'a> {
         }
     }
 
-    /// Whether any free slot will do, unless it is reserved or on a desktop.
+    /// Whether the jobs have no special requirements. Any free slot then suits them, unless it is reserved or a
+    /// desktop's lending policy forbids it.
     #[inline]
     fn is_plain(&self) -> bool {
         let JobRequirements { service: _, method: _, user: _, needs, time, is_local, filter, estimated } = self;
@@ -169,7 +171,8 @@ impl<'a> Matcher<'a> {
     pub(crate) fn requirements_of_job(&self, number: JobNumber) -> Option<JobRequirements<'a>> {
         let job = self.queue.job(number)?;
         let mut required = JobRequirements { estimated: self.if_estimated(number), ..self.requirements(job.class()) };
-        // A job with a checkpoint can make use of any remaining time.
+        // A job with a checkpoint loses little if its worker ends early. So apply only its class's time requirement,
+        // and ignore the typical duration of such jobs.
         if job.has_checkpoint() {
             required.time = self.queue.classes().time(job.class());
         }
@@ -235,7 +238,7 @@ impl<'a> Matcher<'a> {
         self.farm.workers().filter(|worker| self.reaches(Stage::Suitable, worker, required))
     }
 
-    /// Whether the given worker, or any worker if `None`, could start such a job when idle.
+    /// Whether the given worker, or any worker if `None`, could start a job with these requirements if it were idle.
     pub fn could_take(&self, worker: Option<&ServerId>, required: &JobRequirements<'_>) -> bool {
         let is_eligible = |worker| self.reaches(Stage::Eligible, worker, required);
         match worker {

@@ -40,7 +40,8 @@ pub(crate) struct ResourceFootprint {
     peaks: [u64; 2],
     /// The highest memory peak among the attempts that were OOM-killed since the last result.
     killed_peak: u64,
-    /// For each worker with an OOM kill, a total amount of memory that the workload's jobs failed to get there.
+    /// For each worker with an OOM kill, the estimated total memory that the workload's jobs were using there at the
+    /// time. Placement treats it as an upper limit.
     ceilings: SortedMap<ServerId, u64>,
     results_at_last_kill: u64,
     /// How many slots the jobs should request, if they currently request far too few.
@@ -64,7 +65,8 @@ impl ResourceFootprint {
     fn add_kill(&mut self, worker: &ServerId, peak: u64, jobs: u64) {
         self.killed_peak = self.killed_peak.max(peak);
         self.results_at_last_kill = self.results;
-        // The kernel kills the largest process, so no other job was using more memory than the victim.
+        // Estimate the total as the victim's peak times the number of jobs. The kernel kills the largest process, so no
+        // other job was using more.
         self.ceilings.insert(worker.clone(), self.killed_peak.saturating_mul(jobs));
     }
 
@@ -118,8 +120,8 @@ impl Workloads {
             self[job.class()].footprint.add_kill(worker, peak, running_on(queue, job.class(), worker).count() as u64);
         }
         self.has_estimates = true;
-        // Running a job exclusively leaves the worker's other slots idle, so try a larger estimate first if that can
-        // help.
+        // Decide whether the retry gets a worker to itself. That leaves the other slots idle, so after the first kill
+        // only raise the job's memory estimate, provided that it has one and has attempts to spare.
         let is_exclusive = !is_estimated || job.oom_retry().is_some() || job.attempts_left() <= 1;
         let bytes = (peak + peak / 2).max(job.oom_retry().map_or(0, |retry| retry.bytes));
         queue.update_history(number, |history| history.oom_retry = Some(OomRetry { bytes, is_exclusive }));
@@ -137,7 +139,8 @@ impl Scheduler {
 }
 
 impl Matcher<'_> {
-    /// The job, if memory estimates can delay it.
+    /// Returns `number` if placing the job needs a check against memory estimates. That is so if any estimates exist,
+    /// and the job has an estimate or declares its memory.
     #[inline]
     pub(crate) fn if_estimated(&self, number: JobNumber) -> Option<JobNumber> {
         let is_declared =
@@ -163,8 +166,8 @@ impl Matcher<'_> {
         self.workloads[class].footprint.ceilings.get(worker).copied()
     }
 
-    /// Whether the next job of a class would exceed the worker's memory ceiling. For a lender's worker, no other memory
-    /// information is available.
+    /// Whether starting the next job of a class would exceed the total memory at which such jobs were last OOM-killed
+    /// on this worker. For a lender's worker, no other memory information is available.
     pub(crate) fn would_exceed_ceiling(&self, class: JobClassId, worker: &ServerId) -> bool {
         self.memory_ceiling(class, worker).is_some_and(|ceiling| {
             let jobs =
@@ -194,8 +197,8 @@ impl Matcher<'_> {
             Some(bytes) => bytes,
             None => self.memory_estimate(job),
         };
-        // A small job's failure may have been wrongly attributed to memory. So the ceiling learned from it is at least
-        // a quarter of the worker's memory.
+        // The ceiling is the total memory at which jobs were last OOM-killed on this worker. Use at least a quarter of
+        // the worker's memory, because a small job's failure may have been mistaken for an OOM kill.
         let ceiling = self.queue.job(job).and_then(|job| self.memory_ceiling(job.class(), worker.id()));
         let ceiling = ceiling.unwrap_or(u64::MAX).clamp(resources.memory / 4, resources.memory);
         let taken = estimated.saturating_add(declared);

@@ -16,7 +16,8 @@ use mutirao_wire::{Attempt, JobOptions, ServerId};
 
 use crate::Scheduler;
 
-/// How long a job stays promised to a worker after its current job ends. The slot may go to another batch first.
+/// How long a prefetched job stays reserved for its worker after the worker's current job has ended. The delay allows
+/// for the slot going to another batch first.
 const PROMISE_GRACE: Duration = Duration::from_secs(2);
 
 /// The maximum number of jobs promised to workers for prefetching. Every assignment scans them all.
@@ -36,7 +37,8 @@ struct PrefetchPromise {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PrefetchPromises(Vec<PrefetchPromise>);
 
-/// Whether the jobs of a batch with these options may each have different inputs.
+/// Whether the jobs of a batch with these options may each have their own input files, in addition to those that the
+/// whole batch shares.
 pub fn has_own_inputs(options: &JobOptions) -> bool {
     let has_own_set = |set: &str| !is_optional(set) && mutirao_wire::files::parent_of(set).is_some();
     let takes = options.after.as_ref().is_some_and(|after| !after.take.is_empty());
@@ -50,13 +52,14 @@ fn are_interchangeable(queue: &Queue, one: JobNumber, other: JobNumber) -> bool 
 }
 
 impl Scheduler {
-    /// The job that is promised to the worker running this one.
+    /// The waiting job whose inputs are being prefetched by the worker that runs the job `running`.
     pub fn promised_after(&self, running: JobNumber) -> Option<JobNumber> {
         let mut promises = self.prefetches.0.iter();
         promises.find(|promise| promise.during == running && promise.expires_at.is_none()).map(|promise| promise.job)
     }
 
-    /// Promises a waiting job, if there is one, to the worker running this attempt.
+    /// Chooses a waiting job, if there is one, for this attempt's worker to prefetch, and gives that worker the first
+    /// claim to it.
     pub fn promise_next(&mut self, queue: &Queue, farm: &Farm, attempt: &Attempt, now: Time) {
         self.prefetches.expire(queue, now);
         let Some((during, _, worker)) = queue.job_running(attempt) else { return };
@@ -67,7 +70,7 @@ impl Scheduler {
         {
             let matcher = self.constraints.matcher(queue, farm);
             let job = match self.locality.prefetch_choice(matcher, &self.prefetches, job, worker, now) {
-                // Promise nothing yet; the worker will ask again.
+                // A better job may be known soon, so choose none for now. The worker will ask again.
                 Some(choice) if choice.wait_until.is_some() => return,
                 Some(choice) => choice.job,
                 None => job,

@@ -23,14 +23,14 @@ pub(crate) struct Reservation {
     pub(crate) job: JobNumber,
     worker: WorkerKey,
     pub(crate) needs: Needs,
-    /// The job is starved (see `starvation`), so no other job may use the capacity, even while the job's queue is at
-    /// its limit.
+    /// Whether the job has been passed over too often (see `starvation`). No other job may then use the reserved
+    /// capacity, even while this job's queue is at its limit.
     pub(crate) is_firm: bool,
 }
 
 impl Reservation {
-    /// What this reservation leaves of `free`. A job that is only waiting for estimated memory reserves no slot, so
-    /// that small jobs can overtake it.
+    /// What remains of `free` after this reservation. Nothing is subtracted for a job that is large only by its memory
+    /// estimate, unless the reservation is firm, so small jobs can still use the slot.
     pub(crate) fn subtract<'w>(&self, mut free: FreeResources<'w>) -> FreeResources<'w> {
         if self.needs.is_large() || self.is_firm {
             free.reserve(&self.needs);
@@ -56,7 +56,8 @@ impl Reservations {
         self.all.iter().filter(move |it| it.worker == worker)
     }
 
-    /// The reservations on a worker that take precedence over that of `job`, or all if it has none.
+    /// The reservations on `worker` that take precedence over `job`'s own. If `job` has no reservation, returns all
+    /// those on the worker.
     pub(crate) fn before(&self, job: JobNumber, worker: WorkerKey) -> impl Iterator<Item = &Reservation> {
         self.all.iter().take_while(move |it| it.job != job).filter(move |it| it.worker == worker)
     }
@@ -65,7 +66,7 @@ impl Reservations {
         self.all.iter().find(|it| it.job == job).map(|it| it.worker)
     }
 
-    /// Gives a job a reservation on this worker instead of any that it has, ahead of all others.
+    /// Replaces any reservation that the job has with one on this worker, which takes precedence over all others.
     pub(crate) fn move_to(&mut self, job: JobNumber, needs: &Needs, worker: WorkerKey) -> &mut Reservation {
         self.all.retain(|reservation| reservation.job != job);
         self.all.truncate(MAX_RESERVATIONS - 1);
@@ -126,7 +127,8 @@ impl Matcher<'_> {
         self.reaches(Stage::Eligible, worker, required) && !self.should_wait_for_larger(worker, required)
     }
 
-    /// The startable head of each ready queue that has large needs or a memory estimate, most urgent first.
+    /// The first job of each ready queue, if it has large needs or a memory estimate and its queue's limit lets it
+    /// start. The most urgent job comes first.
     #[inline]
     pub(crate) fn large_heads(&self) -> Vec<JobNumber> {
         if !self.queue.classes().has_large_needs() && !self.workloads.has_estimates {
@@ -158,8 +160,8 @@ impl Matcher<'_> {
             return self.reservations.is_empty()
                 || reserved.fold(worker.free_without_guests(), |free, it| it.subtract(free)).fits(needs);
         }
-        // Clear only one worker for a large job; otherwise guests would be preempted on one worker after another
-        // indefinitely.
+        // If a large job has a reservation on another worker and would fit there without guests, preempt guests only
+        // there. Otherwise they would be preempted on one worker after another indefinitely.
         let can_be_cleared = |worker: &FarmWorker| worker.free_without_guests().fits(needs);
         let mut held = self.reservations.all.iter().filter(|it| it.needs == *needs && it.worker != worker.key());
         !held.any(|reservation| self.farm.worker(reservation.worker).is_some_and(can_be_cleared))

@@ -46,8 +46,9 @@ impl Scheduler {
         self.reviews.is_requested
     }
 
-    /// Ends expired worker backoffs, and blames the jobs for failures that cannot be checked on another worker. This
-    /// may allow more jobs to start. `has_lender` says whether another master might lend a worker for a job class.
+    /// Ends the worker backoffs that have expired. If a failed job cannot be retried on another worker for comparison,
+    /// blames the failure on the job. Either may allow more jobs to start. `has_lender` says whether another master
+    /// might lend a worker for a job class.
     pub fn review_failures(
         &mut self,
         queue: &mut Queue,
@@ -92,7 +93,8 @@ impl Scheduler {
         let failed = workload.class(PlacementScope::AfterFailure);
         let local_only = workload.class(PlacementScope::LocalOnly);
         let health = &mut self.constraints.workloads[failed].health;
-        // Replication or an operator may have changed a job since its failure.
+        // Check that the jobs waiting for a comparison on another worker still need one. Replication or an operator may
+        // have changed a job since its failure, in which case it may run anywhere again.
         let mut has_undecided = false;
         while !has_undecided && let [first] = queue.ready().most_urgent(failed, 1)[..] {
             match queue.job(first).and_then(Job::undecided).filter(|it| health.failure_on(&it.worker).is_some()) {
@@ -118,7 +120,7 @@ impl Scheduler {
         is_pending || queue.ready().backlog(local_only).is_some()
     }
 
-    /// Attributes the undecided failures on these workers to the jobs themselves.
+    /// Blames the jobs, rather than the workers, for the failures on these workers whose cause was still undecided.
     pub(crate) fn blame_jobs(&mut self, queue: &mut Queue, workload: WorkloadId, workers: &[ServerId], now: Time) {
         for number in queue.ready().most_urgent(workload.class(PlacementScope::AfterFailure), usize::MAX) {
             let undecided = queue.job(number).and_then(Job::undecided).filter(|it| workers.contains(&it.worker));
@@ -180,8 +182,11 @@ impl Scheduler {
 }
 
 impl Matcher<'_> {
-    /// Explains why adding a worker similar to `workers` would not help a job class. A failure that the jobs may have
-    /// caused is considered only if an existing worker can retry them; otherwise they would wait forever.
+    /// If a class's jobs keep failing on `workers`, returns a message that explains why adding a similar worker would
+    /// not help.
+    ///
+    /// Failures that the jobs themselves may have caused count only if an existing worker can retry the jobs. Otherwise
+    /// no worker would be added, and the jobs would wait for ever.
     pub fn why_more_workers_would_fail(&self, class: JobClassId, workers: &[ServerId]) -> Option<String> {
         let health = &self.workloads[class].health;
         let failure = health.common_failure(workers)?;

@@ -47,7 +47,8 @@ impl UploadSample {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct SlowLinks {
     last: SortedMap<ServerId, UploadSample>,
-    /// Each slow worker's last upload, adjusted for the time lost to concurrent uploads.
+    /// Each slow worker's last upload. Its duration is divided by the number of uploads that were sharing the master's
+    /// link.
     slow: SortedMap<ServerId, UploadSample>,
     /// The job classes from which some worker is excluded.
     restricted_classes: Vec<JobClassId>,

@@ -65,7 +65,8 @@ pub fn software_mismatches<'f>(farm: &'f Farm, needs: &Needs) -> SortedMap<Strin
     let mut mismatches: SortedMap<String, Vec<&str>> = SortedMap::new();
     for worker in farm.workers() {
         let runs_commands = worker.offer("shell").is_some();
-        // Recent versions report their named resources only after their first message.
+        // A worker that supports checkpoints is recent enough to report its software, but does so only after its first
+        // message. If its list is still empty, skip it.
         let is_unreported =
             worker.resources().is_some_and(|resources| resources.checkpoints && resources.named.all().is_empty());
         if runs_commands
@@ -84,8 +85,8 @@ fn lacks_only_python(worker: &FarmWorker, needs: &Needs) -> bool {
     Needs::default().with_named(others).is_ok_and(|others| mismatch(worker.resources(), &others).is_none())
 }
 
-/// Explains why no worker meets `needs`. If they include a Python version, the text is a message suffix that lists
-/// the workers' versions.
+/// The cause code for a job whose `needs` no worker meets, and a suffix for the message. The suffix lists the workers'
+/// Python versions if `needs` includes one, and is otherwise empty.
 pub fn why_unmet(farm: &Farm, needs: &Needs) -> (Cause, String) {
     if !needs_python(needs) {
         return (Cause::NeedsUnmet, String::new());
@@ -208,7 +209,8 @@ impl<'a> Matcher<'a> {
         PythonMatcher { queue: self.queue, farm: self.farm, workloads: self.workloads, slots }
     }
 
-    /// Advice for a job's user about software and slots. `None` if there will never be any.
+    /// Advice for a job's user about missing software, or about requesting more slots. `None` if the job can never have
+    /// any, so that the client need not ask again.
     pub fn advice(&self, slots: Option<&SlotLoans>, number: JobNumber, now: Time) -> Option<SoftwareAdvice> {
         let (class, service, method) = self.queue.class_of(number)?;
         let needs = self.queue.classes().needs(class);

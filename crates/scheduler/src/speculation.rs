@@ -25,7 +25,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Whether a job that has just started as an isolated guest may be run a second time. An isolated guest runs on a
 /// borrowed worker, in a sandbox without network access, so running it twice has no side effects.
 pub(crate) fn may_duplicate(job: &Job, order: &JobOrder) -> bool {
-    // Output that a client has already shown cannot be replaced.
+    // Do not duplicate a job whose output is streamed, because the client cannot take back what it has already shown.
     is_shell(&order.service, &order.method)
         && !order.output.is_wanted()
         && job.attempts_left() > 0
@@ -67,7 +67,8 @@ impl Matcher<'_> {
         blocking.max_by_key(|(.., started)| *started).map(|(number, ..)| number)
     }
 
-    /// The idle worker that should run a speculative attempt of this guest, with the job's class.
+    /// If a job on a borrowed worker is worth duplicating, returns its class and the idle local worker that should run
+    /// the duplicate.
     fn worker_to_speculate(&self, number: JobNumber, now: Time) -> Option<(JobClassId, WorkerKey)> {
         let job = self.queue.job(number)?;
         let estimated = self.if_estimated(number);
@@ -75,7 +76,8 @@ impl Matcher<'_> {
         let required = JobRequirements { method, is_local: true, estimated, ..self.requirements(job.class()) };
         let key = self.pick(number, &required, &|_| false)?;
         let worker = self.farm.id_of(key)?;
-        // The farm may pick a worker that does not know the method, and so would not sandbox the command.
+        // Check that the worker explicitly lists the sandboxed method. The farm may pick one that does not know it, and
+        // that would run the command without a sandbox.
         let is_spare = self.farm.lists_method(worker, required.service, method) && !self.has_waiting_job_for(worker);
         let has_started = !job.is_unsent() && self.queue.fetch_of(number).is_none();
         (is_spare && has_started && self.is_worth_racing(job, worker, now)).then_some((job.class(), key))
@@ -83,8 +85,9 @@ impl Matcher<'_> {
 
     /// Whether to start a copy of a job on the local `worker` while a borrowed worker is still running it.
     ///
-    /// After [`SPECULATION_DELAY`] it is, unless the borrowed worker is expected to finish first and the batch can
-    /// afford to wait. Only a *proven* worker, which has succeeded at this workload before, has an expected duration.
+    /// The job must have run for [`SPECULATION_DELAY`]. It is then copied, unless the borrowed worker is expected to
+    /// finish first and the batch can afford to wait. A worker has an expected duration only if it has succeeded at
+    /// this workload before.
     fn is_worth_racing(&self, job: &Job, worker: &ServerId, now: Time) -> bool {
         let Some((guest, age)) = job.assigned(now).filter(|(_, age)| *age >= SPECULATION_DELAY) else { return false };
         let stats = &self.workloads[job.class()];
@@ -93,8 +96,9 @@ impl Matcher<'_> {
             && stats.health.proven_duration(worker).is_none_or(|local| expected < age + local);
         let required = self.requirements(job.class());
         let local_slots = self.suitable(&required).filter_map(|it| self.farm.slots_of(it.id())).map(u64::from).sum();
-        // Even a proven borrowed worker may be lost at the last moment, and the batch must then still finish no later
-        // than without borrowing. That holds once guests have done as many jobs as one round on all local slots.
+        // The borrowed worker may be lost at the last moment, and the job must then be rerun locally. The batch can
+        // afford that once borrowing has saved as much time: that is, once borrowed workers have finished enough jobs
+        // to fill all local slots once.
         let has_saved_a_round = stats.done_by_guests * u64::from(required.needs.slots()) >= local_slots;
         let can_wait = has_saved_a_round || age < SPECULATION_DELAY + job.age(now) / 10;
         !(will_be_first && can_wait)

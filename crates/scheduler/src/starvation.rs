@@ -12,7 +12,8 @@ use mutirao_state_machine::JobNumber;
 use crate::fair_share::{FairShare, FairSharePick};
 use crate::matching::Constraints;
 
-/// How many younger jobs of a user may start before an older one. It is multiplied by the weight of their queue.
+/// How many of a user's younger jobs may start before an older one is treated as starved. The limit is multiplied by
+/// the weight of the younger jobs' queue.
 const MAX_BYPASSES: u64 = 32;
 
 #[derive(Clone, Debug, Default)]
@@ -23,7 +24,8 @@ pub(crate) struct Starvation {
 }
 
 impl Constraints {
-    /// Charges a start to its user and queue, and counts it against that user's older jobs.
+    /// Charges a starting job to its user and queue for fair share. Also records that it has overtaken that user's
+    /// older waiting jobs.
     #[inline]
     pub(crate) fn charge<W>(&mut self, queue: &Queue, turn: &FairSharePick<W>) {
         self.starvation.starved.take_if(|job| *job == turn.job);
@@ -33,7 +35,8 @@ impl Constraints {
         }
     }
 
-    /// The starved job, if it can start now. Otherwise reserves capacity for it, if that is what it lacks.
+    /// Picks the job that has been passed over too often, if there is one and it can start now. If it only lacks free
+    /// capacity, reserves some for it instead.
     #[inline]
     pub(crate) fn starved_turn(&mut self, queue: &Queue, farm: &Farm) -> Option<FairSharePick<WorkerKey>> {
         let job = self.starvation.starved.take().filter(|job| queue.is_queued(*job))?;

@@ -43,9 +43,9 @@ impl Matcher<'_> {
             && !self.queue.fetches().any(|(_, other, _)| other.running().is_some_and(|(_, holder)| holder == worker))
     }
 
-    /// Finds a job that a local worker should start instead of `next`: one that was ahead in the queue, and that a
-    /// borrowed worker has been fetching for too long. For a long job, a takeover at the end of the batch would come
-    /// too late.
+    /// Finds a job that the local `worker` should take over instead of starting `next`. It was ahead of `next` in the
+    /// queue, and a borrowed worker has been fetching its files for too long. Waiting until the queue is empty would be
+    /// too late, because a long job would then delay the whole batch.
     #[inline]
     pub(crate) fn overdue_before(&self, next: JobNumber, worker: &FarmWorker, now: Time) -> Option<JobNumber> {
         // Skip jobs whose setup is running: a takeover aborts the setup, so the borrowed worker would never complete

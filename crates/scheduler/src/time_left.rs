@@ -37,8 +37,8 @@ impl RecentDurations {
 }
 
 impl AlternativeWorkers {
-    /// Buries a job that has outlasted its time-limited workers, unless a local or borrowed alternative may still run
-    /// it.
+    /// Buries (gives up on) a job that has repeatedly run into its workers' time limits, unless another local worker or
+    /// a borrowed one may still run it.
     pub fn bury_if_too_long(&self, queue: &mut Queue, attempt: &Attempt, now: Time) {
         if self.local.is_empty() && !self.may_borrow {
             queue.bury_if_too_long(attempt, now);

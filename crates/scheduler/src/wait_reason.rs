@@ -19,7 +19,7 @@ use crate::software::nominal_resources;
 pub enum WaitReason<'a> {
     /// The job's named queue may run only this many jobs.
     QueueLimit(u64),
-    /// The job has outlasted time-limited workers too often to get another one.
+    /// Workers' time limits have interrupted the job too often, so it now needs a worker without a time limit.
     Outlasted,
     /// Some workers end too soon for the job.
     TooLittleTime { is_busy: bool },
@@ -30,7 +30,7 @@ pub enum WaitReason<'a> {
     AwaitsComparison(&'a str),
     /// Workers with slow links would delay the batch.
     SlowLinks,
-    /// Some workers are avoided, because such jobs fail there.
+    /// Some workers are avoided, because jobs of the same workload fail on them.
     FailingWorkers { is_busy: bool },
     /// The free slots lack memory. `estimate` is in bytes, and 0 if the job declares its memory.
     TooLittleMemory { estimate: u64 },
@@ -44,7 +44,7 @@ pub enum WaitReason<'a> {
     NeedsUnavailable,
     /// What the job needs is in use. It may be reserved for the job on the worker with this name.
     NeedsInUse { reserved_on: Option<&'a str> },
-    /// The job is local, and only borrowed workers are free.
+    /// The job may not run on borrowed workers, and only those are free.
     OnlyBorrowedFree { is_busy: bool },
     /// No worker offers the job's service.
     NotOffered,
@@ -82,8 +82,9 @@ impl WaitReason<'_> {
 }
 
 impl Scheduler {
-    /// Records in the queue why jobs are still waiting after a dispatch, in the coarse terms that a finished job keeps.
-    /// `is_elsewhere` says whether workers at other masters offer a service.
+    /// Records in the queue why jobs are still waiting after a dispatch. It uses the coarse `PastWait` categories,
+    /// which stay in a job's record after it has finished. `is_elsewhere` says whether workers at other masters offer a
+    /// service.
     #[inline]
     pub fn record_waits(queue: &mut Queue, farm: &Farm, is_elsewhere: impl Fn(&ServiceName) -> bool, now: Time) {
         let past_wait = |queue: &Queue, class| match WaitReason::of_service(queue, farm, class) {

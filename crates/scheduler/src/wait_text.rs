@@ -103,7 +103,8 @@ impl Matcher<'_> {
         Some((cause, format!("waits: {text}")))
     }
 
-    /// A message suffix about the shares of a waiting class's user and queue. Empty if they have no effect.
+    /// A suffix for a wait message, which explains how fair share between users and queues affects this job class.
+    /// Empty if it has no effect.
     pub fn describe_shares(&self, class: JobClassId, cause: Cause) -> String {
         let shares = self.queue.shares();
         let (user, queue) = shares.key(class);

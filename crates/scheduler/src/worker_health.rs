@@ -30,8 +30,8 @@ const fn seconds(count: u64) -> Duration {
 /// The number of consecutive failures after which a worker is avoided.
 const AVOID_THRESHOLD: u32 = 3;
 
-/// The number of consecutive failures after which a previously successful worker is suspected again, unless jobs have
-/// also failed on another such worker.
+/// A worker that has succeeded before is suspected of being broken again after this many consecutive failures. This
+/// does not apply if jobs have also failed on a second previously successful worker.
 const RELAPSE_THRESHOLD: u32 = 5;
 
 /// How many untested workers may retry a failed job: `[local, borrowed]`.
@@ -51,16 +51,19 @@ const BUSY_WORKER_TIMEOUT: Duration = seconds(10);
 /// How long jobs that failed on a clearly broken worker wait for a previously successful worker to return.
 const PROVEN_WORKER_TIMEOUT: Duration = seconds(60);
 
-/// A batch that gets new jobs after being idle for this long starts a new run, whose command may have been edited.
+/// If a batch gets new jobs after being idle for this long, what was learned about its workers is discarded. The user
+/// may have edited the command and submitted it again.
 const NEW_RUN_AFTER: Duration = seconds(2);
 
-/// This many unfinished commands without a batch are treated as a batch, until the next run.
+/// Commands that were submitted without a batch are treated as one once this many are unfinished. That lasts until the
+/// workload has been idle for `NEW_RUN_AFTER`.
 const IMPLICIT_BATCH_SIZE: u64 = 8;
 
 /// How long a worker is reported as broken after its last failure.
 const REPORT_WINDOW: Duration = seconds(900);
 
-/// Once this many workers are tracked, the records of those that are not avoided are dropped.
+/// Once this many workers are tracked, their records are dropped, except for workers that are avoided or have failures
+/// of undecided cause.
 const MAX_TRACKED_WORKERS: usize = 16_384;
 
 /// How an attempt has failed on a worker.
@@ -75,7 +78,7 @@ pub(crate) enum FailureKind {
     DiskFull,
     /// The job's setup failed on the worker.
     Setup,
-    /// The worker cannot access an in-place dataset.
+    /// The worker cannot access a dataset that the job expects to find there, instead of having it transferred.
     Dataset,
 }
 
@@ -127,12 +130,14 @@ pub(crate) struct FailureRecord {
     /// Whether jobs that failed on this worker may still be waiting for their failures to be attributed.
     has_undecided_jobs: bool,
     is_cleared: bool,
-    /// Until this time, the worker gets no job that some worker has failed to start.
+    /// The end of the worker's backoff. Until then, it gets no job that has already failed to start on any worker.
     pub(crate) paused_until: Option<Time>,
-    /// Whether the pause applies to all jobs of the workload.
+    /// Whether the backoff in `paused_until` excludes the worker from all jobs of the workload, and not only from those
+    /// that have failed to start.
     pub(crate) is_avoided: bool,
     pauses: u32,
-    /// When the wait began for another worker to run a job for comparison.
+    /// Since when a failure on this worker has been waiting for a retry on another, which would show whether the job or
+    /// the worker was at fault.
     waiting_since: Option<Time>,
 }
 
@@ -173,8 +178,8 @@ pub(crate) struct WorkerHealth {
     appears_runnable: bool,
     /// The first previously successful worker on which a job failed, and whether the same has happened on a second one.
     proven_failure: Option<(ServerId, bool)>,
-    /// The untested workers that are retrying a failed job, and how many such trials have failed. Indexed like
-    /// [`MAX_TRIALS`].
+    /// The untested workers (those without a success yet) that are retrying a failed job, and in `failed_trials` how
+    /// many such retries have failed. Index 0 is for local workers and index 1 for borrowed ones, as in [`MAX_TRIALS`].
     trials: [Vec<ServerId>; 2],
     failed_trials: [usize; 2],
     /// When the workload's last attempt finished.
@@ -186,8 +191,8 @@ impl WorkerHealth {
         WorkerHealth { is_batch, is_unbatched: is_command && !is_batch, ..WorkerHealth::default() }
     }
 
-    /// Handles a new or manually retried job, which is one of `unfinished`. Returns whether it starts a new run of a
-    /// batch, for which nothing learned so far holds.
+    /// Handles a new or manually retried job. `unfinished` is the number of unfinished jobs, including this one.
+    /// Returns true if the batch had been idle, in which case everything learned about its workers is discarded.
     pub(crate) fn on_job_added(&mut self, unfinished: u64, now: Time) -> bool {
         if unfinished == 1 && now.since(self.active_at) >= NEW_RUN_AFTER {
             if self.is_batch {
@@ -218,7 +223,8 @@ impl WorkerHealth {
         workers.iter().any(|worker| self.failure_on(worker).is_none_or(|it| !it.is_avoided))
     }
 
-    /// Whether successes are worth recording. Those of independent jobs predict nothing until one has failed.
+    /// Whether successes are worth recording. They are for batches and commands. For other jobs, they matter only once
+    /// one has failed.
     #[inline]
     pub(crate) fn is_tracked(&self) -> bool {
         self.is_batch || self.is_unbatched || self.has_failures
@@ -302,13 +308,15 @@ impl WorkerHealth {
         record.last_duration = took;
         let mut blames_jobs = false;
         if let Some(failure) = &mut record.failure {
-            // A success after a backoff proves nothing, because the worker may have been repaired in the meantime.
+            // This success shows that the worker is healthy, so its earlier failures were the jobs' fault. That does
+            // not follow if a backoff has ended since, because the worker may have been repaired in the meantime.
             blames_jobs =
                 std::mem::take(&mut failure.has_undecided_jobs) && (failure.is_avoided || failure.pauses == 0);
             failure.streak = 0;
             failure.is_avoided = false;
         }
-        // The worker may still be unfit for some jobs.
+        // Drop the failure record, unless the worker is in a backoff for being unable to start a job. It may still lack
+        // what that job needs.
         record.failure.take_if(|it| it.kind == FailureKind::Ambiguous || it.paused_until.is_none());
         if !was_proven && self.has_failures {
             self.failures_mut().for_each(|(_, failure)| failure.is_cleared = false);
@@ -349,7 +357,8 @@ impl WorkerHealth {
         failure.kind = fault;
         failure.failed_at = now;
         failure.is_suspect |= is_ambiguous;
-        // A job that cannot start anywhere must not get workers avoided each time it is retried.
+        // If a job has already failed to start once, further failures to start do not count against workers. Otherwise
+        // one job that cannot start anywhere would get them all avoided.
         let extends_streak = is_ambiguous || scope != PlacementScope::AfterStartFailure;
         failure.streak = failure.streak.saturating_add(extends_streak.into());
         let is_failing = failure.streak >= AVOID_THRESHOLD;
@@ -372,7 +381,8 @@ impl WorkerHealth {
         self.record_mut(worker).failure.get_or_insert_default().has_undecided_jobs = true;
     }
 
-    /// Retracts one failure of this worker, because the same job has now failed on a proven worker too.
+    /// Stops counting one failure against this worker. The same job has now also failed on a previously successful
+    /// worker, so the job was at fault.
     pub(crate) fn retract_failure(&mut self, worker: &ServerId) {
         let failure = self.workers.get_mut(worker).and_then(|record| record.failure.as_deref_mut());
         if let Some(failure) = failure.filter(|it| it.kind == FailureKind::Ambiguous) {
@@ -401,7 +411,8 @@ impl WorkerHealth {
         is_pending
     }
 
-    /// Stops suspecting the workers whose failures cannot be checked against any other worker, and returns them.
+    /// Finds the suspected workers whose failed jobs cannot be retried on another worker in time. Stops suspecting
+    /// them, and returns them so that the caller can blame the jobs.
     pub(crate) fn review(&mut self, context: &ReviewContext<'_>, now: Time) -> Vec<ServerId> {
         self.trials.iter_mut().for_each(|trials| trials.retain(|worker| context.running.contains_key(worker)));
         self.failures_mut().for_each(|(_, failure)| failure.has_undecided_jobs &= context.has_undecided);
@@ -425,7 +436,8 @@ impl WorkerHealth {
                 cleared.push(worker.clone());
             }
         }
-        // Reset the failure streaks: later jobs may be valid, so the comparison between workers starts again.
+        // All suspected workers were cleared, so the jobs were at fault. Reset the workers' counts of consecutive
+        // failures, so that they are judged afresh on later jobs, which may be valid.
         if cleared.len() == suspects.len() && !cleared.is_empty() {
             self.failures_mut().filter(|(_, it)| it.is_cleared).for_each(|(_, failure)| failure.streak = 0);
         }
@@ -441,7 +453,8 @@ impl WorkerHealth {
         longest: Duration,
         ReviewContext { running, local_workers, may_borrow, .. }: &ReviewContext<'_>,
     ) -> Option<Duration> {
-        // In a batch of long jobs, report a bad input without waiting for the first success.
+        // This local worker has been running another job for much longer than any failed attempt took, so it is
+        // probably healthy. Blame the failed jobs now, because the first success of a long job may be far off.
         if !failure.is_borrowed && running.get(worker).is_some_and(|age| *age > 2 * longest + BUSY_WORKER_TIMEOUT) {
             return Some(Duration::ZERO);
         }

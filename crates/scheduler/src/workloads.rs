@@ -29,7 +29,7 @@ pub(crate) struct WorkloadStats {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workloads {
     stats: Vec<WorkloadStats>,
-    /// Stands in for a workload whose creation the scheduler has not seen yet.
+    /// Empty statistics, which are returned for a workload that the queue has created since the last `Scheduler::sync`.
     empty: WorkloadStats,
     /// Whether any job has had a memory estimate since the queue was last empty.
     pub(crate) has_estimates: bool,

@@ -23,8 +23,8 @@ use super::pool::ServicePool;
 use super::run_table::RunTable;
 use super::{CallCallback, Failure, JobFiles, Report, Workspace, enforce_result_limit};
 
-/// Maximum number of unacknowledged bytes before a run pauses. This equals the output that a link buffers, and four
-/// times the number of bytes between acknowledgements.
+/// The maximum number of unacknowledged output bytes before a run pauses. It equals the amount of output that a
+/// connection buffers. Readers send an acknowledgement after each quarter of this amount.
 const MAX_UNACKED: u64 = 256 * 1024;
 
 /// The limit on unacknowledged bytes for threads that must not block because they also serve other runs. It also caps
@@ -99,7 +99,7 @@ pub(super) struct ActiveRun {
     pool: ServicePool,
     /// The processes of the run's command, once they have started.
     tree: Mutex<Option<Weak<ProcessTree>>>,
-    /// Set if the result is to be cached.
+    /// The permission to store the run's result in the cache. Set only after a cache miss.
     ticket: OnceLock<Box<CacheTicket>>,
     pub(super) report: Arc<dyn Report>,
     state: Mutex<ActiveRunState>,
@@ -116,7 +116,8 @@ struct RaisedLimits {
     memory: Option<u64>,
     /// The most memory that the worker allows a sandboxed command, in bytes.
     max_memory: Option<u64>,
-    /// The process tree, if it serves only this run. A resident process would carry a raised limit over to later jobs.
+    /// The processes whose memory limit may be raised. Unset for a long-lived process that also serves later jobs,
+    /// because they would inherit the raised limit.
     tree: Weak<ProcessTree>,
 }
 
@@ -360,13 +361,14 @@ impl ActiveRun {
         }
     }
 
-    /// Whether the thread of the run may wait for a call.
+    /// Whether the run's thread may block while waiting for a call to another service. It must not if it also serves
+    /// other runs.
     pub(super) fn may_wait(&self) -> bool {
         !self.state().is_nonblocking
     }
 
-    /// Waits until `is_done` is true after a [`ActiveRun::wake`], or until the run ends. Meanwhile the pool may use an
-    /// extra thread, which the awaited call may need.
+    /// Blocks until `is_done` returns true, or until the run is stopped or ends. `is_done` is checked again after each
+    /// [`ActiveRun::wake`]. Meanwhile the pool may use an extra thread, because the call being waited for may need one.
     pub(super) fn wait_until(&self, is_done: impl Fn() -> bool) {
         self.pool.while_blocked(|| {
             let mut state = self.state();
@@ -438,7 +440,7 @@ impl ActiveRun {
             state.drops_output = true;
             // Wake other threads that wait for the readers.
             self.changed.notify_all();
-            // The note has no position, because it is not part of the output.
+            // Send the notice without a byte offset, because it is not part of the run's output.
             let note = format!("\n[the rest of its output is not shown: {why}]\n");
             return self.report.printed(self.run.run, Stream::Err, note.into_bytes(), None);
         }

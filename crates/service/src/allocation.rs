@@ -22,8 +22,8 @@ const SLURM_PREFIXES: [&str; 9] = [
     "PRTE_MCA_plm_slurm",
 ];
 
-/// The Slurm variables (without `SLURM_`) that also apply to every job. Any other may describe the worker's size or
-/// rank.
+/// The Slurm variables (without the `SLURM_` prefix) that jobs inherit from the worker. The others are hidden, because
+/// they may describe the worker's own resources or task rank.
 const KEPT_VARIABLES: &str = "CONF CONF_SERVER CLUSTER_NAME CLUSTERS WORKING_CLUSTER STEPMGR JOB_ID JOBID JOB_NAME JOB_ACCOUNT JOB_QOS \
     JOB_PARTITION JOB_RESERVATION JOB_LICENSES JOB_USER JOB_UID JOB_GID JOB_START_TIME JOB_END_TIME SUBMIT_HOST TMPDIR \
     SCRATCH MPI_TYPE NETWORK PRIO_PROCESS TOPOLOGY_ADDR TOPOLOGY_ADDR_PATTERN";
@@ -73,7 +73,8 @@ impl SlurmAllocation {
         let given = listed("SLURM_STEP_GPUS").or(listed("SLURM_JOB_GPUS")).unwrap_or_default();
         let on_node = number("SLURM_GPUS_ON_NODE").map_or(given.len(), |count| count as usize);
         let mut gpus = listed(DEVICES).unwrap_or(given);
-        // The device list may have been inherited from the login node.
+        // Keep only as many GPUs as Slurm allocated on this node. The list of visible devices may be longer, if it was
+        // inherited from the login node.
         gpus.truncate(on_node);
         if gpus.len() == on_node && variable("SLURM_GPUS_PER_TASK").is_none() && tasks > 1 {
             let rank = number("SLURM_LOCALID").unwrap_or(0);
@@ -85,7 +86,8 @@ impl SlurmAllocation {
         let memory = for_each("SLURM_MEM_PER_GPU", gpus.len() as u64)
             .or(for_each("SLURM_MEM_PER_CPU", cores.into()))
             .unwrap_or_else(|| bytes("SLURM_MEM_PER_NODE").unwrap_or_else(all_memory) / u64::from(tasks));
-        // Name an array task as `ARRAY_TASK`, because the last task's job id also stands for the whole array.
+        // Identify a task of a job array as `<array id>_<task id>`. Its plain job id will not do, because for the last
+        // task that id also means the whole array.
         let task = variable("SLURM_ARRAY_JOB_ID").zip(variable("SLURM_ARRAY_TASK_ID"));
         Some(SlurmAllocation { job: task.map_or(id, |(array, task)| format!("{array}_{task}")), cores, memory, gpus })
     }
@@ -122,8 +124,8 @@ impl SlurmAllocation {
         }
     }
 
-    /// Keeps the jobs within the allocation's memory, if Slurm would otherwise cancel all of them. Fails if the thread
-    /// cannot start.
+    /// Starts a thread that keeps the jobs' total memory within the allocation. It acts only if Slurm is configured to
+    /// kill the whole step when the limit is exceeded. Fails if the thread cannot be started.
     #[cfg(unix)]
     pub fn enforce_memory_limit(&self) -> io::Result<()> {
         use mutirao_process::tree::budget::{MemoryAccounting, enforce};
@@ -210,7 +212,8 @@ fn parse_time(text: &str) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    /// Returns the cores, the mebibytes and the GPUs on a machine with 6000 MiB.
+    /// Describes the cores, memory (MiB) and GPUs that are detected from these Slurm variables, on a machine with 6000
+    /// MiB.
     fn detected_resources(variables: &str) -> Option<String> {
         let variable = |name: &str| {
             let mut pairs = variables.split(' ').chain(["JOB_ID=7"]).filter_map(|pair| pair.split_once('='));

@@ -132,7 +132,8 @@ impl Executor {
                 Continue(ticket) => ticket,
             };
             let running = Arc::new(ActiveRun::new(run, workspace, None, &self.runs));
-            // A run with files never executes inline, because its parameters may be long.
+            // Never run inline if there is a workspace: the parameters may then come from a file, and be too long to
+            // handle quickly.
             if running.workspace.is_none() && service.is_cheap(running.run.method.as_str()) {
                 if let Some(ticket) = ticket {
                     running.on_cache_miss(ticket);
@@ -168,8 +169,8 @@ impl Executor {
         None
     }
 
-    /// Checks the memory cache. Breaks with the outcome on a hit; otherwise continues, with a ticket if the method is
-    /// cacheable.
+    /// Checks the memory cache. Returns `Break` with the outcome on a hit. Otherwise returns `Continue`, with a ticket
+    /// for storing the result later if the method is cacheable.
     fn try_memory(
         &self,
         run: &Run,

@@ -81,7 +81,7 @@ pub struct Workspace {
     /// Asks the master whether the command may still start.
     pub(super) start_check: OnceLock<MasterCallback<Result<(), crate::Failure>>>,
     pub(super) variables: OnceLock<MasterCallback<io::Result<InheritedVariables>>>,
-    /// The time between TERM and KILL, and the time from the request to stop until KILL.
+    /// `grace` is the time from TERM to KILL. `time_to_stop` is the total time from the stop request to KILL.
     pub(super) grace: Duration,
     pub(super) time_to_stop: Duration,
 }
@@ -117,8 +117,8 @@ impl Workspace {
         }
     }
 
-    /// Sets the grace period after TERM to `requested`, capped by the worker's `limit` for a whole stop. `checkpoint`
-    /// lists paths in [`JobFiles::dir`].
+    /// Sets the grace period after TERM to `requested`. The worker's `limit` caps both that period and the total time
+    /// to stop. `checkpoint` lists the job's checkpoint paths, relative to [`JobFiles::dir`].
     #[doc(hidden)]
     pub fn set_stop(&mut self, requested: Duration, limit: Duration, checkpoint: Option<Vec<PathBuf>>) {
         self.grace = requested.min(limit);
@@ -167,7 +167,7 @@ impl Workspace {
         self.files.get()
     }
 
-    /// Whether there may be outputs.
+    /// Whether the workspace may contain outputs: the job has files, or long output was spilled to a file.
     #[doc(hidden)]
     pub fn is_used(&self) -> bool {
         self.files().is_some() || self.has_spilled.load(Ordering::SeqCst)

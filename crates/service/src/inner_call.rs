@@ -12,8 +12,8 @@ use mutirao_wire::{Call, Json, MAX_CALL, MAX_JSON_BYTES, MAX_QUOTE, ServiceName,
 use super::Failure;
 use super::active_run::ActiveRun;
 
-/// The maximum number of inner calls in flight on one node. Each may block a thread. A master stops reading from a
-/// worker that has twice this many pending requests.
+/// The maximum number of inner calls in flight on one node. Each may block a thread. The limit also keeps a worker well
+/// below the point, at twice this many pending requests, where its master stops reading from it.
 const MAX_IN_FLIGHT: usize = 512;
 
 /// The separator between an error message and the name of the method that failed.

@@ -29,7 +29,8 @@ pub trait Services: Send {
         false
     }
 
-    /// Like [`Services::run`], for a call made by another service. The caller may be blocked in the same program.
+    /// Like [`Services::run`], for a call made by another service. The calling service may be blocked inside the very
+    /// program that must handle this call, so waiting for that program to be free could deadlock.
     #[doc(hidden)]
     fn run_inner(&self, run: Run) {
         self.run(run);

@@ -78,7 +78,7 @@ fn zone_name(value: &str) -> Option<String> {
 
 fn has_zone(name: &str) -> bool {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_graphic()) && !name.starts_with(['/', ':']);
-    // A rule such as `<-03>3` needs no file.
+    // A POSIX `TZ` rule such as `<-03>3` states the offset itself, so it needs no zoneinfo file.
     let is_rule = name.bytes().take_while(|byte| *byte != b'/').any(|byte| byte.is_ascii_digit());
     is_plain
         && !name.contains("..")
@@ -141,7 +141,8 @@ pub(crate) fn apply(
 ) -> MissingLocale {
     let mut missing = MissingLocale::default();
     let (Some(wanted), false) = (wanted_variables(spec, inherited), cfg!(windows)) else { return missing };
-    // Accept the worker's own value without checking it: it works as well here as in a terminal.
+    // A value that the worker already uses needs no check that it is installed: the command will behave as it would in
+    // a terminal on this machine.
     let is_own = |name: &str, value: &str| spec.locale.is_none() && env::var(name).is_ok_and(|own| own == value);
     match wanted.get(ZONE) {
         Some(zone) if has_zone(zone) || is_own(ZONE, zone) => set_unless_given(command, ZONE, zone),
@@ -155,7 +156,7 @@ pub(crate) fn apply(
     for name in CATEGORIES {
         match wanted.get(name) {
             Some(value) => set_unless_given(command, name, value),
-            // An empty variable counts as unset.
+            // Hide the worker's own value by setting it to the empty string, which the C library treats as unset.
             None if env::var_os(name).is_some() => set_unless_given(command, name, ""),
             None => {}
         }

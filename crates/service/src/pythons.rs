@@ -28,7 +28,7 @@ type PythonMinor = (u32, &'static str);
 
 /// The interpreters on this machine with their minor versions, in order of preference.
 static INTERPRETERS: LazyLock<Vec<(PythonMinor, PathBuf)>> = LazyLock::new(|| {
-    // A wheel installs this program next to its environment's Python.
+    // Search this executable's directory too: a Python wheel installs it next to the environment's interpreter.
     let exe_dir = env::current_exe().ok().and_then(|path| Some(path.parent()?.to_owned()));
     let path = env::var_os("PATH").unwrap_or_default();
     find(
@@ -66,8 +66,8 @@ pub fn names() -> Vec<String> {
     versions.iter().map(|(number, kind)| format!("{PYTHON_PREFIX}{number}{kind}")).collect()
 }
 
-/// The capability names for the default `python3` of local commands, guests and circle members, each under its own
-/// sandbox policy.
+/// The capability names that advertise the version of the default `python3` for local commands, for guests and for jobs
+/// from the circle. These can differ, because each has its own sandbox policy.
 pub(super) fn default_python_names(
     own: Option<&SandboxPolicy>,
     guests: Option<&SandboxPolicy>,
@@ -143,7 +143,8 @@ fn version_by_name(path: &Path) -> Option<PythonMinor> {
     let minor = parse_minor(real.file_name()?.to_str()?)?;
     let mut start = [0; 2];
     File::open(&real).and_then(|mut file| file.read_exact(&mut start)).ok()?;
-    // A free-threaded Python also installs itself under the name without `t`.
+    // A free-threaded `python3.Nt` is also installed as `python3.N`. If both files have the same size, run the
+    // interpreter to find out which kind it is.
     let size = |path: &Path| path.metadata().ok().map(|file| file.len());
     let may_be_free_threaded = size(&real.with_file_name(format!("python3.{}t", minor.0))) == size(&real);
     match minor {

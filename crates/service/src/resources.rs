@@ -46,7 +46,8 @@ pub fn check_devices(resources: &WorkerResources) -> Result<(), InvalidInput> {
     }
 }
 
-/// The ids of the granted units of each counted resource. GPU ids are those of this process's environment.
+/// The ids of the granted units of each counted resource. GPU indices are translated to the ids of the devices that are
+/// visible to this process.
 fn units(grant: &ResourceGrant) -> impl Iterator<Item = (&ServiceName, Vec<String>)> {
     grant.units.iter().map(|(name, units)| {
         let devices = if name.as_str() == GPU { visible_devices().unwrap_or_default() } else { Vec::new() };
@@ -70,8 +71,8 @@ pub fn variables(grant: Option<&ResourceGrant>) -> Vec<(String, String)> {
     variables
 }
 
-/// The CUDA ids of a run's GPUs, if it needs any. The inner `None` means all GPUs of the machine, which applies if the
-/// worker neither counts them nor is limited to some.
+/// The CUDA ids of a run's GPUs. `None` if it needs no GPU. `Some(None)` means all GPUs of the machine: the worker does
+/// not allocate GPUs individually, and is not restricted to a subset.
 pub(super) fn gpus(grant: &ResourceGrant) -> Option<Option<Vec<String>>> {
     let counted = units(grant).find(|(name, units)| name.as_str() == GPU && !units.is_empty());
     let is_needed = grant.needs.named().iter().any(|(name, _)| name.as_str() == GPU);

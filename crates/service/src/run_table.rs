@@ -187,7 +187,8 @@ impl RunTable {
         while !state.runs.is_empty()
             && let Some(left) = until.checked_duration_since(Instant::now())
         {
-            // Ended runs do not trigger `changed`, because only this shutdown code waits for them.
+            // Poll, because a run that ends does not notify `changed`. Only this shutdown code would need that
+            // notification.
             let step = left.min(Duration::from_millis(5));
             state = self.changed.wait_timeout(state, step).expect("no holder of this lock panics").0;
         }
@@ -258,7 +259,7 @@ impl RunTable {
                 state = self.changed.wait_timeout(state, alarm - now).expect("no holder of this lock panics").0;
                 continue;
             }
-            // A setup or a raised limit has moved the deadline.
+            // If a setup or a raised time limit has postponed the run's deadline, reschedule the alarm.
             if let Some(entry) =
                 state.runs.get_mut(&run).filter(|entry| !entry.is_stopping && entry.running.deadline() > now)
             {

@@ -40,7 +40,7 @@ impl CapturedStream {
         self.tail.push(bytes);
     }
 
-    /// Makes sure that the file has all output so far, and adds `more`.
+    /// Appends `more` to the spill file, first writing any earlier output that is not in the file yet.
     pub(super) fn spill(&mut self, more: &[u8]) {
         let Some(workspace) = self.workspace.take() else { return };
         match self.write(&workspace, more) {

@@ -167,7 +167,7 @@ impl SimDisk {
     /// Completes the current batch of writes, which may fail. Returns the inputs for the master, and whether the batch
     /// failed.
     ///
-    /// Invariant: writes are consistent with the stored state.
+    /// Returns `Err` if a write is inconsistent with the stored state, which violates an invariant.
     pub(super) fn finish_batch(
         &mut self,
         log: DiskLog,
@@ -295,7 +295,8 @@ impl SimDisk {
         }
     }
 
-    /// Invariant: entries are stored as text, and reading the text returns the same entry.
+    /// Applies a write to the stored consensus state. Fails if the write is inconsistent with that state, or if a log
+    /// entry does not survive a round trip through its text form.
     fn store_group(&mut self, ticket: LogTicket, write: GroupWrite) -> Result<(), String> {
         let text = format!("{write:?}");
         if let GroupWrite::Append(entries) = &write
@@ -306,8 +307,8 @@ impl SimDisk {
         self.group.apply(write).map_err(|why| format!("write {} does not fit what is stored: {why}: {text}", ticket.0))
     }
 
-    /// Invariants: job numbers increase, states belong to stored jobs, and one outcome replaces another only if one of
-    /// them is BURIED, or a NOK job was retried in between.
+    /// Applies a write to the stored jobs, and checks these invariants: job numbers increase, states belong to stored
+    /// jobs, and one outcome replaces another only if one of them is BURIED, or a NOK job was retried in between.
     fn store_job(&mut self, write: JobWrite, now: Time) -> Result<(), String> {
         match write {
             JobWrite::Put { number, spec } => {
@@ -320,8 +321,8 @@ impl SimDisk {
             }
             JobWrite::State { number, state } => {
                 let Some(kept) = self.jobs.get_mut(&number) else {
-                    // The reservation of the first attempt is written right after the job. The store skips it if
-                    // writing the job failed.
+                    // The `Begun` state of the first attempt is queued right after the job itself. If writing the job
+                    // failed, the real store skips that state, so this is not a violation.
                     if matches!(state, StoredState::Begun { attempt: 1, .. }) && self.failing_until > Time::ZERO {
                         return Ok(());
                     }
@@ -333,8 +334,8 @@ impl SimDisk {
                 };
                 let was = status(&kept.state);
                 let is = status(&state);
-                // After disk errors, several states of a job may be in one batch. If a NOK job was buried and then
-                // cancelled or kicked, only the last state is seen here.
+                // After disk errors, intermediate states of a job may never be written. If a NOK job was buried and
+                // then cancelled or retried, only the last state is seen here.
                 let unseen = was == Some(JobStatus::Nok) && self.failing_until > Time::ZERO;
                 let buried = [was, is].contains(&Some(JobStatus::Buried));
                 let kicked = was == Some(JobStatus::Nok) && is.is_none();

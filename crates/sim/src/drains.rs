@@ -27,8 +27,8 @@ use super::network::HostId;
 use super::oracle::{Oracle, WorldView};
 use super::plan::{Plan, SimProgram};
 
-/// Versions have millisecond resolution, so within this time a resume at one master may override a later drain at
-/// another.
+/// The resolution of the timestamps that order drains and resumes, which are in milliseconds. Within this time, a
+/// resume at one master may override a later drain at another.
 const VERSION_RESOLUTION: Duration = Duration::from_millis(2);
 
 /// The initial id of the node on a machine. `None` unless the machine runs a native master or a worker.
@@ -51,15 +51,17 @@ pub(super) struct DrainOracle {
     resumed: SortedMap<String, Time>,
     /// The drains to which the invariants currently apply, each with its master.
     confirmed: SortedSet<(HostId, String)>,
-    /// Whether the write that the master is reacting to has succeeded. `None` if it is reacting to something else.
+    /// If the master is handling the completion of a write of shared values, whether that write succeeded. Otherwise
+    /// `None`.
     is_written: Option<bool>,
     /// The attempts that have been assigned. A master may resend an assignment when its worker reconnects.
     sent: SortedSet<Attempt>,
 }
 
 impl DrainOracle {
-    /// Whether this answer to a drain request guarantees that the drain is durable. The drain of a worker borrowed from
-    /// a third-party master is answered without a write, and is not durable. That exception never applies to masters.
+    /// Whether this answer to a drain request guarantees that the drain is durable. An answer that follows a write does
+    /// if the write succeeded. An answer without a write does only if the drained node is a master, because a worker
+    /// borrowed from a third-party master is drained without storing anything.
     fn is_durable_ack(&self, answer: &ControlAnswer, plan: &Plan) -> bool {
         let is_master = master_of(answer.worker.as_str()).is_some_and(|master| master < plan.masters);
         self.is_written.unwrap_or(is_master)

@@ -71,7 +71,7 @@ impl SimExecutor {
         duration.min(run.timeout)
     }
 
-    /// Stops a run. Returns how long that takes at most.
+    /// Tells a run to stop. Returns the delay after which it ends at the latest, or `None` if it is not running.
     pub(super) fn stop(&mut self, run: RunId, rng: &mut SimRng) -> Option<Duration> {
         let running = self.runs.get_mut(&run).filter(|running| running.outcome.is_some())?;
         running.stopped = true;

@@ -81,8 +81,8 @@ impl World {
             7 => self.crash(host, long)?,
             8 => self.crash(master, long)?,
             9 => {
-                // Stay down so long that lent workers stop waiting for their home master, and a group may lose its
-                // majority.
+                // Keep the master down for so long that its lent workers stop waiting for it, and its group may lose
+                // its majority.
                 let forgotten = context.plan.loans.as_ref().map_or(Duration::ZERO, |loans| loans.forget_owner);
                 self.crash(master, forgotten + long)?;
             }
@@ -138,8 +138,8 @@ impl World {
         self.deliver(host, MachineEvent::Input(Input::Command(Command::Stop).into()))
     }
 
-    /// Crashes a machine and wipes its data directory, or restores an old copy. This is skipped unless the group keeps
-    /// a majority without it, because the member is lost permanently.
+    /// Crashes a machine and wipes its data directory, or restores an old copy. This removes the member from its
+    /// consensus group for good, so it is skipped unless the group keeps a majority without it.
     pub(super) fn lose_state(&mut self, host: HostId, down: Duration) -> InvariantResult {
         if self.context.plan.kind == Kind::Copies {
             return self.destroy_disk(host, down);
@@ -157,7 +157,8 @@ impl World {
         Ok(())
     }
 
-    /// Restores the oldest disk snapshot on a machine that is down. Some snapshots are used again later.
+    /// Restores the disk of a machine that is down from its backup. In about half of the cases the backup is kept, so
+    /// that it can be restored again.
     pub(super) fn restore(&mut self, host: HostId) {
         let machine = &mut self.machines[host];
         let Some(backup) = machine.backup.take() else { return };
@@ -193,7 +194,8 @@ impl World {
         }
     }
 
-    /// Heals all network cuts. `length` is the duration of the longest one, or zero for random cuts.
+    /// Heals all network partitions. `length` is the duration of the longest, or zero if they were injected at random.
+    /// If it is not zero, some connections are also broken.
     pub(super) fn heal(&mut self, length: Duration) {
         self.context.network.heal(length, self.context.now);
         if !length.is_zero() {

@@ -51,7 +51,7 @@ pub(super) enum NodeObservation {
     Sent { link: LinkId, to: HostId, body: Body },
     /// The core received a message from the machine `from`.
     Received { link: LinkId, from: HostId, body: Body },
-    /// The core received data from this machine that is not a message, such as the first half of an answer.
+    /// The core received data from the machine `from` that is not a valid message, such as the first half of an answer.
     Garbled { from: HostId },
     /// A link was closed. Later answers on it do not count.
     LinkClosed { link: LinkId },
@@ -91,11 +91,11 @@ struct HostLink {
     /// The machine at the other end.
     peer: HostId,
     is_known_to_core: bool,
-    /// Input that was buffered while the session was full.
+    /// Received bytes that are not decoded yet, because the session has too many unanswered requests.
     unread: Vec<u8>,
 }
 
-/// A running native machine.
+/// A real node and its protocol sessions, running on a simulated machine.
 pub(super) struct NativeHost {
     host: HostId,
     clock: SkewedClock,
@@ -110,7 +110,7 @@ pub(super) struct NativeHost {
     pub(super) requests: Vec<CoreOutput>,
     pub(super) observations: Vec<NodeObservation>,
     pub(super) stopped: bool,
-    /// A violated invariant.
+    /// The description of an invariant that this node has violated, if any.
     violation: Option<String>,
 }
 
@@ -181,7 +181,8 @@ impl NativeHost {
         self.resume_reading(context);
         self.handle_input(CoreInput::Settle, context);
         for link in self.node.view().watchers_behind() {
-            // Simulated connections are always writable.
+            // Simulated connections are always writable, so let the node send to each lagging watcher until it has
+            // nothing more to send.
             loop {
                 let sent = self.observations.len();
                 self.handle_input(CoreInput::WatcherWritable(link), context);
@@ -192,7 +193,7 @@ impl NativeHost {
         }
     }
 
-    /// Resumes decoding buffered input on sessions that are no longer full.
+    /// Resumes decoding buffered input on sessions that were paused for having too many unanswered requests.
     fn resume_reading(&mut self, context: &mut SimContext) {
         let ready = |(_, entry): &(&LinkId, &HostLink)| !entry.session.is_full() && !entry.unread.is_empty();
         while let Some(link) = self.links.iter().find(ready).map(|(link, _)| *link) {
@@ -296,7 +297,8 @@ impl NativeHost {
                     self.observations.extend(from.map(|from| NodeObservation::Garbled { from }));
                     self.handle_input(Input::Stray { link, line, wrong }, context);
                 }
-                // The core may log an ignored line if it knows the connection. The line has no other effect.
+                // Pass the ignored line to the core, which may log it if it knows the connection. The line has no other
+                // effect.
                 Some(Decoded::Ignored { why, line, refusal }) => {
                     let entry = self.links.get_mut(&link);
                     let turn =
@@ -406,7 +408,8 @@ impl NativeHost {
         }
     }
 
-    /// Lets a link's session write `message` or, if there is none, any answers that were waiting for their turn.
+    /// Calls `write` on a link's session, and sends the resulting bytes. `message` is the message being written, which
+    /// is recorded for the oracles. It is `None` when only queued answers are flushed.
     fn write_to(
         &mut self,
         link: LinkId,

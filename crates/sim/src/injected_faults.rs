@@ -20,7 +20,7 @@ pub enum Planted {
     EndsLost,
     /// Network partitions that should be shorter than the master's worker timeout exceed it.
     LongCuts,
-    /// Loan worlds: restarted masters reuse the epochs of their first start.
+    /// Loan worlds: a restarted master numbers its loans as it did after its first start, and so reuses epochs.
     OldBoots,
     /// Loan worlds: disks report writes of the ledger as durable long before they are.
     GroupDiskLies,
@@ -30,7 +30,7 @@ pub enum Planted {
     Storms,
     /// Loan worlds: leases last an hour, and return commands never reach native workers.
     ReturnsLost,
-    /// Fairness worlds: the requests of one borrower get lost.
+    /// Fairness worlds: all of one borrower's requests for workers are dropped.
     OneIsNotHeard,
     /// Group worlds: members answer reads from their local state, without confirming with a quorum.
     LocalReads,

@@ -76,7 +76,7 @@ use std::time::{Duration, Instant};
 
 pub use host::TARGET as LOG_TARGET;
 pub use injected_faults::Planted;
-/// The deliberate bugs that can be injected into a consensus simulation to test its oracle.
+/// An alias for the type of deliberate bug that `run_planted_in_group` injects into a consensus simulation.
 pub use injected_faults::Planted as PlantedInGroup;
 pub use plan::Plan;
 
@@ -147,7 +147,7 @@ pub struct Tally {
     pub loans: u64,
     /// Loans to or from simulated third-party programs. Included in `loans`.
     pub strange: u64,
-    /// Adopted workers.
+    /// Workers that got a new home master because their old one was down for too long.
     pub adopted: u64,
     /// Simulations that ran long enough to check that saturated borrowers share workers fairly.
     pub feasts: u64,

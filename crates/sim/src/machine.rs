@@ -75,11 +75,12 @@ pub(super) struct SimMachine {
     /// An older copy of the disk.
     pub(super) backup: Option<DiskSnapshot>,
     pub(super) restore_history: RestoreHistory,
-    /// The stored loan state of protocol generation 2026/2, and the version that is being written.
+    /// The loan state of protocol generation 2026/2, as stored on disk. `pending_course_state` is a newer version that
+    /// is still being written.
     pub(super) course_state: CourseState,
     pub(super) pending_course_state: Option<CourseState>,
-    /// The guest jobs that the master saved at its last shutdown. `None` if it returns them to the borrower instead of
-    /// saving them.
+    /// The guest jobs that the master saved at its last shutdown. `None` if this master never saves guest jobs, and
+    /// returns them to the borrower instead.
     pub(super) guests: Option<Vec<mutirao_wire::slots::StoredGuest>>,
     /// The master last seen at each peer address.
     pub(super) expected_masters: Vec<(Address, ExpectedMaster)>,
@@ -257,7 +258,7 @@ impl SimMachine {
         if let Some(guests) = &mut self.guests {
             startup.guests(std::mem::take(guests));
         }
-        // Simulated machines that run commands trust each other, like nodes with a secret.
+        // Running commands requires an authenticated cluster, so treat these nodes as if they shared a secret.
         if plan.kind == super::Kind::Fleet || plan.slots.services.values().any(|it| it.contains(&"shell")) {
             startup.protected(true);
         }

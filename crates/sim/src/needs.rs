@@ -30,7 +30,8 @@ const STARVATION_TIMEOUT: Duration = Duration::from_secs(400);
 /// The resources of a relief worker, which are also the most that any job needs.
 const LARGEST: SimResources = SimResources { slots: 4, memory: 100, gpus: 2, licences: 0 };
 
-/// A client of small jobs keeps this many waiting at its master. That is more than all other clients submit.
+/// The number of jobs that a `SmallJobClient` keeps waiting at its master. It exceeds the number of jobs that all other
+/// clients submit.
 const BACKLOG: u64 = 20;
 
 /// The `USER` parameter of all small jobs.
@@ -90,7 +91,7 @@ pub(super) fn add_to(plan: &mut Plan, rng: &mut SimRng) {
     plan.jobs.max_run = rng.duration(Duration::from_secs(4), Duration::from_secs(8));
     plan.jobs.min_run = plan.jobs.max_run / 4;
     plan.jobs.timeout = plan.jobs.max_run * 2;
-    // On a slower network, the clients could not submit small jobs fast enough to keep the workers busy.
+    // Limit the network latency, so that clients can submit small jobs fast enough to keep the workers busy.
     plan.delay_max = plan.delay_min + Duration::from_millis(10);
     plan.recovery = STARVATION_TIMEOUT;
 }
@@ -168,8 +169,8 @@ impl SimClient for SmallJobClient {
     }
 }
 
-/// Checks that no worker is overbooked. Starvation is detected by the world itself, because clients wait for their
-/// jobs.
+/// Checks that no worker is overbooked. Starvation needs no check here: a client keeps waiting for a starved job, so
+/// the simulation fails when its recovery time runs out.
 #[derive(Default)]
 pub(super) struct OverbookingOracle {
     /// For each worker, the resources that its runs use, and the numbers of their GPUs.
@@ -198,7 +199,7 @@ impl Oracle for OverbookingOracle {
         runs.retain(|(run, ..)| machine.executor.is_stopped(*run).is_some());
         let mut sum = needed;
         for (other, amount, _) in runs.iter() {
-            // A small job's slot is free as soon as the job is told to stop.
+            // A single-slot job's slot counts as free as soon as the job is told to stop.
             let is_free = amount.slots == 1 && machine.executor.is_stopped(*other) == Some(true);
             sum.slots += if is_free { 0 } else { amount.slots };
             sum.memory += amount.memory;

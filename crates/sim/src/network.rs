@@ -167,8 +167,8 @@ impl SimNetwork {
         self.blocked.insert((from, to));
     }
 
-    /// Heals all cuts, of which the longest has lasted for `length`. TCP backs off exponentially, so it retransmits
-    /// after at most the same time again.
+    /// Heals all partitions. `length` is the duration of the longest. TCP backs off exponentially, so blocked data is
+    /// retransmitted after a random delay of up to `length` or `MAX_RETRANSMIT_DELAY`, whichever is longer.
     pub(super) fn heal(&mut self, length: Duration, now: Time) {
         self.blocked.clear();
         for (conn, c) in &self.conns {
@@ -367,7 +367,7 @@ impl SimNetwork {
             return;
         }
         if c.broken {
-            // The reset may have been lost in a partition, so send it again.
+            // Sending on a broken connection triggers another reset, since the first may have been lost in a partition.
             self.scheduled.push((now + delay, NetworkStep::Reset { conn, to_server: !to_server }));
             return;
         }

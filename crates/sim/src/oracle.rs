@@ -78,7 +78,7 @@ pub(super) struct Oracles {
     pub(super) flood: FloodOracle,
     /// Whether to check the job invariants, which assume that each job has one master.
     checks_jobs: bool,
-    /// The oracles to which no client reports.
+    /// All other oracles. They need no field of their own, because no client calls them directly.
     others: Vec<Box<dyn Oracle>>,
 }
 
@@ -120,7 +120,8 @@ impl Oracles {
         if !plan.slots.rules.is_empty() {
             others.push(Box::new(OfferOracle::default()));
         }
-        // These invariants assume that each job has one master.
+        // The guest and waiting-time invariants assume that each job has one master, so skip them if jobs are
+        // replicated.
         if !plan.slots.rules.is_empty() && plan.kind != Kind::Copies {
             others.push(Box::new(GuestOracle::default()));
             // When jobs have needs, a free slot may be too small for a job or reserved for a larger one, so waiting

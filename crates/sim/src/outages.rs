@@ -193,14 +193,15 @@ impl OutageLab {
         self.recover();
     }
 
-    /// Advances the job's age. All nodes are paused meanwhile, because their heartbeats are slow to simulate.
+    /// Lets `time` pass, so that the running job gets older. All nodes are paused meanwhile, because their heartbeats
+    /// are slow to simulate.
     fn fast_forward(&mut self, time: Duration) {
         (0..self.world.machines.len()).for_each(|host| self.world.pause(host, time));
         self.advance(time + SECOND * 10);
     }
 
-    /// Completes the oldest run successfully, waits for `rest`, and ends all outages. Returns whether the job has then
-    /// succeeded.
+    /// Completes the oldest run successfully, lets the time `rest` pass, and ends all outages. Returns whether the job
+    /// has then succeeded.
     fn finish_job(&mut self, rest: Duration) -> bool {
         self.finish_run(self.runs[0], Outcome::Ok(Json::null()));
         self.advance(rest);

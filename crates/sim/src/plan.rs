@@ -27,7 +27,7 @@ pub(super) enum SimProgram {
     Worker { home: HostId, masters: Vec<HostId>, slots: u32, relief: bool },
     /// A third-party master.
     ThirdPartyMaster(MasterBehaviour),
-    /// A minimal student program that knows at most the four basic tasks.
+    /// A minimal student program that supports at most `HEARTBEAT`, `LOAD`, `REDIRECT` and `ELECT`.
     MinimalPeer(MinimalPeerBehaviour),
     /// A third-party worker that belongs to the master `home`.
     ThirdPartyWorker { home: HostId },
@@ -99,7 +99,7 @@ pub struct Plan {
     /// The maximum time that a healthy disk takes to sync a batch of writes.
     pub(super) sync_time: Duration,
     pub(super) jobs: JobPlan,
-    /// How long nodes wait for unreachable workers and peers: strictly, or as in a lab.
+    /// Whether attempts on unreachable nodes get a grace period before they are rerun, as they do in a lab.
     pub(super) grace_policy: GracePolicy,
     /// The consensus parameters. `None` if masters form no groups.
     pub(super) agreement: Option<AgreementPlan>,
@@ -107,7 +107,7 @@ pub struct Plan {
     pub(super) loans: Option<LoanPlan>,
     /// Which masters and workers also lend slots.
     pub(super) slots: SlotPlan,
-    /// The resources of the workers that support needs. If empty, no job has needs.
+    /// The resources of each worker that supports resource requirements. If empty, no job has such requirements.
     pub(super) resources: SortedMap<HostId, SimResources>,
     /// Whether this world is only for measurements. Such worlds are too large for checking the job and loan invariants.
     pub(super) is_benchmark: bool,
@@ -197,12 +197,14 @@ impl Plan {
         }
         if plan.has_gossip && matches!(plan.faults, FaultPlan::Everything) {
             plan.programs.push(SimProgram::ValueClient);
-            // The app invariants do not allow for the handover of an instance that a drain causes.
+            // Leave drains out of app worlds: a drain moves app instances to other workers, which the app invariants do
+            // not allow for.
             if !matches!(kind, Kind::Registry | Kind::Fleet) && SimRng::new(seed ^ 0xd7a1).chance(50) {
                 plan.programs.push(SimProgram::DrainClient);
             }
         }
-        // A disk that acknowledges ledger writes too early must be slow for that to matter.
+        // If the injected fault makes the disk acknowledge ledger writes early, also make the disk slow. Otherwise a
+        // crash would rarely lose such a write.
         let slow = injected.acks_early(DiskLog::Group) && plan.agreement.is_some();
         Plan { kind, injected, sync_time: if slow { plan.timeout } else { plan.sync_time }, ..plan }
     }

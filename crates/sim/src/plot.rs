@@ -11,13 +11,14 @@ const STYLES: [(&str, &str); 4] = [("#0072b2", "none"), ("#d55e00", "7 3"), ("#0
 /// A chart with up to four lines.
 pub(super) struct Chart {
     pub(super) title: &'static str,
-    /// The bottom of the axis, and the minimum value of its top.
+    /// The lowest value on the y-axis, and a minimum for its highest value. The axis grows to fit the data.
     pub(super) range: (f64, f64),
     /// The label of each line, and its value for each cluster size.
     pub(super) lines: Vec<(&'static str, Vec<f64>)>,
 }
 
-/// Draws three charts side by side. `sizes` is the label of the x axis and the cluster sizes in ascending order.
+/// Draws three charts side by side. `sizes` is a pair: the label of the x-axis, and the cluster sizes in ascending
+/// order.
 pub(super) fn draw(title: &str, sizes: (&str, &[usize]), charts: &[Chart; 3]) -> String {
     let mut svg = vec![
         r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 285" font-family="sans-serif" font-size="12">"#

@@ -101,8 +101,9 @@ impl Oracle for RegistryOracle {
 
     fn on_node_resumed(&mut self, host: HostId, pause: Duration) {
         let Some(node) = self.nodes.get_mut(&host) else { return };
-        // A node detects a pause by its first missed deadline, up to an interval after the pause began. It also
-        // ignores delays below an interval, which a busy machine may cause.
+        // A node may fail to notice up to two heartbeat intervals of a pause. Its first missed deadline can come one
+        // interval after the pause began, and it ignores delays shorter than an interval, which a busy machine may
+        // cause.
         let detectable = pause.saturating_sub(node.interval * 2);
         for peer in node.peers.values_mut() {
             peer.paused += pause;
@@ -145,7 +146,7 @@ impl Oracle for RegistryOracle {
 
     fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
         let Some(faults_stopped_at) = world.faults_stopped_at else { return Ok(Vec::new()) };
-        // Long enough for the longest backoff and the last TCP retransmissions, on the slowest clock.
+        // Allow time for the longest reconnection backoff and the last TCP retransmissions, even on the slowest clock.
         let settled = faults_stopped_at + world.plan.timeout * 3 + Duration::from_secs(15);
         if world.now >= settled && !std::mem::replace(&mut self.settled, true) {
             for (host, machine) in world.machines.iter().enumerate() {
@@ -193,7 +194,7 @@ impl ExpectedRegistry {
         match observation {
             NodeObservation::Sent { link, to, body: Body::Heartbeat(heartbeat) } if link.is_outbound() => {
                 let before = self.pending_heartbeats.insert(*link, *to);
-                // A heartbeat without optional fields may be sent while an earlier one is still unanswered.
+                // Only a bare heartbeat, without `presence`, may be sent while an earlier one is still unanswered.
                 if before.is_some() && heartbeat.presence.is_some() {
                     return Err(format!("a second heartbeat was sent to {to} before the first was answered"));
                 }

@@ -40,7 +40,8 @@ use super::slots::RelayFilter;
 use super::world::{SimStep, World};
 use super::{Kind, Tally};
 
-/// Twice the longest election timeout, plus a margin for slow clocks.
+/// The time allowed for a master to notice that it is cut off from the majority: twice the longest election timeout,
+/// plus a margin for slow clocks.
 const PARTITION_DETECTION_TIME: Duration = Duration::from_secs(2);
 
 /// Generates a random replication world.
@@ -154,7 +155,7 @@ impl World {
     }
 }
 
-/// Checks invariants 1, 2, 4, 5 and 6 of this module.
+/// Checks the invariants listed at the top of this module, except number 3, which `ReplicationClient` checks.
 #[derive(Default)]
 pub(super) struct ReplicationOracle {
     /// The accepted jobs, each with the first outcome that was reported.

@@ -30,9 +30,9 @@ struct ScenarioRun {
     world: World,
     roles: Vec<Option<GroupStanding>>,
     lines: Vec<String>,
-    /// The terms in which votes were refused.
+    /// The Raft term of each refused vote. Two refusals in the same term indicate a split vote.
     refusals: Vec<u64>,
-    /// The worker that was last sent a release.
+    /// The last borrowed worker that was sent a command to return to its home master.
     released: Option<HostId>,
 }
 

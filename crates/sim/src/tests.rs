@@ -275,7 +275,7 @@ fn labs_with_needs(seed: u64) -> Plan {
 #[test]
 #[ignore = "slow without optimisation"]
 fn large_jobs_finish_despite_a_stream_of_small_ones() {
-    // Local jobs cannot avoid the stream of small jobs by borrowing a slot.
+    // With `local` at 100 %, the large jobs cannot borrow slots elsewhere, so they have to compete with the small jobs.
     for (seed, local) in [(0, 0), (1, 100), (2, 100)] {
         let mut plan = labs_with_needs(seed);
         plan.jobs.local_percent = local;

@@ -20,7 +20,7 @@ impl Oracle for WaitReasonOracle {
             for (job, reason) in waiting {
                 let (mut workers, _) = node.workers_after(None, now);
                 workers.retain(|worker| worker.services.contains(job.service));
-                // A slot that is offered to a borrower is taken, although its worker runs nothing yet.
+                // An idle worker is not available if its slots have been offered to a borrower.
                 let is_idle =
                     |worker: &WorkerView| worker.status == WorkerState::Idle && node.has_free_slot(&worker.worker);
                 if !is_true(reason, &job, &workers, &is_idle, may_reserve, world) {
@@ -64,7 +64,8 @@ fn is_true(
         WaitReason::FailingWorkers { .. } | WaitReason::AwaitsComparison(_) | WaitReason::TooOld { is_busy: true } => {
             !has_idle || may_reserve
         }
-        // The master has finished dispatching, so such a job would have started.
+        // `Starting` is never a valid reason here: the master has finished dispatching, so a job that could start would
+        // have started.
         WaitReason::Starting => false,
         // Simulated worlds have no queue limits, time-limited workers, desktops, uploads or memory measurements.
         WaitReason::QueueLimit(_) | WaitReason::Outlasted | WaitReason::TooLittleTime { .. } => false,

@@ -187,9 +187,9 @@ impl World {
                     MachineEvent::Tick => it.tick(context),
                 }
                 let forgets = has_connected && context.plan.injected == Planted::WorkerForgets;
-                // Inject the fault at only half of the connections. Otherwise the worker would never stay connected
-                // long enough to start a job beside the forgotten ones, which is the violation that the oracle must
-                // detect.
+                // Inject `WorkerForgets` on only half of the new connections. Otherwise the worker would never stay
+                // connected long enough to start a job beside the forgotten ones, which is the violation that the
+                // oracle must detect.
                 if forgets && machine.executor.active_attempts().next().is_some() && context.rng.chance(50) {
                     // Deliberate fault: the worker loses its state while its jobs keep running.
                     context.network.host_down(host, context.now);
@@ -222,7 +222,8 @@ impl World {
         let requests = std::mem::take(&mut it.requests);
         let observations = std::mem::take(&mut it.observations);
         let stopped = it.stopped;
-        // The oracles must see a process as soon as it is started.
+        // Carry out app process commands before running the oracles, so that they see a process as soon as it is
+        // started.
         let (commands, requests): (Vec<_>, Vec<_>) =
             requests.into_iter().partition(|request| matches!(request, CoreOutput::Process(..)));
         commands.into_iter().try_for_each(|command| self.perform(host, command))?;
@@ -268,7 +269,8 @@ impl World {
                 machine.expected_masters = occupants;
                 Ok(())
             }
-            // Other simulations need not persist this, because in them an address is never reused by another cluster.
+            // Simulations other than classroom exercises need not persist which master is expected at each address,
+            // because in them an address is never reused by another cluster.
             CoreOutput::StoreExpectedMasters(_) => Ok(()),
             other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }
@@ -408,7 +410,7 @@ impl World {
         let inbox = std::mem::take(inbox);
         let pause = machine.clock.at(self.context.now).since(machine.clock.at(since));
         self.context.oracles.all().for_each(|oracle| oracle.on_node_resumed(host, pause));
-        // Read sockets before timers fire.
+        // Deliver the queued events before the tick, as a real node reads its sockets before its timers fire.
         inbox.into_iter().try_for_each(|event| self.deliver(host, event))?;
         self.deliver(host, MachineEvent::Tick)
     }

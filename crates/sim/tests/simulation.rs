@@ -23,7 +23,8 @@ fn simulate(kind: Kind) -> Option<Tally> {
     let run = |first, seeds, within| {
         sim::run_many(&[kind], first, seeds, within).unwrap_or_else(|failure| panic!("{failure}"))
     };
-    // The first seeds always run, even on a slow machine, so that the counters do not depend on a single world.
+    // Always run the first 16 seeds, even on a slow machine, so that checks on the counters do not depend on a single
+    // world.
     let started = Instant::now();
     let mut stats = run(0, 16, None);
     stats += run(16, u64::MAX, Some((within / 2).saturating_sub(started.elapsed())));
@@ -191,7 +192,8 @@ fn owners_that_forget_their_epochs_are_noticed() {
 
 #[test]
 fn a_disk_that_acks_ledger_writes_too_early_is_noticed() {
-    // Seed 20 shows the fault only after an hour of simulated time, which takes more than a minute.
+    // Start at seed 21, because seed 20 shows the fault only after an hour of simulated time, which takes more than a
+    // minute to run.
     let what = first_violation_from(21, Planted::GroupDiskLies);
     let invariants = [
         "lead in term",

@@ -83,8 +83,8 @@ impl Slurm {
     }
 
     fn capture_output(&self, command: &mut Command) -> io::Result<(ExitStatus, String, String)> {
-        // The command inherits this lock, so if this process is killed, the next one waits for an `sbatch` that is
-        // still running.
+        // The child inherits this lock. If this process is killed while `sbatch` is running, its restarted successor
+        // waits for that `sbatch` to finish.
         let lock = File::options().create(true).read(true).append(true).open(self.dir.join("commands.lock"))?;
         poll_until_timeout(|| lock.try_lock().ok());
         // Use files, because pipes could fill up or be kept open by a child of the command.

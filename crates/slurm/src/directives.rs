@@ -30,8 +30,8 @@ impl SbatchDirectives {
         })
     }
 
-    /// Suggests the equivalent command. `line` is the shell line that runs the script, or `None` if each job has its
-    /// own.
+    /// Suggests the equivalent command. `line` is the shell line that runs the script, or `None` if each job has a
+    /// different command line.
     pub fn advice(&self, line: Option<&str>) -> String {
         let options = self.job_options().join(" ");
         let mut advice = match (line, self.options.value("array", "-a")) {
@@ -91,8 +91,8 @@ impl SbatchDirectives {
         words.into_iter().flatten().chain(exported.map(|entry| format!("--env {}", shell_word(entry)))).collect()
     }
 
-    /// Translates an `--array` list such as `1-9:2,20` into extra options and inputs. Returns `None` if it is
-    /// malformed.
+    /// Translates an `--array` list such as `1-9:2,20` into extra options for `each`, and the inputs that follow its
+    /// `:::`. Returns `None` if the list is malformed.
     fn translate_array(&self, ranges: &str, max_parallel: &str) -> Option<(String, String)> {
         let mut inputs = Vec::new();
         let mut ends = Vec::new();

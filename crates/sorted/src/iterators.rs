@@ -7,8 +7,8 @@ use crate::map::{ChunkPosition, SortedMap};
 /// An iterator over all or a range of a map's entries.
 pub struct Iter<'a, K, V> {
     pub(crate) chunks: &'a [Vec<(K, V)>],
-    /// The position of the next entry. Neither position is ever at the end of a chunk; the start of the next chunk is
-    /// used instead.
+    /// The position of the next entry. `from` and `to` never point just past the last entry of a chunk; they point to
+    /// the start of the next chunk instead.
     pub(crate) from: ChunkPosition,
     /// The position after the last entry.
     pub(crate) to: ChunkPosition,

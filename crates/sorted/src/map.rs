@@ -15,8 +15,8 @@ pub(crate) const CHUNK_SIZE: usize = 32;
 /// A map sorted by key.
 #[derive(Clone)]
 pub struct SortedMap<K, V> {
-    /// No chunk is empty, except that an empty map keeps its last chunk, so that the next insertion needs no
-    /// allocation.
+    /// The entries, in sorted chunks. No chunk is empty, except that an empty map keeps its last chunk, so that the
+    /// next insertion needs no allocation.
     pub(crate) chunks: Vec<Vec<(K, V)>>,
     len: usize,
 }
@@ -125,7 +125,8 @@ impl<K, V> SortedMap<K, V> {
         &self.chunks.as_slice()[index]
     }
 
-    /// The position after the last entry, in the form that iterators use.
+    /// The position after the last entry: the start of a non-existent next chunk, or the first position if the map is
+    /// empty.
     fn end(&self) -> ChunkPosition {
         if self.is_empty() { FIRST } else { ChunkPosition { chunk: self.chunks.len(), offset: 0 } }
     }
@@ -139,7 +140,8 @@ impl<K, V> SortedMap<K, V> {
             self.chunks.insert(0, Vec::new());
         }
         if self.chunk(position.chunk).len() == CHUNK_SIZE {
-            // Keys often come in ascending order. Halving the last chunk would then leave all chunks half empty.
+            // Split the full chunk in half, unless the new key goes at its end. Keys often come in ascending order, and
+            // halving would then leave all chunks half empty.
             let kept = if position.offset == CHUNK_SIZE { CHUNK_SIZE } else { CHUNK_SIZE / 2 };
             let rest = self.chunks.as_mut_slice()[position.chunk].split_off(kept);
             self.chunks.insert(position.chunk + 1, rest);

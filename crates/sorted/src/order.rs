@@ -38,7 +38,8 @@ fn swaps(length: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Ve
     let mut sources: Vec<usize> = (0..length).collect();
     sources.sort_by(|one, other| compare(*one, *other));
     for position in 0..length {
-        // An item that started before this index has already been swapped away, perhaps several times.
+        // If the wanted item was originally before `position`, earlier swaps have moved it, perhaps several times.
+        // Follow those swaps to find it.
         let mut source = sources[position];
         while source < position {
             source = sources[source];

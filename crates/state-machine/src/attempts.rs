@@ -23,32 +23,38 @@ impl DispatchGate {
 /// Why an attempt ended without a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AttemptLoss {
-    /// The worker was needed elsewhere, or never received the assignment. The attempt does not count.
+    /// The worker was needed elsewhere, or never received the assignment. The attempt does not count towards the job's
+    /// attempt limit.
     Preempted,
-    /// The lender of the slot preempted the attempt for a job of its own. The attempt does not count.
+    /// The lender of the slot preempted the attempt for a job of its own. The attempt does not count towards the job's
+    /// attempt limit.
     Recalled,
-    /// The lender of the slot is gone, or has reconnected without the attempt. The attempt does not count.
+    /// The lender of the slot is gone, or has reconnected without the attempt. The attempt does not count towards the
+    /// job's attempt limit.
     LenderLost,
-    /// The worker refused the attempt, or stopped it and shut down cleanly. The attempt does not count, unless this has
-    /// happened so often that the job must be the cause.
+    /// The worker refused the attempt, or stopped it and shut down cleanly. The attempt does not count towards the
+    /// job's attempt limit, unless this has happened so often that the job must be the cause.
     HandedBack,
-    /// The worker reached its time limit. The attempt does not count.
+    /// The worker reached its time limit. The attempt does not count towards the job's attempt limit. `has_outlasted`
+    /// is set if the attempt ran for at least half of the worker's time.
     TimeUp { has_outlasted: bool },
-    /// The worker died while also running other jobs. The attempt counts, but the job is retried even if it has no
-    /// attempts left, because another job may be to blame.
+    /// The worker died while also running other jobs. The attempt counts towards the job's attempt limit, but the job
+    /// is retried even if it has no attempts left, because another job may be to blame.
     WorkerDiedShared,
-    /// The worker died while running only this job. The attempt counts.
+    /// The worker died while running only this job. The attempt counts towards the job's attempt limit.
     WorkerDiedAlone,
 }
 
 impl AttemptLoss {
-    /// The loss for an attempt handed back with `cause`. `None` unless the cause is the worker's time limit.
+    /// Converts the `cause` that a worker gave for returning an unfinished attempt. `None` unless the cause is the
+    /// worker's time limit.
     pub fn from_time_limit(cause: Cause) -> Option<AttemptLoss> {
         matches!(cause, Cause::TimeUp | Cause::Outlasted)
             .then_some(AttemptLoss::TimeUp { has_outlasted: cause == Cause::Outlasted })
     }
 
-    /// The loss for each attempt on a worker that died while running `attempts` attempts.
+    /// Classifies the loss of an attempt whose worker died. `attempts` is the number of attempts that the worker was
+    /// running.
     pub const fn from_worker_death(attempts: usize) -> AttemptLoss {
         if attempts > 1 { AttemptLoss::WorkerDiedShared } else { AttemptLoss::WorkerDiedAlone }
     }
@@ -57,7 +63,8 @@ impl AttemptLoss {
 /// Which master a worker's process last worked for, as the worker reports it on a new link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WorkerProcessHistory {
-    /// The same process last worked for this master, so any attempt that it does not list was never started.
+    /// The same process last worked for this master. So if the worker does not report an attempt that was assigned to
+    /// it, it never started that attempt.
     Same,
     /// The process has not worked for any master yet.
     New,
@@ -68,7 +75,7 @@ pub enum WorkerProcessHistory {
 /// The workers on which a job may run, given its earlier failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PlacementScope {
-    /// Any worker that is not being avoided for this job class.
+    /// Any worker, except those that are excluded because jobs of the same workload keep failing on them.
     Anywhere,
     /// A worker failed to start the job. Skip workers that have recently been unable to start any job of its class.
     AfterStartFailure,

@@ -39,27 +39,29 @@ pub struct Config {
     pub load: LoadConfig,
     /// The job queue of a master.
     pub queue: QueueConfig,
-    /// Whether [`super::Output::Event`] also reports successful jobs. Failed jobs are always reported, and `EVENTS`
-    /// streams get both. Default true. If unsure, true, unless the events are never read.
+    /// Whether [`super::Output::Event`] is also emitted for jobs that succeed. It is always emitted for failed jobs,
+    /// and subscribers to `EVENTS` get both kinds regardless. Default true. If unsure, true, unless the events are
+    /// never read.
     pub tell_ends: bool,
     /// Worker settings. Present if and only if `role` is worker.
     pub worker: Option<WorkerConfig>,
-    /// Whether this worker runs the service `shell` even if its master is reachable from other machines, so that
-    /// anybody may have submitted the command. Default false. If unsure, false.
+    /// Whether this worker runs the service `shell` even if its master is reachable from other machines. In that case,
+    /// anybody may have submitted the commands. Default false. If unsure, false.
     pub commands_for_anybody: bool,
-    /// `--forget-owner`: how long the owner of an orphaned worker must be gone before the group assigns a new owner.
-    /// Default 60 s, above `timeout`, at most 48 h. If unsure, longer than a restart of a master takes.
+    /// `--forget-owner`: how long a master must be gone before the group assigns its workers a new home master. Default
+    /// 60 s, above `timeout`, at most 48 h. If unsure, longer than a restart of a master takes.
     pub forget_owner: Duration,
-    /// `--supervisor`: the address to which this master sends a report every ten seconds. Default none. Not allowed on
-    /// a worker. If unsure, `None`.
+    /// `--supervisor`: the address of the course's report server, to which this master sends a report every ten
+    /// seconds. Default none. Not allowed on a worker. If unsure, `None`.
     pub supervisor: Option<Address>,
 }
 
 /// The operator's hints about a third-party master.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PeerHint {
-    /// The master uses protocol version 2025/2: it expects `COMMAND_RELEASE` before its workers are returned, and its
-    /// workers do not understand envelopes. Default false. If unsure, false: the version is detected from its offers.
+    /// Whether the master uses protocol version 2025/2: it expects `COMMAND_RELEASE` before its workers are returned,
+    /// and its workers do not understand message envelopes. Default false. If unsure, false: the version is detected
+    /// when the master offers to lend workers.
     pub older: bool,
     /// The master's port for workers, if it differs from its port for masters. Default none, range 1 to 65535. If
     /// unsure, none.
@@ -87,8 +89,8 @@ pub struct QueueConfig {
     /// The maximum number of finished jobs whose results are kept; the oldest are dropped first. Default 100,000, range
     /// 0 to 100,000,000.
     pub keep_results: u64,
-    /// How long results are kept. Default 24 h, range 1 s to 365 days. Batches and buried jobs are kept ten times
-    /// as long.
+    /// How long results are kept. Default 24 h, range 1 s to 365 days. Batches and BURIED jobs (out of attempts, or set
+    /// aside by a user) are kept ten times as long.
     pub keep_for: Duration,
 }
 
@@ -239,17 +241,18 @@ pub fn check_range<T: Debug + PartialOrd>(
 /// Load thresholds of a master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LoadConfig {
-    /// The node becomes saturated above this number of pending jobs. Default 100, range 1 to 1,000,000,000. If unsure,
-    /// the number of jobs that the workers finish in the time that users are willing to wait.
+    /// The master counts as saturated when it has more pending jobs than this. Default 100, range 1 to 1,000,000,000.
+    /// If unsure, the number of jobs that the workers finish in the time that users are willing to wait.
     pub capacity: u64,
     /// The node stops being saturated below this number of pending jobs. Default 60 % of `capacity`, range 1 to
     /// `capacity`. If unsure, the default.
     pub release: u64,
-    /// How long the number of pending jobs must stay past a threshold before the state changes. Default 2 s, range 0 to
-    /// 1 h. If unsure, the default.
+    /// How long the number of pending jobs must stay above `capacity` or below `release` before the master becomes or
+    /// stops being saturated. Default 2 s, range 0 to 1 h. If unsure, the default.
     pub hold: Duration,
-    /// The node reports high CPU load ("hot") when the machine's CPU use exceeds this, until it falls ten points below.
-    /// Default 70 %, range 0 to 100 %, where 0 means never. If unsure, the default.
+    /// The node reports high CPU load ("hot") once the machine's CPU use exceeds this threshold, and until it falls ten
+    /// percentage points below the threshold. Default 70 %, range 0 to 100 %, where 0 means never. If unsure, the
+    /// default.
     pub cpu_threshold: Permille,
 }
 

@@ -19,8 +19,8 @@ pub trait StateMachine {
     /// The notifications that this state machine sends to the rest of the node.
     type Notice;
 
-    /// Whether the state machine still gets ticks during shutdown, when the node has sent its goodbyes and is only
-    /// waiting for the disk.
+    /// Whether the state machine still gets ticks during shutdown, when the node has told its peers that it is leaving
+    /// and is only waiting for disk writes.
     const RUNS_WHILE_STOPPING: bool = false;
 
     /// When to call [`StateMachine::tick`] next, or `None` if no timer is pending.
@@ -90,10 +90,11 @@ pub enum Effect<N> {
     Close { link: LinkId },
     /// Publish an event. `detail` is one sentence.
     Event { kind: EventKind, server_id: Option<ServerId>, address: Option<Address>, detail: String, facts: Box<Facts> },
-    /// Log a line that remote parties can trigger at will. Lines above the rate limit are only counted, per `subject`.
+    /// Log a line that remote parties can trigger at will. Logging is rate-limited per `subject`, and lines over the
+    /// limit are counted instead of logged.
     LogLimited { level: LogLevel, subject: String, text: String },
-    /// Record a decision about a worker, peer or loan in the list that `WHY` shows. If `coalesces` is set on both, it
-    /// replaces the previous decision about the same id.
+    /// Record a decision about a worker, peer or loan in the list that `WHY` shows. It replaces the previous decision
+    /// with the same `about` if both decisions have `coalesces` set.
     Decision { about: String, text: String, coalesces: bool },
     /// Pass this notice on to the other state machines that it concerns.
     Notice(N),

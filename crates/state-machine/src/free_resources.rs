@@ -60,7 +60,8 @@ impl<'a> FreeResources<'a> {
         let has_checkpoints = self.total.is_some_and(|resources| resources.checkpoints);
         needs.named().iter().map(move |(name, count)| {
             if name.as_str() == mutirao_wire::checkpoint::NEED {
-                // Checkpoint support consumes nothing, so any index will do.
+                // Checkpoint support is not in the worker's list and is not consumed. Return an amount of 0, for which
+                // the index does not matter.
                 return has_checkpoints.then_some((0, 0));
             }
             let at = offered.iter().position(|(own, _)| own == name);
@@ -110,8 +111,9 @@ impl<'a> FreeResources<'a> {
         }
     }
 
-    /// Reserves resources for a job that does not fit yet: first named resources, then memory, and finally slots. This
-    /// way no slot sits idle while the job waits for a GPU, and the job never loses what it has already reserved.
+    /// Reserves resources for a job that does not fit yet. Named resources are always reserved, memory only once the
+    /// named resources are free, and slots only once the memory is free too. This way no slot sits idle while the job
+    /// waits for a GPU, and the job never loses what it has already reserved.
     pub fn reserve(&mut self, needs: &Needs) {
         if self.has_named(needs) {
             if self.has_memory(needs) {

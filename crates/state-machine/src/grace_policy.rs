@@ -15,7 +15,7 @@ const REBOOT_TIME: Duration = Duration::from_secs(120);
 /// Whether a node grants a grace period to attempts on an unresponsive connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum GracePolicy {
-    /// No grace period: both durations are zero.
+    /// No grace period: `rerun_after` and `stop_after` both return zero.
     #[default]
     Strict,
     /// The grace period grows with the age of the attempt. Used in labs.

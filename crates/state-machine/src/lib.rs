@@ -41,14 +41,14 @@ pub use record::{
 };
 pub use worker_timing::lost_after;
 
-/// The largest number of masters for which every peer and every group member gets regular heartbeats.
+/// With up to this many masters, every peer and every group member gets regular heartbeats. Larger clusters send fewer.
 pub const FULL_MESH_LIMIT: usize = 8;
 
 /// Maximum number of workers per master: ten times the size of the largest classroom or office.
 pub const MAX_WORKERS: usize = 20_000;
 
-/// The group name used by the library's `Member` nodes, which never found a consensus group. Such a node runs no jobs,
-/// so requests are not redirected to it.
+/// The group name of nodes started with the library's `Member` builder. These nodes never create a consensus group and
+/// run no jobs, so requests are not redirected to them.
 pub const MEMBERS_GROUP: &str = "members";
 
 /// The workers of a master, as shown to users.
@@ -118,15 +118,16 @@ pub enum Input {
         /// The human-readable reason.
         reason: String,
     },
-    /// A message arrived on a link whose session does not number requests, such as an outbound link.
+    /// A message without a request sequence number arrived, for example on an outbound link. Numbered requests arrive
+    /// as `Input::Request`.
     Message {
         /// The connection.
         link: LinkId,
         /// The message.
         message: Message,
     },
-    /// A request arrived. It must be completed by exactly one [`Output::Answer`] with the same turn, possibly much
-    /// later.
+    /// A request arrived. It must be completed by exactly one [`Output::Answer`] with the same sequence number
+    /// (`turn`), possibly much later.
     Request {
         /// The connection.
         link: LinkId,
@@ -148,16 +149,17 @@ pub enum Input {
     Ignored {
         /// The connection.
         link: LinkId,
-        /// The request's sequence number for the refusal, as in [`Input::Request`].
+        /// The sequence number with which to send `refusal`, as in [`Input::Request`].
         turn: Option<Turn>,
         /// Why the line is ignored.
         why: &'static str,
         /// The beginning of the line, for the log.
         line: String,
-        /// The refusal to send if the line is a request for workers. The core adds the id of this master.
+        /// The refusal to send if the line is a request to borrow workers. The core adds the id of this master.
         refusal: Option<Box<Message>>,
     },
-    /// The event loop answered heartbeats without fields on its fast path. The core only counts them.
+    /// The event loop has answered some heartbeats itself, as a fast path for those that carry no fields. The core only
+    /// counts them.
     HeartbeatsAnswered {
         /// The number of heartbeats answered.
         count: u64,
@@ -169,13 +171,14 @@ pub enum Input {
         /// The decoded datagram.
         datagram: Datagram,
     },
-    /// Every write up to this ticket is as durable as configured, except those that were reported as failed.
+    /// Every job store write up to the sequence number `through` is as durable as configured, except those that were
+    /// reported as failed.
     Written {
         /// The last durable write.
         through: Ticket,
     },
-    /// All writes from `from` to `through` failed. The core rejects the new jobs among them, and retries the other
-    /// writes later.
+    /// All job store writes from `from` to `through` failed. The core rejects any new jobs that they were to store, and
+    /// retries the other writes later.
     WriteFailed {
         /// The first failed write.
         from: Ticket,
@@ -184,7 +187,7 @@ pub enum Input {
         /// The human-readable reason.
         reason: String,
     },
-    /// Every [`Output::WriteGroup`] up to this ticket is durable.
+    /// Every [`Output::WriteGroup`] up to the sequence number `through` is durable.
     GroupWritten {
         /// The last durable write.
         through: LogTicket,
@@ -211,7 +214,8 @@ pub enum Input {
         stream: Stream,
         /// The bytes, at most [`mutirao_wire::MAX_OUTPUT_BYTES`].
         data: Vec<u8>,
-        /// The offset of `data` in the run's output, if its readers acknowledge output ([`Watch::Bytes`]).
+        /// The offset of `data` in the run's output. `None` unless the clients that watch the output acknowledge what
+        /// they receive ([`Watch::Bytes`]).
         at: Option<u64>,
     },
     /// A client that watches the output of jobs has fallen behind, or has caught up.
@@ -225,8 +229,8 @@ pub enum Input {
     Offers(Vec<ServiceOffer>),
     /// A new measurement of CPU and memory.
     LoadSample(LoadSample),
-    /// The result of delivering an [`Output::Report`]. The core logs when the result changes, and sends the next report
-    /// on schedule. Not sent for a superseded report.
+    /// The result of delivering an [`Output::Report`]. The core logs a change between results, and sends the next
+    /// report on schedule. Not sent for a report that a newer one replaced before delivery.
     Reported(Result<(), String>),
     /// An operator command.
     Command(Command),
@@ -285,24 +289,25 @@ pub enum Output {
         /// The answer. `None`: the request has no answer.
         message: Option<Message>,
     },
-    /// This request will be answered later, so later answers must not wait for it. It will be completed with
-    /// [`Turn::ANY`].
+    /// This request will be answered out of order, so the answers to later requests must not wait for it. Its own
+    /// answer will carry the sequence number [`Turn::ANY`].
     Postpone {
         /// The connection.
         link: LinkId,
         /// The request's sequence number.
         turn: Turn,
     },
-    /// Persist this change in ticket order, then pass [`Input::Written`] or [`Input::WriteFailed`]. Never used if
-    /// [`QueueConfig::durability`] is memory.
+    /// Persist this change to a job, in the order of the sequence numbers, then pass [`Input::Written`] or
+    /// [`Input::WriteFailed`]. Never used if [`QueueConfig::durability`] is memory.
     Write {
         /// The sequence number of the write, starting at 1.
         ticket: Ticket,
         /// The change to persist.
         write: Box<JobWrite>,
     },
-    /// Persist this change in ticket order, then pass [`Input::GroupWritten`]. The write never fails: it is retried for
-    /// as long as the disk returns errors, see [`Input::GroupTrouble`].
+    /// Persist this change to the group's Raft state, in the order of the sequence numbers, then pass
+    /// [`Input::GroupWritten`]. The write never fails: it is retried for as long as the disk returns errors, see
+    /// [`Input::GroupTrouble`].
     WriteGroup {
         /// The sequence number of the write, starting at 1.
         ticket: LogTicket,
@@ -316,7 +321,8 @@ pub enum Output {
         /// The run.
         run: RunId,
     },
-    /// The readers of this run have acknowledged its output up to this offset, so it may print more.
+    /// Flow control: the clients that watch this run's output have acknowledged it up to `through`, so the run may
+    /// print more.
     Taken {
         /// The run.
         run: RunId,
@@ -330,8 +336,8 @@ pub enum Output {
         /// The datagram to send.
         datagram: Datagram,
     },
-    /// Add this machine's metrics to the report, send it to the supervisor, then pass [`Input::Reported`]. An unsent
-    /// report is dropped when the next one arrives.
+    /// Add this machine's metrics to the report, send it to the course's report server (`--supervisor`), then pass
+    /// [`Input::Reported`]. An unsent report is dropped when the next one arrives.
     Report(Box<MasterReport>),
     /// A cluster event for the event loop to display. The core itself sends it to the links that subscribed with
     /// `EVENTS`.

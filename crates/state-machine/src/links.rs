@@ -14,9 +14,10 @@ pub enum LinkOwner {
     Listener,
     /// The peer registry, for heartbeats.
     Registry,
-    /// A worker, for links to its masters. A master uses this range for its loan requests.
+    /// A worker, for links to its masters. On a master, the same id range is used for the links that carry its loan
+    /// requests.
     Worker,
-    /// The course protocol (generation 2026/2), for its requests.
+    /// The state machine of the classroom protocol's generation 2026/2, for the links that carry its requests.
     Course,
     /// Slot lending between masters.
     Slots,
@@ -71,8 +72,8 @@ impl LinkOwner {
     }
 }
 
-/// Creates the session for an outbound link. `is_known_course` is set if the operator configured the peer as generation
-/// 2026/2.
+/// Creates the protocol session for an outbound link. `is_known_course` is set if the operator has configured the peer
+/// as using generation 2026/2 of the classroom protocol.
 pub fn outbound_session(link: LinkId, dialect: Option<Dialect>, is_known_course: bool) -> Session {
     let heartbeats = if is_known_course { PeerProbe::CourseHeartbeats } else { PeerProbe::Heartbeats };
     let probes = [(LinkOwner::Registry, heartbeats), (LinkOwner::LoadPolls, PeerProbe::Load)];
@@ -108,7 +109,7 @@ pub struct OpenLink {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LinkTable {
     table: SortedMap<LinkId, OpenLink>,
-    /// The link and turn of the request being handled, until a handler takes them to answer it.
+    /// The link and sequence number of the request being handled. `None` once a handler has taken them to answer it.
     current_request: Option<(LinkId, Turn)>,
 }
 
@@ -154,7 +155,8 @@ impl LinkTable {
         Reply { link, id, turn }
     }
 
-    /// Takes the link and turn of the last request if no handler took them, which means that it gets no answer.
+    /// Takes the link and sequence number of the last request, if no handler has taken them. In that case the request
+    /// gets no answer.
     pub fn take_unanswered(&mut self) -> Option<(LinkId, Turn)> {
         self.current_request.take()
     }

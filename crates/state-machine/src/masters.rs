@@ -51,8 +51,8 @@ impl Participation {
     pub fn from_presence(server_id: &ServerId, presence: &GroupPresence) -> Participation {
         match (&presence.group_id, &presence.founder) {
             (None, None) if presence.sees == 0 => Participation::None,
-            // A master looking for a group proposes the smallest id that it knows as founder, so a founder greater than
-            // its own id shows that it is not looking for one.
+            // A master that is looking for a group proposes the smallest id that it knows, including its own, as
+            // founder. So if it proposes an id greater than its own, it is not looking for a group.
             (None, Some(founder)) if founder > server_id => Participation::Left,
             _ => Participation::Active,
         }
@@ -92,7 +92,8 @@ pub enum Responder {
     Nobody,
     /// A third-party program.
     ThirdParty,
-    /// A native master, with its group id. The id is also `None` for a master of another cluster.
+    /// A native master, with its group id. The id is `None` if the master is in no group, or belongs to another
+    /// cluster.
     Master(Option<GroupId>),
 }
 
@@ -101,7 +102,7 @@ pub enum Responder {
 pub struct RegistryView {
     /// The known native masters, ordered by id.
     pub masters: Vec<MasterView>,
-    /// Outbound links on which this node's own id answers: the node itself, or a clone of it.
+    /// Outbound links whose peer reports this node's own id. That peer is either this node itself or a clone of it.
     pub self_links: Vec<LinkId>,
     /// The number of configured peers that have not answered yet, and so may be masters.
     pub unanswered: usize,
@@ -138,12 +139,12 @@ pub struct LoanPeer {
     pub alive: bool,
     /// The peer has reported that it is saturated.
     pub saturated: bool,
-    /// The peer's score in thousandths. Lower is better.
+    /// The peer's load score, `0.7 × CPU % + 0.3 × RTT ms`, in thousandths. Lower is better.
     pub score: u64,
     /// The peer is in the same group as this node, by group id and not just by name.
     pub member: bool,
-    /// The services that the peer's workers offer. Empty means unknown or, for a third-party master, only the classroom
-    /// service.
+    /// The services that the peer's workers offer. If the list is empty, they are unknown; for a third-party master, it
+    /// means that only the classroom service is offered.
     pub services: Vec<ServiceName>,
     /// The peer expects a `COMMAND_RELEASE` before its workers are returned (protocol 2025/2).
     pub expects_release: bool,

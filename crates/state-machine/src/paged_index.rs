@@ -1,8 +1,8 @@
 //! A fast map from nearly consecutive numbers, such as job numbers, to positions in a table. Each access is a look-up
-//! in a small map, and entries never move.
+//! in a small map of pages, and entries never move.
 //!
-//! Numbers are stored in pages of 64. A page is freed when it becomes empty, so one long-lived number retains only one
-//! page.
+//! Each page covers 64 consecutive numbers. A page is freed when it becomes empty, so an entry that stays for a long
+//! time keeps only its own page allocated.
 
 use super::ring_map::RingMap;
 

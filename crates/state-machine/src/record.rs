@@ -14,16 +14,16 @@ use mutirao_wire::{GroupId, Json, LedgerEntry, RaftId, ServiceName, SnapshotHead
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogTicket(pub u64);
 
-/// The number of a job on its master: `boot` in the upper 24 bits, a counter in the lower 40. Numbers are never reused,
-/// and grow in the order of acceptance. A million jobs a second use up the counter in twelve days; 32 bits would last
-/// an hour.
+/// The number of a job on its master. The upper 24 bits hold the boot number, which identifies one start of the master,
+/// and the lower 40 hold a counter. Numbers are never reused, and grow in the order of acceptance. At a million jobs a
+/// second, the counter lasts twelve days; 32 bits would last an hour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobNumber(pub u64);
 
 impl JobNumber {
     const COUNT_BITS: u32 = 40;
 
-    /// The first job number of the given boot of the master.
+    /// The first job number that a master uses in the start with this boot number.
     pub const fn first(boot: u32) -> JobNumber {
         JobNumber((boot as u64) << JobNumber::COUNT_BITS)
     }
@@ -41,7 +41,7 @@ impl JobNumber {
         (self.0 >> JobNumber::COUNT_BITS) as u32
     }
 
-    /// The job counter within the boot.
+    /// The lower 40 bits, which count the jobs accepted since the master started.
     pub const fn count(self) -> u64 {
         self.0 & ((1 << JobNumber::COUNT_BITS) - 1)
     }
@@ -50,7 +50,8 @@ impl JobNumber {
 /// Records whether a master's state was restored from a copy, and may therefore lack part of its history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RestoreHistory {
-    /// The number of the last boot that found a restored copy of the state, or 0 if none did.
+    /// The boot number of the last start at which the master found that its state was restored from a copy, or 0 if
+    /// that never happened.
     pub restored: u32,
     /// The highest job number that the stored state mentions.
     pub highest: Option<JobNumber>,
@@ -75,19 +76,21 @@ pub struct JobSpec {
     pub timeout: Duration,
     /// The maximum number of attempts.
     pub attempts: u32,
-    /// The client's key for the job, if any. A line break and the job's options as JSON may follow.
+    /// The key that the client gave the job, if any. The same string also stores the job's options, if it has any, as
+    /// JSON after a line break.
     pub key: Option<Box<str>>,
 }
 
 /// The part of a job's state that must survive a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum StoredState {
-    /// The job is waiting. In state stored by an older version it may also be running, and `attempt` then excludes the
-    /// current attempt.
+    /// The job is waiting. Older versions also stored running jobs in this state, without counting the running attempt
+    /// in `attempt`.
     Open {
         /// The number of attempts started.
         attempt: u32,
-        /// The number of attempts that do not count towards the limit, because their workers were recalled.
+        /// The number of attempts that do not count towards the job's attempt limit, because their workers were
+        /// recalled.
         spared: u8,
     },
     /// An attempt may have started, and may still be running.
@@ -96,7 +99,8 @@ pub enum StoredState {
         attempt: u32,
         /// The number of earlier attempts that do not count towards the limit.
         spared: u8,
-        /// The id of the attempt's worker. Empty if the attempt is only reserved, or has only just started.
+        /// The id of the attempt's worker. Empty if the attempt was recorded in advance and has no worker yet, or has
+        /// only just started.
         worker: Box<str>,
     },
     /// The job has ended.
@@ -110,8 +114,8 @@ pub struct JobEnd {
     pub status: mutirao_wire::JobStatus,
     /// The number of attempts started.
     pub attempt: u32,
-    /// The worker that finished the job. Further lines may describe the last attempt: its duration in milliseconds, a
-    /// code for why it waited, why the previous attempt failed, and the code for `reason`.
+    /// The worker that finished the job. The string may have further lines about the last attempt: its duration in
+    /// milliseconds, a code for why it waited, why the previous attempt failed, and the code for `reason`.
     pub worker: Option<Box<str>>,
     /// The result.
     pub result: Option<Json>,
@@ -122,8 +126,8 @@ pub struct JobEnd {
 /// A change to a job that must be persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum JobWrite {
-    /// Insert a new job, or replace the description of a job that is retried with changes. In that case the job keeps
-    /// its state and age, and `delay` counts from its first `Put`.
+    /// Insert a new job, or replace the description of a job that is retried with changes. A replacement keeps the
+    /// job's state and age, and `delay` still counts from the job's first `Put`.
     Put {
         /// The job number. A new job's number is larger than all earlier ones.
         number: JobNumber,
@@ -171,7 +175,8 @@ pub struct StoredJob {
 /// The state of a master's group, as restored after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StoredGroup {
-    /// A UUID that was created with the data directory. A node that has lost its state has a new one.
+    /// A UUID that identifies this stored state, and was created with the data directory. A node that has lost its
+    /// state gets a new one.
     pub state_id: GroupId,
     /// The node's membership in a group, if any.
     pub membership: Option<Membership>,
@@ -179,8 +184,8 @@ pub struct StoredGroup {
     pub term: u64,
     /// The node's vote in `term`.
     pub vote: Option<RaftId>,
-    /// The commit index, at least that of the snapshot. After a crash it may exceed the index of the last entry, and
-    /// that index is then used instead.
+    /// The Raft commit index, which is at least the snapshot's index. After a crash it may exceed the index of the last
+    /// stored entry, in which case the last entry's index is used instead.
     pub commit: u64,
     /// The latest ledger snapshot. Its text is opaque to everything but the ledger.
     pub snapshot: Option<(SnapshotHead, String)>,
@@ -293,7 +298,8 @@ pub enum GroupWrite {
         /// The new membership, if any.
         membership: Option<Membership>,
     },
-    /// Replaces the whole stored state in one step. Used when a node founds a group, or continues one alone.
+    /// Replace the whole stored state atomically. Used when a node founds a group, or recovers an existing group as its
+    /// only member.
     Begin(Box<StoredGroup>),
     /// The hard state of Raft, which must be stored before an answer is sent.
     Vote {

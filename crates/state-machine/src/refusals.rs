@@ -3,12 +3,13 @@
 
 use mutirao_wire::{Json, abridge};
 
-/// Reasons why a worker is not accepting new jobs.
+/// `DRAINING`, `MOVING` and `NO_GUESTS` are the complete messages of a worker that is not accepting new jobs.
 pub const DRAINING: &str = "the worker is draining";
 pub const MOVING: &str = "the worker is about to go to another master";
 pub const NO_GUESTS: &str = "the owner of the worker does not lend it now";
 
-/// Suffixes of the other refusal messages.
+/// `SLOTS_BUSY`, `NO_ROOM` and `UNACKNOWLEDGED` are the fixed endings of the messages of a worker that has no capacity
+/// for a job. A count may precede them, as in "all 4 slots are busy".
 pub const SLOTS_BUSY: &str = " slots are busy";
 pub const NO_ROOM: &str = "the worker has no room for what the job needs";
 pub const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of some first";

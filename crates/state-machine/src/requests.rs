@@ -29,8 +29,8 @@ const MAX_PENDING: usize = 64;
 pub struct RequestPolicy {
     /// The range from which link ids are allocated.
     pub owner: LinkOwner,
-    /// Whether requests to the same address share a connection, which stays open until it is idle. If so, they are
-    /// retried only when that connection is closed. Otherwise each request has its own connection and is retried after
+    /// If true, requests to the same address share a connection, which stays open until it is idle, and they are
+    /// retried only when that connection is closed. If false, each request has its own connection and is retried after
     /// any failure.
     pub shares_connections: bool,
     /// How long to wait for an answer. `None` if the caller cancels slow requests itself.
@@ -51,7 +51,8 @@ pub struct OutboundRequest<P> {
     pub purpose: P,
     /// The number of retries left. Only idempotent requests may have any.
     pub retries: u32,
-    /// If false, the request completes as soon as it is sent, with its own body as the answer.
+    /// If false, the request completes as soon as it is sent, and the outcome holds the request's own body in place of
+    /// an answer.
     pub needs_answer: bool,
 }
 
@@ -238,8 +239,8 @@ impl<P> RequestTracker<P> {
         }
     }
 
-    /// Handles any link that has closed or failed to open. The event loop uses the same `reason` for a refused
-    /// connection on every platform.
+    /// Handles the closing of any link, or its failure to open. A refused connection is recognised by `reason`, for
+    /// which the event loop uses the same text on every platform.
     pub fn on_closed(&mut self, link: LinkId, reason: &str, now: Time) {
         let mut lost: Vec<_> = self.on_other_links.extract_if(.., |(on, ..)| *on == link).map(|it| it.1).collect();
         lost.order_by(|one, other| one.message.id.cmp(&other.message.id));

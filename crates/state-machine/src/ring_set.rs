@@ -29,7 +29,8 @@ pub struct RingSet<T> {
     outliers: Option<Box<Outliers<T>>>,
 }
 
-/// The insertions and removals that were too far from either end to apply to the ring.
+/// The insertions and removals that were not applied to the ring, because they were too far from both ends and would
+/// have shifted too many entries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Outliers<T> {
     /// Entries that are not in the ring.
@@ -154,7 +155,8 @@ impl<T: Copy + Ord> RingSet<T> {
             .chain(outliers.into_iter().flat_map(move |outliers| outliers.out_of_order.range(from..).take(limit)))
     }
 
-    /// The entry about `count` places from the end, which may have been removed. `None` if there are fewer entries.
+    /// The entry about `count` places from the end of the ring. It may be an entry that is marked as removed. `None` if
+    /// the ring has fewer than `count` entries.
     pub fn start_of_last(&self, count: usize) -> Option<&T> {
         self.ring.get(self.ring.len().checked_sub(count)?)
     }

@@ -8,10 +8,11 @@ use mutirao_wire::command::CommandSummary;
 use mutirao_wire::time_left::{TimeLeft, TimeLimitLosses};
 use mutirao_wire::{JobOptions, Json, MAX_JOB_TIME, setup, time};
 
-/// A job that has outlasted this many workers no longer starts on workers with a time limit.
+/// A job *outlasts* a worker if it runs for at least half of the worker's time limit and is then interrupted by that
+/// limit. After this has happened this many times, the job no longer starts on workers with a time limit.
 const MAX_OUTLASTED: u32 = 2;
 
-/// The remaining time that a job requires of a worker with a time limit. The default requires none.
+/// How much time a worker with a time limit must have left to start a job. The default value fits any worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TimeRequirement {
     /// The time limit that the user set, rounded up. 0 if there is none, or if the job has a checkpoint.
@@ -37,7 +38,8 @@ impl TimeRequirement {
         if options.is_some_and(|options| options.needs.has_name(setup::NEED)) {
             limit = CommandSummary::of(params).time_limit.unwrap_or(limit).min(limit);
         }
-        // Round up, because each distinct requirement gets its own ready queue.
+        // Round the limit up to a coarse step. Each distinct requirement gets its own ready queue, so there should be
+        // few.
         let step = match limit.as_secs() {
             0..600 => 1,
             600..172_800 => 60,
@@ -47,7 +49,8 @@ impl TimeRequirement {
         TimeRequirement { limit: Duration::from_secs(seconds), ..TimeRequirement::default() }
     }
 
-    /// Updates the requirement with the job's attempts that workers' time limits have interrupted.
+    /// Updates the requirement from `losses`, the record of the job's attempts that were interrupted by a worker's time
+    /// limit.
     #[must_use]
     #[inline]
     pub fn after_losses(self, losses: Option<TimeLimitLosses>) -> TimeRequirement {
@@ -57,8 +60,9 @@ impl TimeRequirement {
 
     /// Whether the job may start on a worker with this remaining time. `None` means no time limit.
     ///
-    /// After a lost run, the job needs clearly more time than that run had, or a fresh worker, which is the best
-    /// available. On a fresh worker the typical duration is ignored too, because this job may be a short one.
+    /// If a worker's time limit has interrupted the job before, it needs 1.5 times as long as its longest interrupted
+    /// attempt. A worker that has only just started is exempt from this rule, because no better one is available. It
+    /// also need not have time for the batch's typical duration, because this job may be a short one.
     #[inline]
     pub fn fits(&self, time: Option<TimeLeft>) -> bool {
         let Some(TimeLeft { left, whole }) = time else { return true };

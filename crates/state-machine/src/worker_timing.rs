@@ -63,8 +63,8 @@ pub fn keepalive_interval(timeout: Duration) -> Duration {
     (timeout / 3).clamp(MIN_KEEPALIVE_INTERVAL, MAX_KEEPALIVE_INTERVAL)
 }
 
-/// The minimum interval between two messages from a worker with a short lease. The answers to these messages renew the
-/// lease.
+/// The minimum interval between two messages from a lent worker whose lease is about to expire. The master's answers to
+/// these messages renew the lease.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The delay before a native worker's next message: the [`keepalive_interval`], or a third of the remaining lease if

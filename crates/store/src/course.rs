@@ -17,8 +17,8 @@ struct CourseFile<B> {
     state: B,
 }
 
-/// Reads the state, which is empty if there is no file. A damaged file is an error, because a worker could be lent
-/// twice.
+/// Reads the stored loans and epochs, which are empty if there is no file. A damaged file is an error, because ignoring
+/// it could make the master lend a worker twice.
 pub fn load(dir: &DataDir) -> io::Result<CourseState> {
     let path = dir.join(FILE);
     let read = || -> io::Result<CourseState> {

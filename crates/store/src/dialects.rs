@@ -1,4 +1,5 @@
-//! Caches the protocol dialect of each peer in `dialects.json`. Losing the file costs one exchange with each peer.
+//! Caches the protocol dialect of each peer in `dialects.json`. If the file is lost, one exchange of messages with each
+//! peer detects its dialect again.
 
 use std::fs;
 use std::io;

@@ -52,7 +52,8 @@ impl Owner<'_> {
         }
     }
 
-    /// Whether `dir` is itself the state directory of this kind of node, rather than a base directory.
+    /// Whether `dir` is itself a state directory for this kind of node (master or worker), rather than a parent of
+    /// state directories.
     pub(super) fn is_state_dir(self, dir: &Path) -> bool {
         let is_master = [jobs::BOOT, jobs::JOBS, group::GROUP].iter().any(|name| dir.join(name).exists());
         dir.join(IDENTITY).exists() && is_master == matches!(self, Owner::Master(_))
@@ -83,8 +84,8 @@ fn find_dirs(base: &Path, fits: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     paths
 }
 
-/// Whether a directory holds more than a lock. An unreadable directory counts as state, so that a missing permission
-/// never makes a node start with empty state.
+/// Whether a directory holds a node's identity or logs, rather than just a lock file. Returns true for an unreadable
+/// directory, so that a missing permission never makes a node start with empty state.
 pub(super) fn holds_state(dir: &Path) -> bool {
     [IDENTITY, jobs::JOBS, group::GROUP].iter().any(|name| dir.join(name).try_exists().unwrap_or(true))
 }

@@ -63,12 +63,14 @@ pub enum StateError {
     },
 }
 
-/// Extra advice for an unknown format, because such a file is probably intact.
+/// Extra advice for the error message if the file has an unknown format version. The file is then probably intact, and
+/// was written by a newer release.
 fn newer_version_advice(what: &str) -> &'static str {
     if what.contains("this version reads") { "if a newer version wrote it, start that version; otherwise " } else { "" }
 }
 
-/// Extra advice for a missing permission, because another directory would not contain this state.
+/// Extra advice for the error message if a permission is missing. The usual advice, to choose another directory, would
+/// leave the existing state behind.
 fn permission_advice(error: &io::Error) -> &'static str {
     if error.kind() == io::ErrorKind::PermissionDenied { "give this user read and write access to it, " } else { "" }
 }

@@ -47,7 +47,8 @@ pub const DATASETS: &str = "datasets";
 /// An upload is synced after this many bytes, because much unsynced data on the disk can delay syncs of the job log.
 const SYNC_EVERY: u64 = 1 << 20;
 
-/// A set with more files than this gets an index, so that a request for one job does not visit the files of all others.
+/// A file set with more files than this gets an in-memory index of its file names, so that a request for one job's
+/// files need not scan those of all other jobs.
 const INDEX_THRESHOLD: usize = 200;
 
 /// The maximum number of sets that are indexed at a time.
@@ -99,7 +100,8 @@ impl FileStore {
         self.indexes.lock().expect("no holder of this lock panics")
     }
 
-    /// The on-disk `FOLDER.NAME` stems of the files that may exist in a folder.
+    /// The on-disk names of a folder's files, as `FOLDER.NAME` without the extension. Some of the files may no longer
+    /// exist.
     fn stems(&self, set: &str, folder: &str) -> io::Result<Vec<String>> {
         let dir = self.set_dir(set);
         let prefix = format!("{}.", self.cipher.hash_name(set, folder));
@@ -323,8 +325,8 @@ impl FileStore {
         idle.filter_map(|entry| self.set_name_of(&entry.path())).collect()
     }
 
-    /// The name of the set in an idle directory. An encrypted directory is deleted if crashes have left no file that
-    /// names the set.
+    /// The name of the file set that is stored in `dir`. With encryption, the name is read from one of its files. If
+    /// crashes have left no readable file, the directory is deleted.
     fn set_name_of(&self, dir: &Path) -> Option<String> {
         if !self.cipher.is_enabled() {
             return Some(dir.file_name()?.to_str()?.to_owned());
@@ -366,7 +368,8 @@ impl FileUpload<'_> {
         if self.store.syncs { self.file.sync() } else { Ok(()) }
     }
 
-    /// Completes the file, unless announced bytes are missing. Returns its size, and whether it is complete.
+    /// Ends the upload, and marks the file as complete unless it is shorter than the announced size. Returns its size,
+    /// and whether it is complete.
     pub fn end(mut self) -> io::Result<(u64, bool)> {
         let is_complete = self.total.is_none_or(|total| self.bytes >= total);
         self.file.finish(is_complete)?;

@@ -24,7 +24,8 @@ struct GuestsFile {
 /// Reads the stored guests, and deletes the file.
 pub fn take(dir: &DataDir) -> Vec<StoredGuest> {
     let stored = dir.read(FILE).ok().flatten().and_then(|bytes| serde_json::from_slice::<GuestsFile>(&bytes).ok());
-    // A leftover file is harmless, because no worker will claim its guests again.
+    // If the file cannot be removed, the next start reads it again. This is harmless, because no worker will then
+    // report these guest jobs as running.
     let _: io::Result<()> = fs::remove_file(dir.join(FILE));
     let guests = stored.filter(|stored| stored.format == FORMAT).map(|stored| stored.guests).unwrap_or_default();
     guests.iter().filter_map(|text| StoredGuest::parse(text)).collect()

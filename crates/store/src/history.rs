@@ -27,7 +27,8 @@ use super::{Cipher, DataDir};
 
 pub(super) const HISTORY: &str = "history";
 
-/// The value of the state field that marks a line as a guest job's. The line's loan field then holds the guest as JSON.
+/// A line with this value in its state field describes a guest job. The guest is then stored as JSON in the field that
+/// otherwise holds an event's loan.
 const GUEST: &str = "GUEST";
 
 /// The fields of a stored line: sequence number, milliseconds since 1970, state, node id, node name, text, the loan or
@@ -203,7 +204,8 @@ impl RingLog {
     fn write(&mut self, dir: &Path) -> io::Result<()> {
         while !self.unwritten.is_empty() {
             if self.lines >= self.capacity {
-                // A rename over an existing file would make ext4 flush the data, which delays the syncs of jobs.
+                // Remove the old file first. Renaming over an existing file would make ext4 flush the data, which
+                // delays the syncs of the job log.
                 if_found(fs::remove_file(self.path.with_extension("old")))?;
                 if_found(fs::rename(&self.path, self.path.with_extension("old")))?;
                 self.lines = 0;

@@ -11,7 +11,8 @@ use super::{DataDir, Keyring, StateDir, StateError, dialects, disk, group, jobs,
 
 pub(super) const IDENTITY: &str = "identity.json";
 
-/// The state files used by [`StateDir::age`] and `--fresh`. The job and group logs have their own directories.
+/// The state files whose modification times [`StateDir::age`] checks, and which `--fresh` deletes. The job and group
+/// logs are not listed, because they have their own directories.
 pub(super) const FILES: [&str; 4] = [IDENTITY, dialects::DIALECTS, jobs::BOOT, reserve::RESERVE];
 
 /// The format version that this program writes and reads.

@@ -76,7 +76,8 @@ struct MarkLine {
     counter: u64,
     node: String,
     machine: MachineIdentity,
-    /// Whether the mark was ever written. If the disk was full, the file may still hold an old mark of another node.
+    /// Whether this node has ever succeeded in writing the heartbeat file. If not, for example because the disk is
+    /// full, the file may still hold another node's old heartbeat.
     is_written: bool,
 }
 
@@ -208,7 +209,8 @@ pub(super) fn machine(dir: &Path) -> Option<String> {
     parse_mark(&text).map(|(.., name)| name.to_owned())
 }
 
-/// The name of another machine whose node uses `dir`, judged by the mark alone.
+/// If the heartbeat file in `dir` says that a node is running on another machine, returns that machine's name. The
+/// file's age is not checked.
 pub(super) fn other_machine(dir: &Path) -> Option<String> {
     let text = fs::read_to_string(dir.join(MARK)).ok()?;
     let (state, _, boot, name) = parse_mark(&text)?;

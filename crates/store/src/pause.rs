@@ -36,9 +36,9 @@ pub struct PauseAck {
     pub process: u32,
     pub name: String,
     pub has_guests: bool,
-    /// Why the worker is not being lent now.
+    /// Why the worker is not lending its slots now. `None` if nothing prevents it.
     pub not_lent: Option<String>,
-    /// Whether the jobs of other users count as guests too.
+    /// Whether the worker's lending policy, and so the pause, also applies to the jobs of other users in its own lab.
     #[serde(default)]
     pub is_desktop: bool,
 }
@@ -62,7 +62,7 @@ impl PauseDir {
         Ok(if_found(fs::read(self.0.join(PAUSE)))?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_else(damaged)))
     }
 
-    /// Stores a request durably, and creates the directory for its answers.
+    /// Stores a request durably, and creates the directory for the workers' acknowledgements.
     pub fn request(&self, pause: &PauseRequest) -> io::Result<()> {
         mutirao_os::create_dir(&self.0.join(ANSWERS))?;
         replace(&self.0, PAUSE, &serde_json::to_vec(pause)?)
@@ -74,7 +74,7 @@ impl PauseDir {
         if_found(replace(&self.0.join(ANSWERS), &name, &serde_json::to_vec(answer)?)).map(drop)
     }
 
-    /// The answers to this request so far.
+    /// The acknowledgements that workers have stored so far for the request with this id.
     pub fn answers(&self, id: u64) -> Vec<PauseAck> {
         let files = fs::read_dir(self.0.join(ANSWERS)).into_iter().flatten().flatten().map(|file| file.path());
         let whole = files.filter(|path| path.extension().is_some_and(|it| it == "json"));

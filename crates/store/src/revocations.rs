@@ -1,4 +1,5 @@
-//! `revoked.json`: the tokens that this node no longer accepts. `--fresh` keeps it, because the secret stays the same.
+//! Stores the revoked access tokens in `revoked.json`. `--fresh` keeps this file, because the cluster secret stays the
+//! same and the tokens would otherwise be valid again.
 
 use std::io;
 

@@ -41,10 +41,11 @@ pub struct StateDir {
     path: PathBuf,
     moved_from: Option<PathBuf>,
     unused: Vec<PathBuf>,
-    /// `None` unless the directory is encrypted and unlocked. Declared before the lock, so that the keyring stops
-    /// writing before the lock is released.
+    /// `None` unless the directory is encrypted and its keyring has been opened. Declared before `_lock`, so that it is
+    /// dropped first and stops writing before the file lock is released.
     pub(super) keyring: Option<Keyring>,
-    /// Declared before the lock, so that the mark says `stopped` before the lock is released.
+    /// The heartbeat file that shows other machines that the directory is in use. Declared before `_lock`, so that it
+    /// is dropped first and records `stopped` before the lock is released.
     mark: InUseMark,
     /// Kept open to hold the lock; closing the file releases it.
     _lock: File,
@@ -99,8 +100,8 @@ impl StateDir {
         if dir_names::holds_state(&own) {
             let is_known = own.join(MARK).exists();
             let mut dir = StateDir::lock(&own, LOCK_TIMEOUT)?;
-            // Report other matching directories only once: when both have a mark, the operator has used both on
-            // purpose.
+            // Collect the other matching directories, to report them to the operator. Skip one if both it and this
+            // directory already have an in-use mark, because the operator has then used both on purpose.
             let others =
                 dir_names::dirs_of_owner(base, owner).into_iter().filter(|path| !is_known || !path.join(MARK).exists());
             dir.unused = others.filter(|path| !is_same(path, &own) && is_free(path)).collect();
@@ -134,7 +135,8 @@ impl StateDir {
         Ok(StateDir { unused, ..StateDir::create(&own)? })
     }
 
-    /// Finds the first unused directory for a worker without a name. It holds only an id, so any of them will do.
+    /// Finds the first unused directory for a worker without a name. These directories hold only a worker's id, so any
+    /// of them will do.
     fn find_nameless(base: &Path, machine: &str) -> Result<StateDir, StateError> {
         let owner = Owner::NamelessWorker;
         if owner.is_state_dir(base) {
@@ -266,8 +268,8 @@ impl StateDir {
         self.moved_from.as_deref()
     }
 
-    /// Other unused directories that the operator may have meant: those for the same port or name, and for a new
-    /// directory those of masters on other ports.
+    /// Other unused state directories that the operator may have meant: those for the same port or name. If this
+    /// directory is new, the list also includes those of masters on other ports.
     pub fn unused(&self) -> &[PathBuf] {
         &self.unused
     }
@@ -304,7 +306,8 @@ fn is_same(one: &Path, other: &Path) -> bool {
 fn check_base(base: &Path) -> Result<(), StateError> {
     let what = match fs::metadata(base) {
         Ok(data) if !data.is_dir() => "the path is a file; expected a directory",
-        // Another node that starts at the same time may have created the directory since the first check.
+        // Test specifically for a dangling symlink. Anything else at this path may be the directory itself, just
+        // created by another node that is starting.
         Err(error) if error.kind() == io::ErrorKind::NotFound && base.is_symlink() => {
             "the path is a link to a location that does not exist, such as a disk that is not mounted"
         }
@@ -332,7 +335,8 @@ pub(super) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Err
     move |error| StateError::Io { action, path, error }
 }
 
-/// Converts an error from reading encrypted data: [`StateError::Damaged`] if the data is not authentic.
+/// Converts an error from reading a file that may be encrypted. The result is [`StateError::Damaged`] if the data fails
+/// authentication.
 pub(super) fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> StateError {
     move |error| match error.kind() {
         io::ErrorKind::InvalidData => StateError::Damaged { file: path.to_owned(), what: error.to_string() },
@@ -447,7 +451,8 @@ mod tests {
         let error = open(base.path(), BIND).unwrap_err();
         assert!(matches!(&error, StateError::InUseElsewhere { dir, .. } if *dir == left), "{error:?}");
         drop(lock);
-        // Copies of a virtual machine share a name and may share an address, each in its own network.
+        // Clones of a virtual machine have the same machine id, and may have the same address in separate networks.
+        // They then choose the same directory, and only the in-use mark reveals the conflict.
         let dir = open(base.path(), BIND).unwrap();
         dir.create_identity().unwrap();
         fs::write(dir.path().join(MARK), "running 0000000007 5f3d8c1e another-boot lab-2\n").unwrap();

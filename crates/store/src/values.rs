@@ -55,7 +55,7 @@ impl LogFormat for ValuesFormat {
 /// A batch for the writing thread.
 pub struct ValuesWrite {
     pub batch: ValueBatch,
-    /// A snapshot of the table before this batch. Required if `wants_table` was true.
+    /// A snapshot of all shared values before this batch. Required if `ValueStore::wants_table` last returned true.
     pub table: Option<ValueBatch>,
     pub now: Time,
     pub wall: Duration,
@@ -165,7 +165,8 @@ impl ValueStore {
         Ok((ValueStore { dir: dir.clone(), log }, stored.unwrap_or_default()))
     }
 
-    /// Whether the next [`ValuesWrite`] must include a snapshot of the table.
+    /// Whether the next [`ValuesWrite`] must include a snapshot of all shared values, with which to start a new log
+    /// file.
     pub fn wants_table(&self) -> bool {
         self.log.as_ref().is_none_or(ValuesLog::wants_table)
     }

@@ -76,7 +76,8 @@ fn install_and_start(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> 
     if machine.wants_autostart() && install_unit(home, machine).is_some() {
         if home.is_running(SUPERVISOR) || start_unit() {
             let mut condition = "";
-            // systemd scans for units only once, so a unit on a network disk needs cron as a fallback.
+            // systemd scans for units only once, and misses a unit file on a network disk that is not mounted yet. In
+            // that case, also install a cron entry as a fallback.
             if !unit_path(home).is_some_and(|path| mutirao_os::is_on_network(&path)) {
                 set_crontab(home, None);
             } else if !install_cron() {

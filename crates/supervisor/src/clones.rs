@@ -13,9 +13,10 @@ use mutirao_os::PROGRAM;
 
 use crate::machine::MachineConfig;
 
-/// Asks the lab whether this machine is a clone. This runs before the nodes start, because a node with another node's
-/// id would terminate that node's jobs. It can take 20 s. Without an answer, the machine counts as the original. Fails
-/// on a cloned master.
+/// Asks the lab whether this machine is a clone of another member, which can take 20 s. Without an answer, the machine
+/// counts as the original. Fails if it is a clone of a master.
+///
+/// This runs before the nodes start, because a node that uses another node's id would terminate that node's jobs.
 pub fn check(home: &LabHome, machine: &mut MachineConfig) -> LabResult<()> {
     if machine.role == MemberRole::Master
         && let Some(address) = clones::original_master(home)?

@@ -84,11 +84,12 @@ struct SupervisorDriver<'a> {
     is_in_foreground: bool,
     planner: SupervisorPlanner,
     watch: FileWatch,
-    /// The configuration as of the last observation, so that a node's options match the revision that the planner asks
-    /// for.
+    /// The machine's configuration when its status was last reported to the planner. Nodes are started from this copy,
+    /// so that their options match the configuration hash (revision) that the planner asks for.
     machine: MachineConfig,
     children: Vec<(ManagedProcess, Child)>,
-    /// The locks from [`local_disk::prepare`] and [`slurm::release`].
+    /// `_local_disk` stops systemd from deleting the worker's local files (see [`local_disk::prepare`]). `_slurm_lock`
+    /// prevents new Slurm allocations during shutdown (see [`slurm::release`]).
     _local_disk: Option<File>,
     _slurm_lock: Option<File>,
 }
@@ -180,7 +181,8 @@ impl SupervisorDriver<'_> {
             master: status(MemberRole::Master)?,
             worker: status(MemberRole::Worker)?,
             is_master_ready: readiness::is_ready(home, machine, MemberRole::Master)?,
-            // Read this after checking the lock, because a worker records its exit before it releases the lock.
+            // Check whether the worker has ended only after checking its lock above. A worker records its exit before
+            // it releases the lock, so this order cannot miss the record.
             has_worker_ended: lifetime::has_ended(home),
             is_standby_wanted: machine.slurm.is_some() && machine.nodes().is_empty(),
             is_standby_running: home.is_running(ManagedProcess::Standby.name()),

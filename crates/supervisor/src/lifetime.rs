@@ -79,12 +79,14 @@ pub fn report(home: &LabHome) -> LabResult<Option<String>> {
     }
 }
 
-/// Whether nothing is left to supervise.
+/// Whether nothing is left to supervise: the machine runs only a worker, and that worker has reached the end of its
+/// lifetime.
 pub(crate) fn is_finished(home: &LabHome, machine: &MachineConfig) -> bool {
     machine.role == MemberRole::Worker && has_ended(home)
 }
 
-/// If nothing is left to supervise, marks the machine as down and notifies its lab.
+/// If the machine runs only a worker, and that worker has reached the end of its lifetime, marks the machine as down
+/// and notifies its lab.
 pub(crate) fn finish(home: &LabHome) -> LabResult<()> {
     let Some(machine) = home.load().ok().filter(|machine| is_finished(home, machine)) else { return Ok(()) };
     home.save(&MachineConfig { is_up: false, ..machine })?;

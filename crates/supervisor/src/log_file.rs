@@ -41,7 +41,8 @@ impl ErrorFilter {
         self.previous = self.current.take();
     }
 
-    /// Returns the line to log, if this is the first error of the round and differs from that of the previous round.
+    /// Returns the line to log for an error. `None` if the current loop iteration already had an error, or if the
+    /// previous iteration had the same one.
     pub(crate) fn report(&mut self, error: &dyn Display) -> Option<String> {
         if self.current.is_some() {
             return None;

@@ -26,7 +26,7 @@ const BRIDGE_PREFIXES: [&str; 6] = ["docker", "br-", "virbr", "lxc", "cni", "pod
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MachineConfig {
-    /// Never `Neighbour`, because a neighbour is a master in its own lab.
+    /// The machine's role in its own lab. It is never `Neighbour`, which is only how other labs see a master.
     pub role: MemberRole,
     /// The machine's name in the roster. Empty if the machine is not set up.
     pub name: String,
@@ -36,29 +36,32 @@ pub struct MachineConfig {
     pub inviter: String,
     /// False after `node down`.
     pub is_up: bool,
-    /// The options that were given for each node, and for `up` itself.
+    /// `master` and `worker` hold the options that were given for those nodes, and `up_options` those for `node up`
+    /// itself.
     pub master: OptionValues,
     pub worker: OptionValues,
     #[serde(rename = "own")]
     pub up_options: OptionValues,
-    /// The executable's path, and its size and modification time, so that running `up` after an upgrade restarts the
-    /// nodes.
+    /// `program` is the executable's path, and `build` its size and modification time. They are stored so that running
+    /// `up` after an upgrade restarts the nodes.
     pub program: PathBuf,
     pub build: String,
     /// Environment variables captured from the terminal, which the nodes would otherwise lack after a reboot.
     pub environment: SortedMap<String, String>,
-    /// The names of the variables given with `--env`, and how many times the owner has changed them.
+    /// The names of the variables given with `--env`. `variable_edits` counts how many times the owner has changed
+    /// them.
     #[serde(default)]
     pub named_variables: Vec<String>,
     #[serde(default)]
     pub variable_edits: u64,
-    /// The Python versions that `up` has seen, and how many times it has found a new one. A worker looks for Pythons
-    /// only when it starts, so a new version restarts it.
+    /// The Python versions that `up` has seen. `python_additions` counts how many times it has found a new one. A
+    /// worker looks for Python installations only when it starts, so it is restarted when a new version appears.
     #[serde(default)]
     pub pythons: Vec<String>,
     #[serde(default)]
     pub python_additions: u64,
-    /// Whether jobs get only the stored variables. On a machine set up by release 0.3.0, they may rely on others.
+    /// Whether jobs get only the variables in `environment`. False on a machine set up by release 0.3.0, whose jobs may
+    /// rely on inheriting other variables.
     #[serde(rename = "withholds_variables", default)]
     pub only_stored_variables: bool,
     /// The umask of jobs, taken from the terminal of `up`. `None` in a file from release 0.3.0.
@@ -131,7 +134,8 @@ impl MachineConfig {
         value(&self.up_options, "data-dir").unwrap_or_else(|| home.0.clone()).join(node.as_str())
     }
 
-    /// A node's existing state directory. The node would not find it by itself after its port or name has changed.
+    /// Finds a node's existing state directory, whatever port or node name it was created for. The node would not find
+    /// it by itself after its port or name has changed.
     pub fn state_dir(&self, home: &LabHome, node: MemberRole) -> Option<PathBuf> {
         let entries = self.data_dir(home, node).read_dir().ok()?.flatten();
         entries.map(|entry| entry.path()).filter(|dir| dir.join("identity.json").exists()).min()
@@ -210,8 +214,8 @@ impl MachineConfig {
         self.pythons.extend(new);
     }
 
-    /// A hash of all the configuration that a node must apply. Without `--env`, a 0.3.0 supervisor computes the same
-    /// value.
+    /// A hash of all the configuration that a node must apply. Unless `--env` was used, a supervisor of release 0.3.0
+    /// computes the same hash.
     pub(crate) fn revision(&self, home: &LabHome, node: MemberRole) -> LabResult<String> {
         let own_master = (self.role == MemberRole::Master).then(|| self.bind());
         let parts = (own_master, &self.program, &self.build, self.node_options(node), self.data_dir(home, node));

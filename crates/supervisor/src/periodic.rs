@@ -46,7 +46,8 @@ impl TaskSchedule {
 pub(crate) fn start(home: &LabHome, cli: CliHooks) {
     spawn(home, TaskSchedule::new(RENEW_INTERVAL, RENEW_INTERVAL), renew);
     spawn(home, TaskSchedule::new(RENEW_INTERVAL, RENEW_INTERVAL), renewal::renew_neighbours);
-    // The circle greeter has its own schedule, and blocks until something is due.
+    // `CircleGreeter`, which contacts the other labs of each circle, needs no delay here: its `step` blocks until
+    // something is due.
     let mut circles = CircleGreeter::new(home.clone());
     spawn(home, TaskSchedule::new(Duration::ZERO, Duration::ZERO), move |_| circles.step());
     let mut relay = LoginRelay::default();
@@ -81,7 +82,8 @@ fn renew(home: &LabHome) -> LabResult<()> {
     }
     match renewal::renew(home, machine.role, &request) {
         Ok(()) => clones::rejoin_if_clone(home, &mut home.load()?),
-        // Shut a revoked master down. Otherwise it would rejoin the group while its old secret is still accepted.
+        // This master's membership was revoked, so shut it down. Otherwise it would rejoin the group for as long as the
+        // other masters still accept its old secret.
         Err(error @ CredentialError::Revoked) if machine.role == MemberRole::Master => {
             log(home, &error.to_string());
             home.save(&MachineConfig { is_up: false, ..machine })

@@ -18,7 +18,8 @@ const ALLOWLIST: &str = "PATH HOME USER LOGNAME SHELL TMPDIR TZ LANG LANGUAGE LC
     PYTHONPATH PYTHONHOME VIRTUAL_ENV CONDA_PREFIX R_LIBS R_LIBS_USER JULIA_DEPOT_PATH JAVA_HOME CLASSPATH PERL5LIB \
     CUDA_HOME CUDA_VISIBLE_DEVICES CUDA_DEVICE_ORDER ROCR_VISIBLE_DEVICES HIP_VISIBLE_DEVICES";
 
-/// The account variables. Every system sets them, and release 0.3.0 did not store them.
+/// The variables that describe the user's account. They are always passed on, because every system sets them and
+/// release 0.3.0 did not store them.
 const ACCOUNT_VARIABLES: &[&str] = &["HOME", "USER", "LOGNAME", "SHELL"];
 
 fn allowlisted_env() -> impl Iterator<Item = (String, String)> {
@@ -68,8 +69,8 @@ pub fn differing(machine: &MachineConfig) -> Vec<String> {
     others.map(|(name, _)| name).filter(|name| !machine.named_variables.contains(name)).collect()
 }
 
-/// Sets the stored variables on a command. Unless it `inherits`, it otherwise gets only the variables of the account,
-/// of Slurm and of this program.
+/// Sets the stored environment variables on a command. If `inherits` is false, the command inherits only
+/// `ACCOUNT_VARIABLES`, Slurm's variables and `MUTIRAO_*` from this process.
 pub(crate) fn apply(command: &mut Command, machine: &MachineConfig, inherits: bool) {
     // Never clear the environment on Windows, where programs depend on many system variables.
     if !inherits && machine.only_stored_variables && cfg!(unix) {

@@ -85,8 +85,9 @@ pub fn has_legacy_worker(home: &LabHome) -> bool {
     home.is_running("worker") && !home.is_running(DRAINABLE_LOCK)
 }
 
-/// Returns why the running nodes must not be upgraded yet, if the worker is a busy 0.3.0 worker. The master must wait
-/// too, because the worker would drop its jobs if it failed over during the master's restart.
+/// Returns why the running nodes must not be upgraded yet, if the worker runs release 0.3.0 and has jobs. The master's
+/// upgrade must wait too: during its restart the worker could fail over to another master, and would then drop its
+/// jobs.
 pub(crate) fn upgrade_blocker(home: &LabHome, machine: &MachineConfig) -> Option<String> {
     if !has_legacy_worker(home) || home.path(SKIP_DRAIN_FILE).exists() {
         return None;
@@ -96,7 +97,8 @@ pub(crate) fn upgrade_blocker(home: &LabHome, machine: &MachineConfig) -> Option
     let ask = |master: &String| running_jobs(home, master, &|id| id == own).ok();
     let answers = Vec::from_iter(masters.iter().map(ask));
     let Some(jobs) = answers.iter().flatten().flatten().next() else {
-        // If no master answers, the jobs may still be running.
+        // If no master answers, the worker's jobs may still be running, so keep any reason for waiting that was
+        // recorded earlier.
         return if answers.iter().all(Option::is_none) { read_reason(home, machine, MemberRole::Worker) } else { None };
     };
     Some(format!(

@@ -5,7 +5,8 @@ use super::{SourceFile, assert_rule_holds, files_with, violations};
 /// The subcommands and options that can follow the program's name, one per line.
 const FIRST_WORDS: &str = include_str!("../../../src/cli/launcher_words.txt");
 
-/// The path prefixes of the course's own tools, which say `node`, and of tests that are not in a test module.
+/// The path prefixes that are exempt from this rule: the classroom tools, which call the program `node` on purpose, and
+/// tests that are not in a test module.
 const EXEMPT: [&str; 5] =
     ["crates/classroom/", "src/cli/compatibility.rs", "src/cli/class/", "src/cli/rules.rs", "crates/tidy/"];
 
@@ -26,11 +27,13 @@ fn no_node_hints(source: &SourceFile) -> Vec<String> {
         return Vec::new();
     }
     let mut found = Vec::new();
-    // The help puts the invoked name into a command's examples and the text that follows them.
+    // A command's examples, and the text after them, may say `node`: the help replaces it with the name under which the
+    // program was invoked.
     let mut in_examples = false;
     for line in source.text.lines().take_while(|line| !line.ends_with("mod tests {")).map(str::trim) {
         in_examples |= line == "Examples:" || line.contains("\"Examples:");
-        // Changing the header of exported files would rewrite each of them and reload its server.
+        // The `# Written by` header of generated configuration files is exempt. Changing it would rewrite each of those
+        // files and reload the server that uses it.
         let is_exempt = in_examples || line.starts_with("//") || line.contains("# Written by");
         if !is_exempt && has_node_command(line) {
             found.push(format!("write `PROGRAM` or `mutirao` instead of `node` in: {line}"));

@@ -446,7 +446,8 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     // The demo reads the logs of nodes that it has started and named itself.
     ("crates/demo/src/phases.rs", ""),
     ("crates/demo/src/testbed.rs", "dashboard: "),
-    // These only compose a message, from a published type that offers nothing but the text.
+    // These search an error's text only to word a message for the user. The error has a public type that offers nothing
+    // but that text.
     ("crates/client/src/ask.rs", "try again"),
     ("crates/service/src/inner_call.rs", "IN_CALL"),
     ("crates/store/src/error.rs", "this version reads"),

@@ -27,7 +27,7 @@ const MAY_RENAME: &[(&str, &str)] = &[
     ("crates/client/src/user_files/mod.rs", ""),
     // This module creates a key, and must never replace one.
     ("crates/proxy/src/sticky.rs", ""),
-    // A directory cannot be replaced atomically.
+    // This module renames a directory, which cannot be replaced atomically like a file.
     ("crates/service/src/checkpoint/recent.rs", ""),
 ];
 

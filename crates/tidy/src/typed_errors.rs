@@ -14,7 +14,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     // The published `from_json` functions, and the reader whose errors they return.
     ("crates/wire/src/consensus/ledger_json.rs", ""),
     ("crates/wire/src/declaration/json_object.rs", ""),
-    // Both outcomes are the text of an answer to `CONTROL`.
+    // This function's `Ok` and `Err` values are both just the text of the answer to a `CONTROL` request.
     ("crates/loans/src/whole/lender/recall.rs", "fn recall_for_operator("),
     // Like an assertion, the simulator only describes a violated invariant.
     ("crates/sim/", ""),

@@ -26,10 +26,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// earlier. This keeps neighbours from starving.
 const HEAD_START: Duration = Duration::from_secs(30);
 
-/// A transfer does not wait for another of the same priority whose remaining size is this many times its own.
+/// A transfer does not wait behind another of the same priority if the other still has at least this many times as many
+/// bytes to send.
 const BYPASS_SIZE_RATIO: u64 = 8;
 
-/// With this many running transfers, one more barely slows the others, so even a small drop in throughput admits more.
+/// With at least this many running transfers, one more barely slows the others. So from then on, even a small drop in
+/// throughput lets more transfers start.
 const MANY_TRANSFERS: usize = 4;
 
 const MAX_REMEMBERED: usize = 512;
@@ -88,7 +90,8 @@ pub(crate) struct TransferAdmission {
     ended: VecDeque<(String, Time)>,
     next_id: u64,
     capacity: f64,
-    /// How many transfers without a known limit it takes to fill the link.
+    /// The estimated number of transfers that it takes to saturate the uplink, if their receivers have no known rate
+    /// limit.
     concurrency: usize,
     window_start: Time,
     window_bytes: u64,
@@ -131,8 +134,8 @@ impl TransferAdmission {
         }
         self.ended.truncate(MAX_REMEMBERED);
         self.tick(now);
-        // Short transfers finish within one measurement window. Replace a finished transfer with a probe, or the window
-        // could not show whether more concurrency helps.
+        // While testing whether more concurrency helps, start a waiting transfer in place of the finished one. Short
+        // transfers finish within one measurement window, so the test would otherwise show nothing.
         if self.windows_to_probe == WINDOWS_PER_PROBE {
             self.probe_up_to(running);
             self.tick(now);
@@ -193,7 +196,8 @@ impl TransferAdmission {
         self.capacity = total.max(0.99 * self.capacity);
         for transfer in &mut self.transfers {
             let rate = rate_of(&mut transfer.window_bytes);
-            // On a saturated link, a low rate does not mean that the receiver is slow.
+            // Take the rate as the receiver's limit only if the uplink had spare capacity. On a saturated link, a low
+            // rate does not mean that the receiver is slow.
             let is_measured = is_underused && transfer.is_running && transfer.resumed <= start;
             transfer.limit = if is_measured { Some(rate) } else { transfer.limit.map(|limit| limit.max(rate)) };
             transfer.is_probe = false;
@@ -218,8 +222,8 @@ impl TransferAdmission {
         self.transfers.iter().filter(|it| it.is_running)
     }
 
-    /// Marks waiting transfers as probes until `count` would run, preferring receivers that are not already being
-    /// served.
+    /// Lets waiting transfers run as probes, which test whether more concurrency raises throughput, until `count`
+    /// transfers would be running. Prefers receivers that have no running transfer.
     fn probe_up_to(&mut self, count: usize) {
         let mut served = Vec::from_iter(self.running().map(|it| it.to.worker.clone()));
         while served.len() < count {

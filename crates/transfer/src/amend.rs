@@ -19,8 +19,8 @@ use crate::folders::MASTER_SCOPE;
 use crate::grants::to_io_error;
 use crate::{SharedFiles, Transfers};
 
-/// Permission to replace some inputs of a job. Except in `name`, file sets have the names under which the master stores
-/// them, which may differ from the sender's.
+/// Permission to replace some inputs of a job. The master may store a file set under a different name from the one that
+/// the sender uses. `name` is the sender's name, and all other file set names here are the stored ones.
 pub(crate) struct AmendGrant {
     job: JobId,
     /// The set with the newer inputs.
@@ -86,7 +86,8 @@ impl AmendGrant {
             }
             answer.added = replace(&mut tree, &inputs_in(&self.newer)?, &self.paths, self.keeps_paths)?;
             let roots = match &self.old_set {
-                // Keep the roots separate, because a setup uses them to identify the inputs that all jobs share.
+                // No input is replaced, so keep the old input trees instead of merging them into one. A job's setup
+                // uses the separate trees to identify the inputs that all jobs share.
                 Some(old_set) if self.paths.is_empty() && !tree.is_empty() => shared.inputs(old_set, keepalive)?,
                 _ => vec![writer.add_tree(&tree)?],
             };
@@ -106,8 +107,8 @@ impl AmendGrant {
     }
 }
 
-/// Copies these paths from `newer` into `tree`, replacing whatever was there. Returns the target paths that replaced
-/// nothing.
+/// Copies these paths from `newer` into `tree`, replacing whatever was there. Returns the destination paths that did
+/// not exist in `tree` before.
 fn replace(tree: &mut Tree, newer: &Tree, paths: &[String], keeps_paths: bool) -> io::Result<Vec<String>> {
     let mut placed = Tree::default();
     let mut targets = Vec::new();

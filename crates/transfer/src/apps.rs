@@ -28,14 +28,16 @@ use mutirao_wire::{ServiceName, SetName};
 use crate::worker::check_out_app_inputs;
 use crate::{HOUR, TransferState, Transfers};
 
-/// How long a set is kept after its last use, because a master's ledger may lag slightly.
+/// How long an app's file set is kept after the ledger last referred to it, because this master's copy of the ledger
+/// may lag slightly.
 const RETENTION: Duration = Duration::from_secs(5);
 
 /// The connection timeout, and the delay before a worker reports a failed download.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const FAILURE_DELAY: Duration = Duration::from_millis(250);
 
-/// No folder can have this name, so a ticket for it only allows reading the inputs.
+/// An invalid folder name, used in tickets (signed access permissions) that must allow reading the inputs but no
+/// writing.
 const NO_FOLDER: &str = "-.";
 
 /// The inputs of apps on one node.
@@ -70,7 +72,7 @@ impl Transfers<'_> {
         self.host.view().group_view().is_some_and(|group| group.leader.is_some())
     }
 
-    /// Whether an app uses this set, or the ledger may be too far behind to tell.
+    /// Whether an app uses this file set. Also true if this master's ledger may be too far out of date to tell.
     pub(crate) fn may_be_used_by_app(&self, set: &str) -> bool {
         let view = self.host.view();
         let is_behind = || view.uptime(self.now) < RETENTION || !self.knows_leader();

@@ -38,8 +38,8 @@ impl SharedFiles {
         Ok(bytes)
     }
 
-    /// Discards the sets from the object store. Their plain files are deleted by the periodic sweep once no job uses
-    /// them.
+    /// Discards the file sets from the object store. Any of their files that are stored by name rather than as objects
+    /// are deleted by the periodic sweep, once no job uses them.
     fn discard(&self, sets: &HashSet<String>) -> io::Result<()> {
         // Drop the cached trees of dependency outputs, which would keep those outputs pinned in the store.
         self.forget_older_than(Duration::ZERO);

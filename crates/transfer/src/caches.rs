@@ -29,7 +29,8 @@ pub(crate) fn request_space(state: &Path, bytes: u64) {
         let request = worker.path().join(REQUEST_FILE);
         let age = || Some(request.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_else(|ahead| ahead.duration()));
         if (has(SETUPS) || has(DATASETS)) && age().is_none() {
-            // On a disk without a single free block the file stays empty, which requests any amount of space.
+            // On a completely full disk, the write fails and leaves the file empty. The worker takes that as a request
+            // to free at least one byte.
             let _: io::Result<()> = fs::write(&request, bytes.to_string());
         }
         while age().is_some_and(|age| age < ANSWER_TIMEOUT) {
@@ -72,7 +73,8 @@ impl CacheReclaimer {
     pub(crate) fn reclaim(&self, bytes: u64) {
         let Some(shared) = self.0.upgrade() else { return };
         shared.spares.trim(0);
-        // With no free space, the shortfall is unknown. The caller reports a disk that stays full.
+        // If there is no free space at all, the shortfall is unknown, so evict all unused datasets. Errors are ignored,
+        // because the caller reports a disk that stays full.
         let free = shared.store.free_bytes();
         let _: io::Result<()> = shared.datasets.trim(if free == 0 { u64::MAX } else { bytes.saturating_sub(free) });
         shared.setups.free_space(bytes);

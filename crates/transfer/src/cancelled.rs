@@ -66,8 +66,8 @@ impl Transfers<'_> {
                 .is_some_and(|(_, job)| job.status == JobStatus::Cancelled)
     }
 
-    /// Authorises a `PUT` with `STOPPED`. A worker does not know why its attempt was stopped, so it always offers the
-    /// files.
+    /// Authorises the upload of a stopped attempt's partial outputs (`PUT` with `STOPPED`). They are wanted only if the
+    /// job was cancelled. A worker does not know why its attempt was stopped, so it always offers them.
     pub(crate) fn grant_stopped_upload(
         &mut self,
         folder: &str,

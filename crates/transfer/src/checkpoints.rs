@@ -25,8 +25,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for an attempt that keeps reporting, beyond the time that its command has after SIGTERM.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
-/// How long the master takes to learn that a stop signal has also reached the jobs, and the longest time that it then
-/// waits for their checkpoints.
+/// When the master gets a stop signal, the same signal may also have reached the jobs. `SIGNAL_LATENCY` is how long the
+/// master takes to learn of that, and `MAX_STOP_DELAY` is the longest that it then waits for their checkpoints.
 const SIGNAL_LATENCY: Duration = Duration::from_millis(500);
 const MAX_STOP_DELAY: Duration = Duration::from_secs(30);
 
@@ -46,8 +46,8 @@ struct CheckpointSaver {
 pub(crate) struct CheckpointSavers(SortedMap<JobId, CheckpointSaver>);
 
 impl CheckpointSavers {
-    /// Records an assignment. If it is not the first attempt and the job is unknown, an attempt from before a restart
-    /// may still be saving.
+    /// Records that an attempt was assigned. If this is not the job's first attempt and the job is not tracked yet,
+    /// assumes that an attempt from before the master's restart may still be saving a checkpoint.
     pub(crate) fn on_assigned(&mut self, attempt: &Attempt) {
         self.0
             .entry(attempt.job_id.clone())
@@ -65,8 +65,8 @@ impl CheckpointSavers {
         }
     }
 
-    /// Records that an attempt's files are arriving. Other attempts at the same lender count as alive too, because they
-    /// may be waiting for its link.
+    /// Records that an attempt's files are arriving. This also resets the silence timeout of the other attempts at the
+    /// same lender, because their reports may be queued behind those files.
     pub(crate) fn on_progress(&mut self, attempt: &Attempt, now: Time) {
         let Some(lender) = self.0.get(&attempt.job_id).and_then(|saver| saver.lender.clone()) else { return };
         self.0.values_mut().filter(|it| it.lender.as_ref() == Some(&lender)).for_each(|it| it.last_seen = now);
@@ -87,7 +87,7 @@ impl CheckpointSavers {
 }
 
 impl SharedFiles {
-    /// The roots of the checkpoints of a job, the newest first.
+    /// The root hashes of the file trees of a job's checkpoints, the newest first.
     pub(crate) fn checkpoints(&self, set: &str, job: &JobId) -> io::Result<Vec<Object>> {
         Ok(self.store.checkpoints(set, &series_of(job))?.into_iter().flat_map(|folder| folder.roots).collect())
     }
@@ -165,7 +165,8 @@ impl Transfers<'_> {
             Some((attempt, is_ending)) if attempt == saver.attempt => {
                 signalled_at + if is_ending { MAX_STOP_DELAY } else { SIGNAL_LATENCY }
             }
-            // The attempt's worker does not exit before the end of the attempt is acknowledged.
+            // The attempt has finished saving. Wait a little longer, because its worker does not exit until this master
+            // has acknowledged the end of the attempt.
             _ if saver.is_done => saver.last_seen + SIGNAL_LATENCY,
             _ => saver.last_seen.max(signalled_at) + SILENCE_TIMEOUT / 4,
         });

@@ -25,7 +25,8 @@ use mutirao_wire::{JobId, JobStatus, Json};
 
 use crate::SharedFiles;
 
-/// The scope of the objects that the master derives from the files of jobs. Nobody else can write or query it.
+/// The object store's access scope for the objects that the master itself derives from the files of jobs. Nobody else
+/// can write to or query this scope.
 pub(crate) const MASTER_SCOPE: &str = "master";
 
 /// Identifies a folder of a set.
@@ -33,7 +34,8 @@ pub(crate) const MASTER_SCOPE: &str = "master";
 pub(crate) struct FolderRef {
     pub(crate) set: String,
     pub(crate) folder: String,
-    /// The result of the folder's job, if the job has succeeded with this attempt.
+    /// The job's result, if this folder holds the outputs of the attempt that succeeded. The result may contain the
+    /// folder's files inline.
     pub(crate) result: Option<Json>,
 }
 
@@ -66,7 +68,8 @@ pub(crate) struct PlainFolder<'a> {
     shared: &'a SharedFiles,
     location: FolderRef,
     pub(crate) listing: FolderListing,
-    /// If the folder is not stored as plain files: how to assemble them, and their bytes if those are not in the store.
+    /// `None` if the folder is stored as plain files. Otherwise, the description of how to assemble plain files from
+    /// its objects, and the objects' bytes if they are not in the object store.
     packed: Option<(Arc<PackedTree>, Option<LocalObjects>)>,
 }
 
@@ -163,7 +166,8 @@ impl SharedFiles {
         Ok(PlainFolder { shared: self, location, listing: packed.listing(), packed: Some((packed, None)) })
     }
 
-    /// The files that a job takes from each dependency, in the order of [`headers`]. The pin keeps them in the store.
+    /// The files that a job takes from each dependency, in the order of [`headers`]. The returned `ObjectPin` keeps
+    /// them from being evicted from the store.
     pub(crate) fn taken_by_dependency(
         &self,
         DependencySpec { job, tag, take, .. }: &DependencySpec,
@@ -256,8 +260,9 @@ impl SharedFiles {
         check_clashes(params, &selected.tree, &selected.clashes).map(|()| selected)
     }
 
-    /// Returns a version of an input root in which files taken from dependencies replace inputs with the same paths.
-    /// The master does this because workers of all releases give precedence to inputs.
+    /// Returns the root hash of a modified input tree, in which files taken from dependencies replace any inputs with
+    /// the same paths. The master must do this itself, because on a clash, workers of all releases would keep the
+    /// input.
     pub(crate) fn overlay_taken(
         &self,
         set: &str,

@@ -26,8 +26,8 @@ use crate::transfer_token::TransferToken;
 
 /// The operation that a request is authorised to perform.
 pub(crate) enum TransferGrant {
-    /// Read the inputs of a job: the files in this set, and those from its dependencies. The attempt is the one that
-    /// waits for them.
+    /// Read the inputs of a job: the files in the named file set, and those from its dependencies. The last field is
+    /// the attempt that is waiting for these inputs, if any.
     Inputs(String, Option<DependencySpec>, Option<Attempt>),
     /// Read a job's outputs within the reader's access scope, and also its checkpoints if a job id is given.
     Outputs(FolderRef, AccessScope, Option<JobId>),
@@ -41,11 +41,13 @@ pub(crate) enum TransferGrant {
     StoreVariables(String),
     /// Read the inherited environment variables in this set.
     FetchVariables(String),
-    /// Keep the link idle in this pool, so that the master can send requests to the worker.
+    /// Keep this connection open and idle in the given pool, so that the master can later use it to send requests to
+    /// the worker.
     Park(Arc<LinkPool>),
     /// Read the directory of a running job.
     Peek(Box<PeekRoute>),
-    /// Read the inputs of a job, as its user. `is_exact` means that its dependencies have not changed since it ran.
+    /// Read the inputs of a job on behalf of its owner. `is_exact` means that the job's dependencies have not changed
+    /// since it ran.
     Inspect {
         set: String,
         dependency_spec: Option<DependencySpec>,
@@ -53,7 +55,8 @@ pub(crate) enum TransferGrant {
     },
     /// Prefetch the inputs of the job that the worker will probably run next. Includes that job's parameters.
     Prefetch(String, Option<DependencySpec>, Json),
-    /// Report on a forwarded fetch, which may outlast the job of its transfer token.
+    /// Report the progress of a worker-to-worker download. This is allowed even after the job that the transfer token
+    /// was issued for has ended.
     Report,
     /// Start the attempt that the transfer token names.
     Start,
@@ -236,7 +239,8 @@ impl Transfers<'_> {
         let ended = || forbidden("cannot transfer files for a job that has finished");
         let mut attempt = attempt_of(&folder).ok_or_else(ended)?;
         let (set, mut job) = self.host.view().files_of(&attempt.job_id, self.now).ok_or_else(ended)?;
-        // The job may have had further attempts since the one that the speculative attempt duplicates.
+        // A speculative attempt's number is the original's plus a multiple of `SPECULATIVE_STEP`. Compare with half a
+        // step, because the job's own attempt number may have grown since.
         let is_speculative = attempt.attempt.saturating_sub(job.attempt) > SPECULATIVE_STEP / 2;
         if is_speculative {
             job.worker = Some(self.host.view().speculating_worker(&attempt).ok_or_else(ended)?.clone());
@@ -244,8 +248,8 @@ impl Transfers<'_> {
                 return Err(forbidden("only the original run of a slow job may save checkpoints, not its second copy"));
             }
             if request.action == LinkAction::Put {
-                // Use the folder that clients read if the speculative attempt wins. A guest's folder is named after
-                // another worker.
+                // Store the outputs in the folder that clients will read if the speculative attempt wins. If it ran on
+                // a borrowed slot, the folder that it asked for is named after a different worker.
                 folder = folder_of(&job);
                 attempt.attempt = job.attempt;
             }
@@ -277,13 +281,12 @@ impl Transfers<'_> {
         }
         if request.action == LinkAction::Start {
             self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsStart));
-            // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
-            // worker is told to stop.
+            // If the attempt is not running, answer with a temporary error, because after a restart the worker may not
+            // have reclaimed it yet. If the attempt was revoked instead, the worker is told separately to stop it.
             let not_now = || {
                 io::Error::new(
                     ErrorKind::ResourceBusy,
-                    "cannot transfer the job's files now, because the master does not list this attempt as \
-                 running",
+                    "cannot transfer the job's files now, because the master does not list this attempt as running",
                 )
             };
             return self.host.view().is_running(&attempt).then_some(TransferGrant::Start).ok_or_else(not_now);

@@ -34,7 +34,8 @@ pub trait TransferHost {
     /// The key that signs transfer tokens. It comes from [`crate::load_key`], or is created with the first token.
     fn transfer_key(&self) -> &OnceLock<Secret>;
 
-    /// The TLS certificates for a transfer, or `None` if `link`, which leads to the same master, is unencrypted.
+    /// The TLS certificates for a file transfer to the master at the other end of `link`. `None` if `link` itself is
+    /// unencrypted.
     fn tls_for_link(&self, link: Option<LinkId>) -> Option<Certificates>;
 
     /// The TLS certificates, if any, for a transfer to the lender or borrower on this outbound link.
@@ -94,7 +95,8 @@ impl dyn TransferMailbox + '_ {
     }
 }
 
-/// Authorises file access, and starts the transfer threads. The event loop builds one for each call.
+/// The event loop's handle for authorising file access and starting transfer threads. The loop creates a new one each
+/// time it calls into this crate.
 pub struct Transfers<'a> {
     /// The state that lasts from one call to the next.
     pub files: &'a mut TransferState,

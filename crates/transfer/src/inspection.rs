@@ -88,13 +88,14 @@ impl Transfers<'_> {
         let Some((version, is_exact)) = self.host.view().inspected() else {
             return Ok(TransferGrant::Inspect { set, dependency_spec: None, is_exact: false });
         };
-        // Omit the parameters, so that a file name clash which failed the job does not fail this request too.
+        // Omit the job's parameters. If the job failed because of a file name clash, including them would make this
+        // request fail in the same way.
         let dependency_spec =
             DependencySpec { tag: format!("inspected {job} {version}"), job, take, params: Json::null() };
         Ok(TransferGrant::Inspect { set, dependency_spec: Some(dependency_spec), is_exact })
     }
 
-    /// The link pool of the local worker that runs the attempt with this folder.
+    /// The pool of idle connections to the local worker that runs the attempt whose output folder is `folder`.
     fn pool_of(&mut self, folder: &str, borrower: Option<&str>) -> Option<Arc<LinkPool>> {
         let view = self.host.view();
         let attempt = attempt_of(folder)?;

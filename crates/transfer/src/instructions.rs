@@ -40,7 +40,8 @@ impl Transfers<'_> {
                         TransferToken::Parking(link.0, self.files.process_nonce.clone()).sign(self.transfer_key()),
                     );
                 }
-                // Create the transfer key now, so that a file link to the neighbour is opened before it is needed.
+                // Create the transfer key now, although no token is signed yet. This lets the connection for file
+                // transfers to the neighbour be opened before it is needed.
                 SlotMessage::Hello(_) => _ = self.transfer_key(),
                 _ => {}
             },
@@ -58,8 +59,8 @@ impl Transfers<'_> {
     fn file_instructions(&mut self, order: &JobOrder, to_lender: Option<LinkId>) -> Option<FileInstructions> {
         let view = self.host.view();
         let (set, mut job) = view.files_of(&order.attempt.job_id, self.now)?;
-        // A job that is stored here but not running is the replica of a guest job. Its files must still come from the
-        // borrower.
+        // If the job is stored here but is not running, this master only holds its replica, and the assignment is for a
+        // guest job on a lent slot. Its files must still come from the borrower.
         if job.status != JobStatus::Running {
             return None;
         }
@@ -117,8 +118,8 @@ impl Transfers<'_> {
         Some(files)
     }
 
-    /// Lets a guest job's worker exchange files with this master. If the job is not a guest, its file instructions came
-    /// from a client and are removed.
+    /// Rewrites a guest job's file instructions, so that its worker exchanges files through this master. If the job is
+    /// not a guest, any file instructions in it came from a client, and are removed.
     fn rewrite_guest_assignment(&mut self, order: &mut JobOrder) {
         let attempt = order.attempt.clone();
         let key = self.transfer_key().clone();

@@ -99,7 +99,8 @@ pub const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
 /// The log target, which transfers share with the event loop and the core.
 const LOG: &str = "mutirao::node";
 
-/// The interval between searches for abandoned sets, and the margin for clock skew in a ticket's lifetime.
+/// One hour. Used as the interval between searches for abandoned file sets, and as the margin for clock skew in the
+/// lifetime of a file access ticket.
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The interval between sweeps. Released sets are deleted together, because each sweep scans all jobs with files.
@@ -137,12 +138,12 @@ struct SharedFiles {
     tracker: std::sync::Mutex<forwarding::tracker::ForwardTracker>,
     /// On a master: all objects reachable from each root.
     closures: MemoCache<HashSet<Object>>,
-    /// A summary of each root's objects, for the scheduler.
+    /// For each file tree, keyed by its root hash: a summary of its objects for the scheduler.
     contents: MemoCache<Vec<mutirao_core::InputContent>>,
     packed_trees: MemoCache<PackedTree>,
     layouts: MemoCache<(DependencyLayout, ObjectPin)>,
     dependency_trees: MemoCache<folders::DependencyTree>,
-    /// The input trees of jobs that use `TAKE`, keyed by root.
+    /// The input trees of jobs that take files from their dependencies (`TAKE`), keyed by root hash.
     input_trees: MemoCache<mutirao_files::Tree>,
     last_search: std::sync::Mutex<Option<lost::LostOutputSearch>>,
     /// Prevents several threads from importing the same plain files into the store at once.
@@ -156,13 +157,15 @@ struct SharedFiles {
     forwarder: Option<worker::Forwarder>,
     /// The rate of the worker's last large upload of outputs, in bytes per second, or 0.
     delivery_rate: AtomicU64,
-    /// How many more stopped guests may keep their directories for an upload.
+    /// On a worker: how many more stopped guest jobs may keep their directories until their files are uploaded. The
+    /// limit stops a borrower from filling the disk.
     stopped_guest_quota: AtomicUsize,
     /// How many threads are copying delivered outputs into the store.
     caching: AtomicUsize,
     datasets: DatasetCache,
     setups: Arc<SetupCache>,
-    /// Whether state is encrypted at rest. If so, a worker keeps no spare directories, because they are unencrypted.
+    /// Whether state is encrypted at rest. If so, a worker does not keep the directories of finished runs for reuse,
+    /// because they are unencrypted.
     is_encrypted: bool,
 }
 
@@ -233,7 +236,8 @@ pub struct TransferState {
     stopped: cancelled::StoppedAttempts,
     /// On a master: the idle links that its workers keep open for `LOOK` requests.
     worker_links: SortedMap<ServerId, Arc<LinkPool>>,
-    /// On a worker: the masters at which a thread keeps a link parked for `LOOK`.
+    /// On a worker: the masters to which a thread keeps an idle connection open, so that they can send `LOOK` requests
+    /// to read a running job's directory.
     parked_at: Vec<Address>,
     /// How long transfers wait for an unresponsive master.
     grace_policy: GracePolicy,
@@ -407,7 +411,8 @@ impl Transfers<'_> {
         }
         if self.files.sweep_at <= self.now {
             if self.files.sweep_at == Time::ZERO && self.host.view().file_sets_in_use().next().is_some() {
-                // A trim also finds out whether the store has lost outputs while this master was down.
+                // On the first sweep after a start, also trim the object store immediately. Trimming detects whether
+                // any outputs were lost while this master was down.
                 self.files.trim_at = Time::ZERO;
             }
             self.files.sweep_at = self.now + SWEEP_INTERVAL;

@@ -28,12 +28,12 @@ pub(crate) const MAX_SERVED: usize = 512;
 /// How often the core is told that outputs are still arriving.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The state that a link keeps between the rounds of one upload.
+/// The state that a link keeps during one upload, which may take several requests (rounds).
 #[derive(Default)]
 struct LinkUpload {
     /// Pins the objects received so far.
     pin: Option<ObjectPin>,
-    /// The set that this link has protected from deletion with a hold.
+    /// The file set on which this link has placed a hold, which protects the set from deletion while no job uses it.
     held: Option<String>,
 }
 
@@ -122,8 +122,8 @@ pub(crate) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Right
                 let found = found.and_then(|it| it.with_checkpoints(shared, &location.set, job.as_ref()));
                 if read(shared, found, &request, &mut link)? {
                     downloads.record_sent(&location, &request);
-                    // Add the objects to the client's scope, so that a result which becomes the next job's input is not
-                    // uploaded again.
+                    // Give the client's access scope the large objects that it has downloaded. If the client submits
+                    // them as another job's inputs, it then need not upload them.
                     let _: io::Result<()> = adopt_large(shared, scope, &request);
                 }
             }
@@ -184,8 +184,8 @@ impl LinkUpload {
             let mut asked_for = None;
             while let Some((object, from)) = link.next_object()? {
                 if object.size > max_bytes {
-                    // Only directory listings may exceed the file size limit, so check that the folders need this
-                    // object as one.
+                    // Only directory listings may exceed the file size limit. Skip this object unless it is a listing
+                    // that the uploaded folders still lack.
                     let missing = asked_for.take().map_or_else(|| writer.complete(&grant.folders, max_bytes), Ok)?;
                     if !asked_for.insert(missing).iter().any(|(listing, _)| *listing == object) {
                         continue;
@@ -224,12 +224,12 @@ impl LinkUpload {
     }
 }
 
-/// The trees that a request may read.
+/// The directory trees (a job's inputs or outputs, and its checkpoints) that a request may read.
 struct ReadableTrees {
     answer: LinkAnswer,
     dependency_tree: Option<Arc<DependencyTree>>,
-    /// The roots of the job's checkpoints. `answer` names only the first, but the others stay readable, because a
-    /// download of one may be in progress.
+    /// The roots of the job's checkpoints. `answer` names only the first. The others stay readable, because the peer
+    /// may still be downloading one of them.
     checkpoints: Vec<Object>,
 }
 
@@ -306,7 +306,8 @@ impl ObjectSource for ReadableObjects<'_> {
     }
 }
 
-/// Answers a `ROOTS`, `GET` or `SOURCE` request. Returns whether the peer receives objects as a result.
+/// Answers a `ROOTS`, `GET` or `SOURCE` request. Returns true for a successful `GET` or `SOURCE`, that is, if the peer
+/// is sent objects or is told where to fetch them.
 fn read(
     shared: &SharedFiles,
     readable: io::Result<ReadableTrees>,

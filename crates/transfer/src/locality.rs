@@ -18,7 +18,7 @@ use crate::{SharedFiles, Transfers};
 /// The maximum number of files per tree that are tracked individually.
 const MAX_TRACKED: usize = 16;
 
-/// The time after which a lookup returns partial results, because a slot may be waiting for them.
+/// A lookup of jobs' large inputs returns partial results after this time, because a free slot may be waiting for them.
 const LOOKUP_BUDGET: Duration = Duration::from_millis(20);
 
 fn content_of(object: &Object) -> InputContent {
@@ -53,8 +53,8 @@ impl SharedFiles {
         Ok(all)
     }
 
-    /// Reports that an attempt fetches `bytes` of these inputs, so its worker will have all of them. `took` is `None`
-    /// unless this master has sent them.
+    /// Tells the core that an attempt's worker is fetching the missing `bytes` of `inputs`, and will then have all of
+    /// them. `took` is the duration of the transfer, or `None` if this master did not send the bytes itself.
     pub(crate) fn report_fetch(
         &self,
         attempt: &Attempt,

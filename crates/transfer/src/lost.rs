@@ -67,8 +67,8 @@ impl SharedFiles {
         }
     }
 
-    /// Whether any output of a successful job is missing. If the folder's record is gone, the job's result shows
-    /// whether there were outputs.
+    /// Whether any output of a successful job is missing. If the store has no record of the output folder, the outputs
+    /// count as lost only if the job's result says that there were some.
     pub(crate) fn is_lost(&self, location: &FolderRef) -> io::Result<bool> {
         let promises_files = |result: &Json| {
             has_output_files(result)

@@ -44,7 +44,8 @@ impl Pacer {
         self.lock().0.load()
     }
 
-    /// Counts what a transfer has sent, and waits briefly for its turn. Returns whether it must keep waiting.
+    /// Adds `sent` bytes to the total of transfer `id`, and waits briefly for the queue to admit it. Returns true if it
+    /// has not been admitted yet.
     fn wait(&self, id: u64, sent: usize) -> bool {
         let mut state = self.lock();
         let (admission, tick_at) = &mut *state;
@@ -113,8 +114,9 @@ pub(crate) fn answer(
         if request.next {
             to.key += " next";
         }
-        // Only releases after 0.4.0 set `bytes`. Older workers count waiting towards a job's time limit, so keep
-        // `max_wait` for them, and for neighbours, which may have such workers.
+        // Workers up to 0.4.0 send no `bytes`, and count time in this queue towards the job's time limit. They keep the
+        // limited `max_wait`, and so do neighbours, which may have such workers. Other workers wait without a limit,
+        // except for a trial (a speed test of the master as a source), which never waits.
         let is_old = request.bytes == 0;
         if !is_old && !to.is_neighbour {
             to.max_wait = if shared.is_trial(request) { Duration::ZERO } else { Duration::MAX };
@@ -135,7 +137,8 @@ impl Transfers<'_> {
         let job_id = attempt_of(&folder)?.job_id;
         let view = self.host.view();
         let (_, job) = view.files_of(&job_id, self.now)?;
-        // Workers of 0.4.0 count the wait towards the time limit.
+        // Workers of 0.4.0 count time in the admission queue towards the job's time limit, so allow only a quarter of
+        // that limit.
         let max_wait = view.time_limit_of(&job_id)? / 4;
         Some(Recipient { key: folder, worker: job.worker, is_neighbour: lender.is_some(), max_wait })
     }

@@ -34,7 +34,8 @@ const BORROWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often a master reviews its lenders and borrowers.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long extra links to a lender are allowed after the last job with inputs or outputs.
+/// How long a borrower may keep more than one file transfer link open to a lender, after it last sent out a job with
+/// files.
 const BUSY_PERIOD: Duration = Duration::from_secs(60);
 
 /// Another master to which this one connects.
@@ -51,7 +52,7 @@ impl RelayEndpoint {
     }
 }
 
-/// The desired and actual number of threads that keep links open to one lender.
+/// The desired and actual number of a borrower's threads that each keep one idle (parked) link open to a lender.
 #[derive(Default)]
 struct ParkingThreads {
     wanted: usize,
@@ -67,14 +68,16 @@ fn lock(threads: &Mutex<ParkingThreads>) -> MutexGuard<'_, ParkingThreads> {
 pub(crate) struct RelayLinks {
     /// As a lender: the link pool of each borrower.
     pools: SortedMap<ServerId, Arc<LinkPool>>,
-    /// As a borrower: the parking threads for each slot-lending link.
+    /// As a borrower: the threads that keep idle file transfer links open to each lender, by the lender's slot-lending
+    /// link.
     parking_threads: SortedMap<LinkId, Arc<Mutex<ParkingThreads>>>,
     pub(crate) review_at: Time,
     busy_until: Time,
 }
 
 impl RelayLinks {
-    /// Records that a job with a private directory was sent to a lender.
+    /// Records that a job with files was sent to a lender. For `BUSY_PERIOD`, several links to each lender are then
+    /// allowed.
     pub(crate) fn record_job(&mut self, now: Time) {
         self.busy_until = now + BUSY_PERIOD;
     }
@@ -91,7 +94,8 @@ impl Transfers<'_> {
         RelayEndpoint { tls: self.host.tls_for_partner(link, &address), address }
     }
 
-    /// The route to a borrower, for a request with its transfer token. `None` while the borrower is not connected.
+    /// The route by which this lender relays a request to `borrower`. `token` is the transfer token that the borrower
+    /// issued. `None` while the borrower is not connected.
     pub(crate) fn upstream(&mut self, borrower: &ServerId, token: String) -> Option<BorrowerRoute> {
         let route = self.host.view().slots()?.routes_to_borrowers().find(|route| route.partner == borrower)?;
         let called = route.outbound_address.cloned().map(|address| (route.link, address));
@@ -100,7 +104,7 @@ impl Transfers<'_> {
         Some(BorrowerRoute { pool, endpoint, token, scope: AccessScope::of(&format!("borrower {borrower}")) })
     }
 
-    /// The pool in which the borrower on this slot-lending link parks its links.
+    /// The pool of idle file transfer links opened by the borrower at the other end of the slot-lending link `link`.
     pub(crate) fn parking_pool(&mut self, link: LinkId) -> Option<Arc<LinkPool>> {
         let route = self.host.view().slots()?.routes_to_borrowers().find(|route| route.link == link)?;
         Some(Arc::clone(self.files.relays.pools.entry(route.partner.clone()).or_default()))
@@ -121,7 +125,8 @@ impl Transfers<'_> {
         for route in slots.routes_to_lenders() {
             let running = route.running.max(self.files.savers.count_via(route.partner.as_str()))
                 + self.files.stopped.count_via(route.link, self.now);
-            // An invited neighbour always has one link, because opening it may take several slow round trips.
+            // With `keep_open` (a neighbour that joined by invitation), keep one link open even without jobs, because
+            // opening it may take several slow round trips.
             let count = running.min(max_links).max(route.keep_open.into());
             if let Some((address, token)) = route.outbound_address.zip(route.token).filter(|_| count > 0) {
                 wanted.insert(route.link, (count, address.clone(), token.to_owned()));
@@ -196,7 +201,8 @@ impl BorrowerRoute {
             let connect = connect.as_ref().map(|connect| connect as _);
             let worker = RefCell::new(worker);
             let keepalive = &|| worker.borrow_mut().send_keepalive();
-            // Workers of earlier releases state no size, and accept only empty keepalives.
+            // Keepalives tell the worker how many bytes have been relayed. Workers of earlier releases, recognised by
+            // `request.bytes == 0`, accept only empty keepalives, so count nothing for them.
             let progress = &|bytes: u64| worker.borrow_mut().relayed += if request.bytes > 0 { bytes } else { 0 };
             let done = work(&TransferPeer {
                 timeout: BORROWER_TIMEOUT,
@@ -224,7 +230,8 @@ impl BorrowerRoute {
                 let pin = shared.store.pin();
                 let fetch = |peer: &TransferPeer<'_>| {
                     let pin = pin.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
-                    // If the lender's copy is damaged, the store forgets it, and it is fetched again.
+                    // If the worker asks for it, verify this lender's cached copy. The store drops a damaged copy, so
+                    // the fetch below replaces it.
                     let _: Option<io::Result<()>> =
                         objects.first().filter(|_| request.verify).map(|it| shared.store.verify(*it));
                     peer.fetch(&shared.store, self.scope, &objects, pin).map(|()| LinkAnswer::default())

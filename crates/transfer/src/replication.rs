@@ -23,12 +23,12 @@ use crate::disk::OBJECTS;
 use crate::folders::{FolderRef, StoredFolder};
 use crate::{HOUR, SharedFiles, Transfers};
 
-/// How to reach another master of the cluster, for one set.
+/// The connection details and credentials for replicating one file set to another master.
 struct ReplicaTarget {
     address: Address,
     tls: Option<Certificates>,
     pool: Arc<LinkPool>,
-    /// The tickets for opening a link, and for writing the set.
+    /// Two signed access tickets: the first for opening a link, the second for writing the file set.
     tickets: [Option<String>; 2],
     plain: RemoteFolder,
 }
@@ -94,15 +94,16 @@ impl Transfers<'_> {
 }
 
 impl ReplicaTarget {
-    /// Pushes these folders, and the newest checkpoint of each of `series` in the same set. A master of an earlier
-    /// release gets no checkpoints.
+    /// Replicates these folders, which belong to one file set, and the newest checkpoint under each folder prefix in
+    /// `series`. A master of an earlier release gets no checkpoints.
     fn push(&self, shared: &SharedFiles, locations: Vec<FolderRef>, series: &[String]) -> io::Result<()> {
         let set = locations[0].set.clone();
         let mut folders = Vec::new();
         for series in series {
             folders.extend(shared.store.checkpoints(&set, series)?.into_iter().next());
         }
-        // The folders that need to be sent as plain files only to a master of an earlier release.
+        // The folders to send as plain files (by name) if the other master turns out to be too old for file transfer
+        // links.
         let mut legacy_fallback = Vec::new();
         for location in locations {
             match shared.stored_folder(&location)? {

@@ -84,8 +84,8 @@ impl DetachedStream {
 type DetachFn = Box<dyn FnOnce() -> io::Result<DetachedStream> + Send>;
 
 impl Transfers<'_> {
-    /// Accepts or rejects a request. If it opens a link that should be kept idle for later use, returns that link's
-    /// pool.
+    /// Accepts or rejects a file request. If a peer is opening a link to leave idle here for later use, returns the
+    /// pool in which to put that link.
     pub fn admit(&mut self, transfer: &FileRequest) -> Result<Option<Arc<LinkPool>>, Response> {
         if let FileOperation::Link { token, ticket, .. } = &transfer.operation {
             return self.admit_link(token.as_deref(), ticket.as_deref());
@@ -139,7 +139,8 @@ impl Transfers<'_> {
         });
     }
 
-    /// Checks the transfer token or ticket with which a link is opened. Returns the pool if the link is to be parked.
+    /// Checks the transfer token or ticket with which a link is opened. If the link is to be left idle (parked) for
+    /// this node's own requests, returns the pool for it.
     fn admit_link(&mut self, token: Option<&str>, ticket: Option<&str>) -> Result<Option<Arc<LinkPool>>, Response> {
         let wrong =
             || Response::from(unauthorized("the file transfer token has expired, or was not issued by this master"));
@@ -188,7 +189,8 @@ impl Transfers<'_> {
     }
 }
 
-/// Answers one HTTP request. `result` is the result of the job whose outputs are in the folder.
+/// Answers one HTTP request for plain files or a backup. If the requested folder holds a job's outputs, `result` is
+/// that job's result.
 fn serve(
     shared: &SharedFiles,
     backup: &BackupSource,
@@ -287,8 +289,9 @@ fn cached_files(shared: &SharedFiles) -> HashSet<String> {
     cached.iter().map(|file| shared.sets.name_in_backup(OBJECTS, &file.content, &file.scope)).collect()
 }
 
-/// Returns the outputs of some dependencies as one file, the folder of each, and a pin that keeps them in the store.
-/// `folder` belongs to the attempt that gets them.
+/// Packs the outputs of `dependencies` into one file, for a worker or lender of an earlier release. Also returns each
+/// dependency's output folder, and a pin that keeps the outputs in the store. `folder` identifies the attempt that
+/// asks.
 fn bundle<'a>(
     shared: &'a SharedFiles,
     folder: &str,
@@ -301,7 +304,8 @@ fn bundle<'a>(
                  upgrade the worker and its master",
         ));
     }
-    // A worker that asks for a bundle does not apply `TAKE`, so the master does.
+    // `TAKE` selects which of the dependencies' files the job gets. A worker that asks for a bundle does not apply it,
+    // so the master does.
     let (parts, pin) = match shared.mailbox.query(move |transfers| transfers.inputs_of(&attempt.job_id, None))? {
         Some(TransferGrant::Inputs(_, Some(dependency_spec), _)) => {
             // Call this even without `TAKE`, because it also fails if a dependency's outputs are incomplete.

@@ -27,12 +27,12 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// How often the cache is brought within its limits.
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How soon the cache is trimmed after files were released. The store's grace period for a new record is slightly
-/// shorter.
+/// How soon the cache is trimmed after a removed job's file set was released. This is slightly longer than the store's
+/// `GRACE_AFTER_RELEASE`, so that the files can be evicted by then.
 const TRIM_AFTER_RELEASE: Duration = Duration::from_secs(4);
 
-/// Displaced results are evicted until the free space is the size of the store divided by this. Running jobs and other
-/// programs may write to the same disk, and cannot ask for space.
+/// The target for free disk space is the store's size divided by this. Results that a batch update has superseded are
+/// evicted to reach it, because running jobs and other programs may write to the same disk and cannot ask for space.
 const HEADROOM_DIVISOR: u64 = 10;
 
 /// Returns the callback with which a master's store evicts displaced (superseded) results when the disk is full.
@@ -53,7 +53,7 @@ pub(crate) fn evictor(mailbox: Arc<dyn TransferMailbox>) -> EvictResultsFn {
     })
 }
 
-/// Retains only the sets that are on hold, or that a job names.
+/// Removes from `sets` every file set that no job uses and no client has protected with a hold.
 pub(crate) fn retain_needed(
     sets: &mut HashSet<String>,
     plain: &FileStore,
@@ -73,8 +73,9 @@ pub(crate) fn retain_needed(
 }
 
 impl Transfers<'_> {
-    /// Deletes the sets that were released or abandoned, except those that are in use or claimed. A hold protects a set
-    /// until it counts as abandoned. One sweep runs at a time.
+    /// Deletes the file sets whose jobs were removed (released), or that have long been idle (abandoned). Skips sets
+    /// that a job or app uses, or that are claimed for a new job. A client's hold protects only sets that are not
+    /// abandoned. One sweep runs at a time.
     pub(crate) fn sweep(&mut self) {
         self.files.claims.expire(self.now);
         let released = Vec::from_iter(mem::take(&mut self.files.released).iter().map(ToString::to_string));
@@ -140,8 +141,8 @@ impl Transfers<'_> {
         let shared = Arc::clone(&self.files.shared);
         let is_master = self.host.view().config().role == mutirao_wire::Role::Master;
         let has_displaced = self.host.view().evictable().next().is_some();
-        // A worker that is out of space may share this disk. The inputs that it needs are no larger than the store, so
-        // aim for as much free space as the store's size.
+        // A worker whose disk is full may share this disk. The inputs that it needs cannot be larger than this store,
+        // so in that case aim to free as many bytes as the store holds.
         let divisor = if self.host.view().any_worker_disk_full(self.now) { 1 } else { HEADROOM_DIVISOR };
         let trim = move || {
             if is_master && let Err(error) = shared.find_lost() {

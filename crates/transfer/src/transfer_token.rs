@@ -1,3 +1,5 @@
+//! Signs and verifies transfer tokens, and manages the key for them.
+//!
 //! A *transfer token* (`PASS` on the wire) says what its holder may do on a file transfer link. A master signs it with
 //! its own key, and puts it into an assignment, or into the HELLO of a lender. It has no expiry time, because it is
 //! useless once its job has ended.
@@ -8,7 +10,8 @@ use mutirao_auth::{Secret, nonce};
 use mutirao_store::{DataDir, transfer_key};
 use serde::{Deserialize, Serialize};
 
-/// A transfer token is signed like a ticket for this set, which no job can name.
+/// Transfer tokens are signed with the code for file access tickets. This is passed as the file set's name, and no real
+/// set can have it.
 const TICKET_KIND: &str = "+pass";
 
 #[derive(Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -17,7 +20,8 @@ pub(crate) enum TransferToken {
     Own(String, Option<String>),
     /// For a guest: its folder, its borrower, and the borrower's transfer token.
     Guest(String, String, String),
-    /// For a borrower that parks links here: the id of its slot-lending link, and the id of this process.
+    /// For a borrower that opens idle (parked) links to this lender: the id of its slot-lending link, and the id of
+    /// this process.
     Parking(u64, String),
 }
 
@@ -42,8 +46,8 @@ pub fn load_key(dir: Option<&DataDir>) -> Option<Secret> {
     Secret::new(transfer_key::load(dir?)?).ok()
 }
 
-/// Creates a key, and stores it if the node has a state directory. This happens with the first token, because most
-/// masters in a classroom never need one.
+/// Creates the key that signs transfer tokens, and stores it if the node has a state directory. Called only when the
+/// first token is issued, because most masters in a classroom never need one.
 pub(crate) fn new_key(dir: Option<&DataDir>) -> Secret {
     let key = nonce() + &nonce();
     if let Some(Err(error)) = dir.map(|dir| transfer_key::save(dir, &key)) {

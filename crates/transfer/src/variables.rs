@@ -32,8 +32,8 @@ impl Transfers<'_> {
                 "the variables of --inherit-env are never sent to a borrowed worker; run the job with \
                      --local",
             )),
-            // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
-            // worker is told to stop.
+            // Answer "busy", so that the worker retries: after a restart of this master, the worker may not have
+            // reported the attempt yet. If the attempt was revoked, the worker is told to stop anyway.
             _ if !view.is_running(attempt) => Err(io::Error::new(
                 ErrorKind::ResourceBusy,
                 "the master does not list this attempt of the job as running",

@@ -3,7 +3,8 @@
 use mutirao_conventions::expiry::{ExpiryUrgency, remedy, urgency};
 use mutirao_wire::expiry::CredentialLifetime;
 
-/// The log target for credential renewal. Commands that have no log show only this target.
+/// The log target for messages about the expiry and renewal of credentials. Commands that otherwise log nothing still
+/// show these messages.
 pub const LOG: &str = "mutirao::expiry";
 
 /// The number of warnings to remember: enough for a process that alternates between two tokens because a node refuses

@@ -7,12 +7,12 @@ use std::ops::{Deref, DerefMut};
 use mio::net::TcpStream;
 use mutirao_wire::expiry::CredentialLifetime;
 
-/// Edge-triggered epoll and kqueue report bytes that arrive after a short read. On Windows, mio rearms a socket only
-/// after it has returned `WouldBlock`.
+/// Whether the event loop may stop after a short read, instead of reading until `WouldBlock`. On Unix it may, because
+/// edge-triggered epoll and kqueue report any later bytes. On Windows, mio rearms a socket only after `WouldBlock`.
 pub(crate) const SHORT_READ_DRAINS: bool = cfg!(unix);
 
-/// The maximum input discarded before a connection is closed, enough for a refused upload of a shared value. A client
-/// that sends more is not reading responses.
+/// The maximum number of unread bytes to discard before closing a connection, so that the client still gets the
+/// response. It is enough for a refused upload of a shared value. A client that sends more is not reading responses.
 pub const LINGER_BYTES: u32 = 2 * 1024 * 1024;
 
 /// A connection as a stream of bytes. Nothing here blocks: reading and writing return [`io::ErrorKind::WouldBlock`]

@@ -35,7 +35,7 @@ struct TokenState {
     newest: Token,
     /// The last token that a node accepted, or else the initial token.
     accepted: Token,
-    /// Whether `newest` was the token most recently refused.
+    /// Whether new connections fall back to `accepted`, because the last token that a node refused was `newest`.
     is_refused: bool,
     is_refusal_logged: bool,
 }
@@ -82,7 +82,7 @@ impl TokenFile {
         self.state().newest.clone()
     }
 
-    /// The validity period of [`TokenFile::token`], without the name of its holder.
+    /// The validity period of [`TokenFile::token`]. Its `holder` field is empty.
     pub fn lifetime(&self) -> Option<CredentialLifetime> {
         AnyClaims::inspect(&self.token()).ok().map(|claims| claims.lifetime())
     }
@@ -96,8 +96,8 @@ impl TokenFile {
         }
     }
 
-    /// Records that a node refused `token`. The next connection switches between the newest and the last accepted
-    /// token, if they differ.
+    /// Records that a node refused `token`. If it was the newest token, the next connection uses the last accepted one.
+    /// Otherwise the next connection tries the newest.
     pub fn on_refused(&self, token: &Token, why: &str) {
         let mut state = self.state();
         state.is_refused = state.newest == *token && state.accepted != *token;

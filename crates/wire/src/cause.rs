@@ -25,8 +25,8 @@ words! {
         NoGuests = "NO_GUESTS",
         /// The worker handed the job back because the worker reached its time limit.
         TimeUp = "TIME_UP",
-        /// On an attempt: the worker reached its time limit, and the job had run for at least half of that time. On a
-        /// job: too many of its attempts have ended that way.
+        /// On an attempt: the worker reached its time limit, and the job had run for at least half of the worker's time
+        /// in service. On a job: too many of its attempts have ended that way.
         Outlasted = "OUTLASTED",
         /// On an attempt: the worker's disk has no space for the inputs. On a job: the master's disk is full.
         DiskFull = "DISK_FULL",
@@ -40,15 +40,17 @@ words! {
         Raised = "RAISED",
         /// The command's directory does not exist on the worker.
         NoDirectory = "NO_DIRECTORY",
-        /// The worker cannot see an in-place dataset, so the command did not run.
+        /// A dataset that the job reads directly from the worker's file system is missing there or has changed, so the
+        /// command did not run.
         NoDataset = "NO_DATASET",
-        /// The worker lacks a variable or the active environment of the user's terminal, so the command did not run.
+        /// The worker lacks an environment variable, or the activated software environment, of the terminal from which
+        /// the job was submitted. The command did not run.
         NoEnvironment = "NO_ENVIRONMENT",
         /// The command failed while running in a sandbox.
         Sandboxed = "CONFINED",
         /// The lender preempted the job for one of its own.
         Recalled = "RECALLED",
-        /// A user buried the job.
+        /// A user set the job aside with `job bury`.
         BuriedOnRequest = "BURIED_ON_REQUEST",
 
         /// The job is running on a worker.
@@ -80,8 +82,8 @@ words! {
 
         /// Other masters may have a worker for the job.
         MayBorrow = "MAY_BORROW",
-        /// No slot will be borrowed for the job, because it is local-only, or because its master borrows only whole
-        /// workers when saturated (the threshold rule).
+        /// No slot will be borrowed for the job. Either the job is local-only, or its master uses the threshold rule,
+        /// under which it borrows whole workers, and only while it is saturated.
         StaysHere = "STAYS_HERE",
         /// A lender has paused lending, or is not connected.
         LenderAway = "LENDER_AWAY",
@@ -94,7 +96,7 @@ words! {
         NeverCopied = "NEVER_COPIED",
         /// The file set already has plain files (transferred by name, not by hash), and keeps them in that form.
         HasPlainInputs = "HAS_PLAIN_INPUTS",
-        /// The lab has revoked the membership.
+        /// The lab has revoked this machine's membership.
         Revoked = "REVOKED",
 
         /// The program of an app instance cannot be started.
@@ -183,7 +185,7 @@ impl From<Cause> for CauseCodes {
     }
 }
 
-/// The extra keys of a [`Body::Explained`].
+/// Additional JSON keys that a [`Body::Explained`] attaches to a message whose public struct has no fields for them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ExtraKeys {
     /// The cause of a failed attempt, a job's state or an error.
@@ -204,7 +206,7 @@ pub enum ExtraKeys {
     Advice(crate::software::SoftwareAdvice),
     /// The non-voting peers in the answer to `ELECT`.
     NonVoters(crate::non_voters::NonVoters),
-    /// Details from a heartbeat answer that lacks the native presence fields.
+    /// Details from a heartbeat answer that lacks the fields in which a native node describes itself.
     Heartbeat(crate::third_party::HeartbeatDetails),
 }
 

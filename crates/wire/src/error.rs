@@ -113,22 +113,23 @@ codes! {
     /// missing and which. Nothing has changed, as far as this node knows. The requester should wait, or restart one of
     /// the missing voters.
     NoQuorum = ("NO_QUORUM", true),
-    /// The group has no leader at the moment, though a majority may be there. The requester should wait a moment.
+    /// The group has no leader at the moment, though a majority may be reachable. The requester should retry shortly.
     NoLeader = ("NO_LEADER", true),
     /// This node does not belong to a group yet; `DETAIL` says what it waits for. The requester should wait, or use a
     /// member.
     NoGroup = ("NO_GROUP", true),
     /// Somebody else holds the lease; `DETAIL` names the holder. The requester should wait and ask again.
     Held = ("HELD", true),
-    /// Only members of this group may send this message, and this connection has not proved the group key. The
-    /// requester must prove the key, or not send the message.
+    /// Only members of this group may send this message, and the requester has not proved on this connection that it
+    /// knows the group key. It must do so first.
     NotAMember = ("NOT_A_MEMBER", false),
     /// The lease is no longer the requester's: it was released, has expired, or belongs to somebody else. The requester
     /// must stop whatever the lease protects, and acquire the lease again.
     Over = ("OVER", false),
     /// This tick of a schedule, or a later one, was already claimed. The client must not run it.
     Claimed = ("CLAIMED", false),
-    /// This node is protected, and the connection has shown no valid token. The requester must send one in `HELLO`.
+    /// This node requires authentication, and the connection has no valid token. The requester must send one in
+    /// `HELLO`.
     Unauthorized = ("UNAUTHORIZED", false),
     /// The token is valid but does not allow this; `DETAIL` says what is missing. The requester needs another token.
     Forbidden = ("FORBIDDEN", false),

@@ -1,8 +1,8 @@
-//! *Facts* are the values that the text of an event or list entry mentions, such as a lender's name. They are sent as
-//! data, so that displays need not parse the sentence.
+//! Defines *facts*: the values that the text of an event or list entry mentions, such as a lender's name. They are sent
+//! as data, so that displays need not parse the text.
 //!
-//! Structs in the library's public API cannot gain fields, so a message has one list, `FACTS`, whose items each name
-//! the entry that they describe. Only if an entry has no such item does [`for_display`] parse its sentence.
+//! Structs in the library's public API cannot gain fields, so a message carries the facts in a separate list, `FACTS`.
+//! Each item names the entry that it describes. If an entry has no item, [`for_display`] parses its text instead.
 
 use crate::cause::ExtraKeys;
 use crate::declaration::declare::{FieldValue, MAX_TEXT_BYTES, MessageText, Sparse, declare, maybe};
@@ -14,7 +14,7 @@ declare! {
     /// The facts about one event or list entry. `docs/protocol/causes.md` says which entries have which.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct Facts {
-        /// The entry's `SEQ`, `WORKER_UUID`, `LOAN_ID` or `KEY`.
+        /// Identifies the entry that these facts describe, by its `SEQ`, `WORKER_UUID`, `LOAN_ID` or `KEY`.
         pub of: String = "OF",
         /// The name of the node that an event is about.
         pub name: Option<String> = "NAME" as MessageText<256>,
@@ -30,7 +30,8 @@ declare! {
         pub term: Option<u64> = "TERM",
         /// The names of the missing voters.
         pub missing: Vec<String> = "MISSING" as Sparse,
-        /// A new member recorded the event before it had the ledger. The same event is later recorded with names.
+        /// A new member recorded the event before it had the ledger, which holds the members' names. It records the
+        /// event again once it has them.
         pub is_preliminary: bool = "PRELIMINARY" as Sparse,
         /// The reporting master founded the group.
         pub is_founder: bool = "FOUNDER" as Sparse,
@@ -42,7 +43,7 @@ declare! {
         pub not_lent: Option<String> = "NOT_LENT" as MessageText<MAX_TEXT_BYTES>,
         /// A worker's resources, as tables show them.
         pub resources: Option<String> = "RESOURCES",
-        /// The human-readable explanation, without the rest of the sentence.
+        /// The part of the entry's text that gives the reason.
         pub why: Option<String> = "WHY" as MessageText<MAX_TEXT_BYTES>,
     }
 }
@@ -90,7 +91,7 @@ impl Facts {
         json.len() + 1
     }
 
-    /// The `FACTS` of the pages of an answer. An invalid list is ignored.
+    /// Collects the `FACTS` from all pages of an answer, given one line per page. An invalid list is ignored.
     pub fn from_lines(lines: &[impl AsRef<str>]) -> Vec<Facts> {
         let read = |line: &str| maybe::<Vec<Facts>>(&JsonParts::read(line).ok()?, "FACTS").ok()?;
         lines.iter().filter_map(|line| read(line.as_ref())).flatten().collect()
@@ -100,7 +101,8 @@ impl Facts {
         sent.iter().find(|facts| facts.of == key).cloned()
     }
 
-    /// The facts of a history entry from any release. `sent` is the `FACTS` of its answer.
+    /// Looks up a history entry's facts in `sent`, the answer's `FACTS`. Older releases send none, so it falls back to
+    /// parsing the entry's text.
     pub fn of_entry(entry: &HistoryEntry, sent: &[Facts]) -> Facts {
         Facts::find(sent, &entry.seq.to_string()).unwrap_or_else(|| for_display::entry_facts(entry))
     }
@@ -120,7 +122,8 @@ impl Facts {
         Facts::find(sent, &node.key).unwrap_or_else(|| for_display::node_facts(node))
     }
 
-    /// The failing workers that the explanation of a job mentions.
+    /// The facts about the workers on which a job's workload is failing: `sent`, or if that is empty, those parsed from
+    /// `why`, the job's explanation.
     pub fn of_failing_workers(why: &str, sent: Vec<Facts>) -> Vec<Facts> {
         if sent.is_empty() { for_display::failing_workers(why).collect() } else { sent }
     }

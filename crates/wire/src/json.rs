@@ -22,7 +22,8 @@ impl Json {
     #[doc(hidden)]
     pub fn trusted(text: impl Into<Arc<str>>) -> Json {
         let text: Arc<str> = text.into();
-        // JSON allows no raw line breaks inside strings, so these are between tokens.
+        // JSON allows no raw line breaks inside strings, so any line break is between tokens and can safely become a
+        // space.
         if memchr::memchr2(b'\n', b'\r', text.as_bytes()).is_some() {
             return Json(text.replace(['\n', '\r'], " ").into());
         }
@@ -63,8 +64,8 @@ impl Json {
         serde_json::from_str(&self.0).unwrap_or_default()
     }
 
-    /// The member of an object with this key, even if it is `null`. `None` if it is absent or this is not an object. If
-    /// the key occurs twice, the last member counts.
+    /// The value of `key` in this JSON object, even if that value is `null`. `None` if the key is absent or this is not
+    /// an object. If the key occurs twice, the last value is returned.
     pub fn member(&self, key: &str) -> Option<Json> {
         let members: BTreeMap<String, &RawValue> = serde_json::from_str(&self.0).ok()?;
         members.get(key).map(|value| Json::trusted(value.get()))

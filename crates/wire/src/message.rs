@@ -88,7 +88,8 @@ cloned_once! {
         },
         /// `EVENTS` with `EVENT`: one event of the stream. It gets no reply.
         Event(Box<Event>),
-        /// An event about an app. It is only ever written: `decode` ignores it, like any unknown kind of event.
+        /// An event about an app. This type is only used for sending: `decode` ignores the line, as it does any unknown
+        /// kind of event.
         #[doc(hidden)]
         Incident(Box<crate::incident::Incident>),
         /// `LEAVE`: a native peer announces on its own connection that it is leaving. The receiver marks it as LEFT,
@@ -130,8 +131,8 @@ cloned_once! {
         JobAnswer(Box<JobAnswer>),
         /// `RESULT` with `EVENT` `OUTPUT`: a piece of a job's output. It gets no reply.
         JobOutput(Box<JobOutput>),
-        /// `RESULT` with `EVENT` `TAKEN`: the clients that watch a job have received its output up to some byte. It
-        /// gets no reply.
+        /// `RESULT` with `EVENT` `TAKEN`: acknowledges that the clients watching a job have received its output up to a
+        /// given byte offset. It gets no reply.
         OutputTaken(Box<OutputTaken>),
         /// `RESULT` with `EVENT` `PROGRESS`: what a job has printed so far. It gets no reply.
         #[doc(hidden)]
@@ -239,8 +240,8 @@ cloned_once! {
             /// `USER`: any JSON value. Some programs send a list.
             user: super::Json,
         },
-        /// A [`Body::Query`] from a master, for a job whose parameters have other keys besides `USER`. It decodes as a
-        /// plain query.
+        /// A [`Body::Query`] that a master sends for a job whose parameters have other keys besides `USER`. Used only
+        /// for sending: the receiver decodes it as a plain query.
         #[doc(hidden)]
         QueryWith(super::Json),
         /// `{"TASK":"NO_TASK"}`: there is nothing to do now. The worker asks again later.
@@ -306,11 +307,12 @@ cloned_once! {
         Proof(Box<Proof>),
         /// `MEMBERS` without `ACTION`: lists the group's members. The receiver answers [`Body::MembersAnswer`].
         MembersQuestion,
-        /// `MEMBERS` with `EXERCISE`: asks whether the master has ever had a secret or user data. A master answers
-        /// [`Body::ExerciseAnswer`].
+        /// `MEMBERS` with `EXERCISE`: asks whether the master has only been used for classroom exercises, that is, has
+        /// never had a secret or user data. A master answers [`Body::ExerciseAnswer`].
         #[doc(hidden)]
         Exercise(Box<crate::exercise::ExerciseQuery>),
-        /// `MEMBERS` / `OK`: whether the master has only been used for exercises. It gets no reply.
+        /// `MEMBERS` / `OK`: whether the master has only been used for classroom exercises, and so has never had a
+        /// secret or user data. It gets no reply.
         #[doc(hidden)]
         ExerciseAnswer(Box<crate::exercise::ExerciseAnswer>),
         /// `MEMBERS` / `OK`: the members of the group. It gets no reply.
@@ -353,8 +355,9 @@ cloned_once! {
         /// to. A worker that received the command on its own listening port answers [`Body::StatusAck`]. Other workers
         /// move without answering.
         Move(Box<WorkerMove>),
-        /// `register_temporary_worker`: a borrowed worker has arrived. The codec waits briefly for an ALIVE that may
-        /// follow. The receiver answers [`Body::StatusAck`], [`Body::Query`] or [`Body::NoTask`].
+        /// `register_temporary_worker`: a borrowed worker registers with its borrower. The codec first waits briefly,
+        /// in case the worker also sends an ALIVE. The receiver answers [`Body::StatusAck`], [`Body::Query`] or
+        /// [`Body::NoTask`].
         Register(Box<Registration>),
         /// `COMMAND_RELEASE`: a borrower that uses the 2025/2 dialect returns workers. The lender answers
         /// [`Body::ReleaseAnswer`].
@@ -372,16 +375,17 @@ cloned_once! {
         },
         /// `LOANS` / `OK` with `LOANS`: a page of the loans. It gets no reply.
         LoansAnswer(Box<LoansAnswer>),
-        /// `LOANS` with `ACTION`: a native master asks another one to renew, recall or record a loan, or to have
-        /// workers adopted. The receiver answers [`Body::LoanDone`], or an error.
+        /// `LOANS` with `ACTION`: a native master asks another one to renew, recall or record a loan, or to find a new
+        /// home master for orphaned workers. The receiver answers [`Body::LoanDone`], or an error.
         LoanAction(Box<LoanAction>),
         /// `LOANS` / `OK` with `ACTION`: the action is done. It gets no reply.
         LoanDone(Box<LoanDone>),
-        /// `LOANS` with `TOTALS`: requests the slot time lent and borrowed. The receiver answers with a page of its
-        /// lending credit.
+        /// `LOANS` with `TOTALS`: requests the slot time that the receiver has lent to and borrowed from each other
+        /// master. The receiver answers with one page of these totals.
         #[doc(hidden)]
         Totals(Box<crate::credit::TotalsQuery>),
-        /// `LOANS` / `OK` with `TOTALS`: a page of the lending credit. It gets no reply.
+        /// `LOANS` / `OK` with `TOTALS`: one page of the slot time lent to and borrowed from each other master. It gets
+        /// no reply.
         #[doc(hidden)]
         TotalsAnswer(Box<crate::credit::TotalsAnswer>),
         /// `LOANS` with `GUESTS`: lists the neighbours and the guest jobs that they run here. A master answers with one
@@ -395,8 +399,8 @@ cloned_once! {
         /// `SLOTS`: a message between two masters about lent slots. It gets no reply.
         #[doc(hidden)]
         Slots(Box<crate::slots::SlotMessage>),
-        /// `WHY`: requests an explanation of a state, or the latest decisions. The receiver answers
-        /// [`Body::WhyAnswer`], or `NOT_FOUND`.
+        /// `WHY`: asks why something is in its current state, or lists the node's latest decisions. The receiver
+        /// answers [`Body::WhyAnswer`], or `NOT_FOUND`.
         Why(Box<WhyQuery>),
         /// `WHY` / `OK`: the explanation or the decisions. It gets no reply.
         WhyAnswer(Box<WhyAnswer>),
@@ -451,7 +455,7 @@ cloned_once! {
         CopyAnswer(Box<super::CopyAnswer>),
         /// `REPLICATE`: a master fetches or compares shared values. The receiver answers [`Body::ReplicateAnswer`].
         Replicate(Box<crate::cluster::shared::Replicate>),
-        /// `REPLICATE` / `OK`: values, or the next step of the comparison.
+        /// `REPLICATE` / `OK`: the requested shared values, or the next step in comparing the two masters' copies.
         ReplicateAnswer(Box<crate::cluster::shared::Replicated>),
 
         /// `FLEET`: lists the apps. A master answers [`Body::FleetAnswer`].
@@ -490,9 +494,10 @@ cloned_once! {
 
         /// Any message of generation 2026/2 of the course.
         Course(Box<super::course::Envelope>),
-        /// Any line of the dialect whose `version` is "1.0".
+        /// Any line of the minimal classroom dialects for registration and heartbeats, such as the one whose `version`
+        /// field is "1.0".
         Version1(crate::classroom::version1::Line),
-        /// Any line of the variant in which tasks come with the answers to heartbeats.
+        /// Any line of the classroom dialect in which a master piggybacks tasks on its answers to heartbeats.
         Piggyback(Box<super::Piggyback>),
 
         /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the requester
@@ -502,7 +507,8 @@ cloned_once! {
         /// poll the load.
         #[doc(hidden)]
         PeerLoad(Box<Result<crate::third_party::PeerLoad, String>>),
-        /// A message together with extra keys for which its published type has no field.
+        /// Wraps a message with extra JSON keys. They cannot be fields of the message's own type, because that type is
+        /// part of the public API and cannot change.
         #[doc(hidden)]
         Explained(Box<(Body, crate::cause::ExtraKeys)>),
     }

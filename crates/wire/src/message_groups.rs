@@ -16,10 +16,10 @@ macro_rules! groups {
 }
 
 groups! {
-    /// Matches the requests about jobs, batches, calls and apps' commands, and the wrappers that may contain one.
-    /// Access control and routing list these one by one, so adding a variant to this group causes a compile error
-    /// wherever a decision about it is needed. `Publish` and `Read` are here because the key of an open-batch mark
-    /// contains a batch name.
+    /// Matches the requests about jobs, batches, calls and apps' commands, and the wrapper variants that may contain
+    /// such a request. Access control and routing list these one by one, so adding a variant to this group causes a
+    /// compile error wherever a decision about it is needed. `Publish` and `Read` are included because a batch is
+    /// marked as open by a shared value whose key contains the batch's name.
     work_request:
         Submit, SubmitWith, Query, Result, Cancel, Bury, Kick, Retry, Jobs, Records, Batches, Batch, BatchChange,
         Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course, Explained;
@@ -30,14 +30,14 @@ groups! {
         WhereTo, Workers, Control, ElectQuestion, LedgerQuestion, MembersQuestion, Exercise, Members, Settings,
         LeaseQuestion, Lease, Loans, LoanAction, Totals, Guests, Doctor, Disk, Expiry, Keys, Watch, Fleet;
 
-    /// Matches the requests and notices that masters and workers send on their own behalf. These use the names under
-    /// which batches are stored, not a user's names for them.
+    /// Matches the requests and notices that masters and workers send on their own behalf. Any batch names in them are
+    /// already the internal, stored names, so they need no translation from a user's names.
     node_message:
         Heartbeat, Gossip, Leave, JobOutput, OutputTaken, Progress, Withdrawal, WorkerAlive, TaskRequest, QueryWith,
         Job, JobStop, JobNeeds, WorkerStatus, KeepAlive, Pong, ElectionAck, Elect, Agree, Proof, LoanRequest, Move,
         Register, Release, Returned, Slots, Copy, Replicate, FleetSync, Version1, Piggyback;
 
-    /// Matches the answers that must be adapted to their reader, because they list batch names or results.
+    /// Matches the answers that list batch names or results, and so must be adapted to the user who receives them.
     job_listing:
         JobsAnswer, RecordsAnswer, BatchesAnswer, TimelineAnswer;
 

@@ -1,4 +1,5 @@
-//! Settings that a machine's owner can change while its worker runs.
+//! Changes to a running worker: new limits from the machine's owner, refusing or handing back jobs, and reactions to
+//! stop signals.
 //!
 //! A *run* is one execution of a job or call on this node. A *welcome* is a native master's answer to a native worker's
 //! ALIVE.
@@ -19,8 +20,8 @@ pub(super) const SHORT_GRACE: Duration = Duration::from_secs(2);
 /// A change to the settings or state of a running worker.
 #[derive(Clone, Debug)]
 pub enum WorkerAdjustment {
-    /// New resource limits. Running jobs continue, even if they exceed them. Only the amounts, the lendable slots and
-    /// the trusted circles are taken from `resources`.
+    /// New resource limits. Running jobs continue, even if they exceed them. Only `memory`, `named`, `lend_slots` and
+    /// `trusted_circles` are copied from `resources`.
     Limits { slots: u32, resources: Box<WorkerResources>, grace: Duration },
     /// Whether the worker refuses new jobs. Unlike a drain, this has no deadline and can be undone.
     Closed(bool),
@@ -49,12 +50,13 @@ impl WorkerMachine {
                     own.lend_slots = resources.lend_slots;
                     own.trusted_circles = resources.trusted_circles;
                 }
-                // The new lending policy is evaluated next. Until then, the old decision must not evict jobs that only
-                // the new policy covers.
+                // The caller re-evaluates the lending policy after this change. Suspend eviction until then, or a block
+                // from the old policy could evict jobs that only the new policy applies to.
                 if let Some(lending_block) = &mut self.lending_block {
                     lending_block.evicts = false;
                 }
-                // Waiting runs have not started, and may never fit under the new limits.
+                // Return the runs that are still waiting for resources to the master, because they may never fit under
+                // the new limits.
                 unwanted = self.jobs.reservations.waiting();
             }
             WorkerAdjustment::Closed(is_closed) if is_closed == self.is_closed => return,
@@ -65,7 +67,7 @@ impl WorkerMachine {
             WorkerAdjustment::Signalled => self.on_stop_signal(now),
         }
         if let Some(session) = self.session_mut() {
-            // If a welcome is still pending, the change is sent to the master after it.
+            // Mark the change as unsent. If the master has yet to answer the last ALIVE, it is sent after that answer.
             session.needs_refresh = true;
         }
         self.refresh(now);

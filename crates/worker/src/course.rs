@@ -32,7 +32,7 @@ use super::session::SessionStage;
 /// The minimum and maximum polling delay after `no_task`.
 const NO_TASK_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(20), HEARTBEAT_INTERVAL);
 
-/// Maximum number of consecutive epochs that a worker tries in order to find the one its owner expects.
+/// Maximum number of consecutive guesses by which a worker tries to find the epoch that its home master expects.
 const MAX_EPOCH_GUESSES: u32 = 64;
 
 /// When task requests keep being refused, the worker re-registers after the first refusal, and then once per this many
@@ -46,12 +46,14 @@ pub(super) struct CourseClient {
     pub(super) stamper: EnvelopeStamper,
     /// Masters that have identified themselves.
     known_masters: SortedMap<Address, Master>,
-    /// `None` until the worker has its settings. Until then it probes no master for generation 2026/2.
+    /// Tracks the probes that detect whether a master speaks generation 2026/2. `None` until `init_course` is called;
+    /// no master is probed before that.
     pub(super) dialect_probes: Option<DialectProbes>,
     stored_state: CourseWorkerState,
     /// The loan of the last `command_redirect`.
     loan: Option<Box<Loan>>,
-    /// Selects the number in the worker's generated label, if none was configured.
+    /// Selects the number in the worker's generated `node_label` (its name in the course protocol). Unused if a label
+    /// is configured.
     label_choice: u8,
     /// How many registrations in a row were refused with `identity_conflict`.
     conflicts: u8,
@@ -60,9 +62,9 @@ pub(super) struct CourseClient {
     refusals: u32,
     /// The request in flight, and how many times it has been sent.
     request: Option<(Envelope, u32)>,
-    /// When to resend the open request, or else when to ask for a task.
+    /// When to resend the request in flight. If there is none, when to ask for the next task.
     due: Time,
-    /// `None` until the master has accepted the worker on this link.
+    /// When the next heartbeat is due. `None` until the master has accepted the worker on this link.
     next_heartbeat: Option<Time>,
     heartbeats: u64,
     /// The `task_result` of the current task, which is filled in when the task is done.
@@ -96,8 +98,9 @@ impl CourseClient {
         }
     }
 
-    /// Selects the label to register with. `identity_conflict` may mean that another worker has the label, or that the
-    /// master still holds this worker's old link, so retries alternate between a new label and the usual one.
+    /// Selects the number in the `node_label` with which the worker registers. An `identity_conflict` may mean that
+    /// another worker has the label, or that the master still holds this worker's old link. Retries therefore alternate
+    /// between a new label and the usual one.
     fn current_choice(&self) -> u8 {
         match self.conflicts.is_multiple_of(2) {
             true => self.label_choice,
@@ -136,7 +139,8 @@ impl WorkerMachine {
         (self.course.settings.worker(&master, &self.server_id, &self.name, self.course.current_choice()), master)
     }
 
-    /// Whether the master at this address has accepted the worker, so that its generation is known.
+    /// Whether the master at this address has accepted the worker. If so, the worker knows which protocol generation
+    /// that master speaks.
     pub fn has_joined(&self, address: &Address) -> bool {
         self.session().is_some_and(|session| session.joined && session.address == *address)
     }
@@ -144,7 +148,8 @@ impl WorkerMachine {
     /// Restarts the session, now that the current master has identified itself in generation 2026/2.
     pub fn on_course_master_detected(&mut self, master: Master, now: Time) {
         let address = master.address();
-        // An orphan must not register as the own worker of the master that hosts it.
+        // A worker that belongs to another master, even a lost one, must not register with this master as its home
+        // master.
         let is_free = self.ownership.owner.is_none() && !self.ownership.is_lent_to(&address);
         let Some(session) = self.session_mut().filter(|session| session.address == address && is_free) else { return };
         let link = session.link();
@@ -167,8 +172,8 @@ impl WorkerMachine {
         let is_probe = self.course.dialect_probes.as_mut().is_some_and(|probes| probes.start_if_due(&address, 0));
         let should_try =
             self.course.settings.uses_course_protocol(&address) || (is_probe && !self.ownership.is_lent_to(&address));
-        // A worker with a native owner does not probe or register by itself: the owner decides which protocol the
-        // borrower uses, and where the worker fails over to.
+        // A worker whose home master is native neither probes nor registers on its own initiative. Its home master
+        // tells it which protocol a borrower uses, and which masters to fail over to.
         let is_free = self.ownership.owner.is_none();
         let payload = match (self.course_loan(), self.course_master().filter(|_| is_free)) {
             (Some(loan), _) => Payload::RegisterGuest { loan: Box::new(loan.clone()) },
@@ -224,8 +229,8 @@ impl WorkerMachine {
         }
     }
 
-    /// When to send the next heartbeat. Its answer renews a native owner's lease, so it must arrive well before that
-    /// expires.
+    /// When to send the next heartbeat. If a native master has lent this worker, each heartbeat answer renews the
+    /// lease, so heartbeats must be sent well before the lease expires.
     fn next_heartbeat_at(&self, now: Time) -> Option<Time> {
         Some(
             now + self
@@ -260,8 +265,8 @@ impl WorkerMachine {
                 self.out.notice(WorkerNotice::Deliver(address, Box::new(result)));
                 self.wait_until(now);
             }
-            // A master that implements only the course's sprint 1 may ignore task requests, but still answers
-            // heartbeats.
+            // A student's master that implements only the course's first stage (sprint 1) answers heartbeats, but may
+            // ignore task requests. Stay connected, and ask again later.
             Some((Envelope { payload: Payload::TaskRequest { .. }, .. }, _))
                 if now.since(contact) < REQUEST_TIMEOUT * MAX_SENDS && self.course_loan().is_none() =>
             {
@@ -318,7 +323,8 @@ impl WorkerMachine {
         };
         if !matches!(stage, SessionStage::Course { .. }) {
             match &envelope.payload {
-                // A native owner sends this before its native move command.
+                // A native home master sends the loan's details in this message, just before its native move command.
+                // Store them for registering with the borrower.
                 Payload::Redirect { loan } => self.course.loan = Some(loan.clone()),
                 Payload::Error { .. } => self.on_course_master_detected(envelope.source.clone().at(&address), now),
                 _ => {}
@@ -337,7 +343,7 @@ impl WorkerMachine {
         self.tick(now);
     }
 
-    /// Handles `command_redirect`. Only the owner may lend a worker, and only with a newer epoch.
+    /// Handles `command_redirect`. Only the worker's home master may lend it, and only with a newer epoch.
     fn on_course_redirect(&mut self, loan: &Loan, now: Time) {
         let CourseWorkerState { epoch, loan_id, .. } = self.course.stored_state;
         let is_unregistered = self.course.next_heartbeat.is_none() && loan_id != Some(loan.loan_id);
@@ -409,8 +415,8 @@ impl WorkerMachine {
             }
             (_, Payload::Error { error_message, .. }) => {
                 let why = format!("refuses task_request: {}", quote(error_message, MAX_QUOTE));
-                // A master that implements only the course's sprint 1 does not support the request, so re-registering
-                // would not help.
+                // `unsupported_type` means that the master implements only the course's first stage (sprint 1), which
+                // has no task requests. Re-registering would not help then.
                 let may_help =
                     self.course.refusals.is_multiple_of(MAX_REFUSALS) && !answer.payload.is_error("unsupported_type");
                 self.course.refusals = self.course.refusals.wrapping_add(1);
@@ -429,8 +435,8 @@ impl WorkerMachine {
 
     fn on_registration_refused(&mut self, request: &Payload, refusal: &Payload, now: Time) {
         if let Payload::Register { assignment_epoch, loan_id, .. } = *request {
-            // A worker that lost its state may have missed some loans, so it guesses its epoch. It tries the next even
-            // number, because the epoch is always even at home.
+            // A worker that lost its stored state may be behind by several loans, so it has to guess its epoch. It
+            // tries the next even number, because the epoch is always even while the worker is at its home master.
             let is_behind = refusal.is_error("stale_epoch") || (loan_id.is_some() && refusal.is_error("invalid_state"));
             self.course.epoch_guesses += 1;
             if is_behind && !self.course.epoch_guesses.is_multiple_of(MAX_EPOCH_GUESSES) {
@@ -449,7 +455,7 @@ impl WorkerMachine {
     fn begin_task(&mut self, task: &Assignment, request_id: uuid::Uuid, now: Time) {
         let Assignment { task_id, task_label, attempt_id, task_kind, parameters, assignment_epoch, loan_id } =
             task.clone();
-        // Only `SUM_RANGE` is allowed, because anybody can submit tasks to such a master.
+        // Only `SUM_RANGE` is allowed, because anybody can submit tasks to a master of generation 2026/2.
         let fault = if task_kind == SUM_RANGE {
             Range::of(&parameters).err().map(|_| "invalid_range")
         } else {

@@ -64,8 +64,8 @@ pub(super) struct MasterDiscovery {
     failures: u32,
     /// The last elected master, if it could not be reached. The next election skips it once if others answer.
     skipped: Option<String>,
-    /// The native master that the worker has lost. Discoveries then repeat without delay, and elect it as soon as it
-    /// answers.
+    /// The address of the native master to which the worker has lost its connection. While set, discoveries repeat
+    /// without delay, and elect that master as soon as it answers.
     pub(super) awaited: Option<Address>,
     /// The master to connect to when nobody answers.
     pub(super) fallback: Option<Address>,
@@ -76,8 +76,8 @@ impl MasterDiscovery {
         MasterDiscovery { state: DiscoveryState::Idle, failures: 0, skipped: None, awaited: None, fallback: None }
     }
 
-    /// Starts a new discovery and drops earlier answers. Does nothing until the retry delay, during which the fallback
-    /// may have been tried, has passed.
+    /// Starts a new discovery and drops earlier answers. Does nothing during the retry delay after an unanswered
+    /// discovery, even if the worker has tried the fallback master in the meantime.
     pub(super) fn begin(&mut self, now: Time) {
         if matches!(self.state, DiscoveryState::BackingOff { until } if until > now) {
             return;

@@ -93,7 +93,7 @@ pub(super) enum AcceptResult {
     Reply(Box<RunReport>),
     /// The job is already running.
     AlreadyRunning,
-    /// The job is accepted. [`WorkerJobs::next_start`] returns it once it can start.
+    /// The job is accepted, but is waiting for resources. [`WorkerJobs::next_start`] returns it once it can start.
     Reserved,
 }
 
@@ -127,7 +127,7 @@ pub(super) struct WorkerJobs {
     held: SortedMap<Attempt, HeldAttempt>,
     /// The running attempts by run.
     runs: SortedMap<RunId, Attempt>,
-    /// The runs that are still delivering outputs, but have released their slots for the next job.
+    /// The runs that are still uploading their outputs, but have released their slots for the next job.
     delivering: SortedSet<RunId>,
     /// The runs that are guests (other masters' jobs). A stopped guest keeps its entry until it has ended.
     pub(super) guests: SortedMap<RunId, GuestKind>,
@@ -145,7 +145,7 @@ pub(super) struct WorkerJobs {
     pub(super) grace_policy: GracePolicy,
     /// When each held attempt was accepted. Tracked only in a lab.
     started_at: SortedMap<Attempt, Time>,
-    /// The size of `held` in an ALIVE, in bytes.
+    /// The number of bytes that the list of `held` attempts takes in an ALIVE message.
     listed_bytes: usize,
     pub(super) next_run: u64,
 }
@@ -228,8 +228,8 @@ impl WorkerJobs {
         self.runs.len() - self.delivering.len()
     }
 
-    /// Frees the resources of a run that only has outputs left to deliver. At most one such run per slot is allowed.
-    /// Returns the attempt if its resources were freed.
+    /// Frees the resources of a run that only has outputs left to deliver, and returns its attempt. Returns `None` if
+    /// they were already freed, or if as many runs are delivering outputs as the worker has slots.
     pub(super) fn release_slots(&mut self, run: RunId) -> Option<Attempt> {
         let attempt = self.runs.get(&run)?;
         if self.delivering.len() >= self.slots as usize || !self.delivering.insert(run) {
@@ -245,7 +245,8 @@ impl WorkerJobs {
         self.reservations.next_start(self.slots, self.slot_holders())
     }
 
-    /// An app instance's resource grant, once jobs have freed enough for it.
+    /// Allocates resources to the app instance with this fencing token. `None` until running jobs have freed enough of
+    /// them.
     pub(super) fn grant_instance(&mut self, fence: u64) -> Option<Arc<ResourceGrant>> {
         self.reservations.grant_instance(fence, self.slots, self.slot_holders())
     }
@@ -349,7 +350,8 @@ impl WorkerJobs {
         if let HeldAttempt::Running(run) = self.held.get(attempt)? { Some(*run) } else { None }
     }
 
-    /// Ends a running attempt with a refusal, which is kept like any result. The caller stops the run.
+    /// Marks a running attempt as ended with a retryable failure, so that its master requeues the job. The status is
+    /// kept until it is acknowledged, like any result. The caller must stop the run.
     pub(super) fn hand_back(&mut self, run: RunId, cause: Cause, why: &str) -> Option<Box<RunReport>> {
         let attempt = self.runs.get(&run)?.clone();
         self.drop_attempt(&attempt)?;
@@ -393,7 +395,8 @@ impl WorkerJobs {
         }
     }
 
-    /// The stashed attempts that fit into an ALIVE in addition to the held ones.
+    /// The attempts whose results are stashed for former masters: as many as fit into an ALIVE message after the held
+    /// attempts.
     pub(super) fn stashed_attempts(&self) -> impl Iterator<Item = Attempt> {
         let mut listed_bytes = self.listed_bytes;
         let attempts =
@@ -457,7 +460,8 @@ impl WorkerJobs {
         }
     }
 
-    /// Whether any attempt should still wait for a master that was lost at `lost_at`.
+    /// Whether any held attempt is still within its grace period, counted from the loss of the master at `lost_at`. If
+    /// so, the worker should keep waiting for that master.
     pub(super) fn should_wait_for_master(&self, lost_at: Time, now: Time) -> bool {
         self.started_at.iter().any(|(attempt, started_at)| {
             let wait = match self.held.get(attempt) {

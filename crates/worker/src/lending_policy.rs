@@ -41,13 +41,14 @@ pub struct LendingBlock {
 pub(super) enum GuestKind {
     /// The master has marked the job as a guest, and wants reports of its resource usage.
     Marked { is_sandboxed: bool },
-    /// The whole worker is on loan, or an older master has named a borrower in the job's file instructions.
+    /// The job is not marked as a guest, but the whole worker is on loan, or the job's file transfer instructions name
+    /// a borrower, as those from older masters do.
     Inferred,
 }
 
 impl WorkerMachine {
-    /// Blocks lending, or allows it again with `None`. The worker must have resources set, because the master learns of
-    /// the block through them.
+    /// Blocks lending, or allows it again with `None`. Does nothing unless the worker's resources have been set,
+    /// because the block is sent to the master as part of the resource report.
     pub fn set_lending_block(&mut self, lending_block: Option<LendingBlock>, now: Time) {
         if self.lending_block == lending_block {
             return self.evict();
@@ -58,7 +59,7 @@ impl WorkerMachine {
         self.out.log(LogLevel::Info, format!("this worker {text}"));
         self.lending_block = lending_block;
         if let Some(session) = self.session_mut() {
-            // If a welcome is still pending, the change is sent to the master after it.
+            // Mark the change as unsent. If the master has yet to answer the last ALIVE, it is sent after that answer.
             session.needs_refresh = true;
         }
         // The master must learn of the block before any slot is freed, or it would send the next guest.
@@ -82,9 +83,9 @@ impl WorkerMachine {
         }
     }
 
-    /// Makes this worker the desktop of these users, or an ordinary worker with `None`. Running jobs keep their
-    /// priority. Call [`WorkerMachine::set_lending_block`] next, so that the old lending hours are not enforced with
-    /// the new owners.
+    /// Makes this worker a desktop owned by these users: its lending policy then applies to all other users' jobs.
+    /// `None` makes it an ordinary worker. Running jobs keep their priority. Call [`WorkerMachine::set_lending_block`]
+    /// next, so that a block from the old lending hours is not enforced with the new owners.
     pub fn set_owners(&mut self, owners: Option<Vec<String>>, now: Time) {
         let Some(resources) = self.jobs.reservations.resources.as_mut().filter(|resources| resources.owners != owners)
         else {
@@ -101,8 +102,9 @@ impl WorkerMachine {
         self.jobs.reservations.resources.as_ref().is_some_and(|resources| resources.owners.is_some())
     }
 
-    /// Whether the lending policy covers a job. A job that started before this worker became a desktop is exempt until
-    /// its user is known.
+    /// Whether the lending policy applies to a job. It normally applies to guests, and on a desktop to the jobs of
+    /// everyone but the owners. A local job that started before this worker became a desktop is exempt until its user
+    /// is known.
     pub(super) fn policy_covers(&self, is_guest: bool, user: Option<&str>) -> bool {
         match self.jobs.reservations.resources.as_ref().zip(user) {
             Some((resources, user)) if self.is_desktop() && !self.is_at_borrower() => resources.covers(user),
@@ -132,7 +134,8 @@ impl WorkerMachine {
         self.jobs.reservations.announced = Some(needs);
     }
 
-    /// The user of a job that has just arrived. On a desktop, a job without a user does not count as an owner's.
+    /// The user of a job that has just arrived. On a desktop, a job without a user gets an empty name, so that it is
+    /// not treated as a job of the machine's owner.
     pub(super) fn user_of(&self, order: &JobOrder) -> Option<String> {
         let announced = self.jobs.reservations.announced.as_ref().filter(|needs| needs.attempt == order.attempt);
         announced.and_then(|needs| needs.user.clone()).or((self.is_desktop() && !order.call).then(String::new))
@@ -154,8 +157,8 @@ impl WorkerMachine {
         if !self.lending_block.as_ref().is_some_and(|lending_block| lending_block.evicts) {
             return;
         }
-        // At a borrower, give the `MOVING` text as the reason, because masters of all releases recognise it as a
-        // hand-back.
+        // If the whole worker is on loan, give the `MOVING` text as the reason. Borrowers of all releases recognise
+        // that text, and requeue the job without counting the attempt.
         let (cause, why) =
             if self.is_at_borrower() { (Cause::HandedBack, MOVING) } else { (Cause::NoGuests, NO_GUESTS) };
         for run in Vec::from_iter(self.covered_runs()) {
@@ -182,8 +185,9 @@ impl WorkerMachine {
         }
     }
 
-    /// Gives a job from a trusted circle the extra permissions that the machine's owner has granted. Returns false if
-    /// the job is from an untrusted circle and needs them.
+    /// Decides whether to accept a job that comes from a circle. If the circle is trusted, a `shell` job is switched to
+    /// the guest method, which has the extra access that the machine's owner has granted. Returns false if the circle
+    /// is untrusted and the job's service is not open to all circles.
     pub(super) fn admit_circle(&self, order: &mut JobOrder) -> bool {
         let reservations = &self.jobs.reservations;
         let announced = reservations.announced.as_ref().filter(|needs| needs.attempt == order.attempt);

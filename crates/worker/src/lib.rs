@@ -54,13 +54,16 @@ type WorkerEffect = mutirao_state_machine::Effect<WorkerNotice>;
 /// Notices from [`WorkerMachine`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WorkerNotice {
-    /// The result of a third-party task has been sent on this link, so heartbeats may resume there.
+    /// The result of a third-party master's task has been sent on this link. The node may resume the heartbeats that it
+    /// had paused there.
     TaskReported(LinkId),
-    /// Start this run if the master is permitted to assign it, and call `finished` when it ends. The run's id is even.
+    /// Start this run if the master is permitted to assign it, and call `finished` when it ends. Run ids allocated by
+    /// the worker are always even.
     Start(Box<Run>),
-    /// Send heartbeats to this master, and call `master_alive` and `master_timeout`.
+    /// Send heartbeats to this master, and report whether it answers by calling `master_alive` or `master_timeout`.
     Watch(Address),
-    /// The third-party master at this address has accepted the worker.
+    /// The third-party master at this address may push tasks on any connection. Keep all connections to it open, even
+    /// if heartbeats go unanswered.
     AcceptedBy(Address),
     /// The third-party master at this address may push tasks on any connection, so none of them may be closed.
     MasterPushes(Address),

@@ -27,7 +27,8 @@ use super::WorkerNotice;
 use super::adjustment::SHORT_GRACE;
 use super::phases::{AttachState, WorkerMachine};
 
-/// How long a worker that no longer accepts jobs stays to refuse those still in flight.
+/// How long a worker that has stopped accepting jobs waits before it exits, so that it can refuse any jobs that the
+/// master had already sent.
 const CLOSE_LINGER: Duration = Duration::from_millis(300);
 
 /// The maximum time reserved for uploading a checkpoint.
@@ -80,7 +81,8 @@ pub(super) struct LifetimeState {
     idle_since: Option<Time>,
     has_apps: bool,
     pub(super) runs: SortedMap<RunId, RunTiming>,
-    /// Outcomes that are reported at the given time, unless a stop signal arrives first.
+    /// The outcomes of finished runs, each held back until the given time in case it was caused by Slurm's stop signal,
+    /// which the worker may not have received yet.
     unconfirmed: Vec<(Time, RunId, Outcome)>,
     signal_expected_until: Time,
     is_signalled: bool,
@@ -283,7 +285,7 @@ impl WorkerMachine {
         state.idle_since = state.idle_since.and(Some(now));
         self.out.log(LogLevel::Info, format!("this worker is exiting: {why}"));
         if let Some(session) = self.session_mut() {
-            // If a welcome is still pending, the change is sent to the master after it.
+            // If the master has not answered the first ALIVE yet, the change is sent once it has.
             session.needs_refresh = true;
         }
         self.refresh(now);

@@ -17,22 +17,23 @@ use super::session::SessionStage;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct MasterSession {
     pub(super) address: Address,
-    /// The master's name, if a discovery elected it.
+    /// The master's name, if the worker found it by discovery and elected it as its master.
     pub(super) elected: Option<String>,
     /// Whether the master must still be told that it was elected.
     pub(super) must_report_election: bool,
     pub(super) connection: SessionLinkState,
     /// Whether the master has accepted this worker.
     pub(super) joined: bool,
-    /// Whether the next close is expected rather than a failure, because the link was first used for the election or a
-    /// registration.
+    /// Whether the master is expected to close the link, so that this does not count as a failure. Many masters close a
+    /// link after handling an election or a registration on it.
     pub(super) close_expected: bool,
     /// Whether to start the next link with TASK REQUEST, because the master closed the last one after acknowledging
     /// ALIVE.
     pub(super) request_task_first: bool,
     /// The `USER` values of the tasks that a third-party master has pushed on this link, queued behind the running one.
     pub(super) pushed: VecDeque<Json>,
-    /// Whether another ALIVE must follow the welcome, because the last one was shortened or is out of date.
+    /// Whether to send another ALIVE once the master has answered, because the last one had a shortened service list or
+    /// is out of date.
     pub(super) needs_refresh: bool,
     /// When the master last sent something on a session link.
     pub(super) last_received: Time,
@@ -47,7 +48,8 @@ pub(super) struct MasterSession {
     pub(super) pushes: bool,
     /// Whether the master has ever sent NO_TASK, which shows that it answers ALIVE even when it has no work.
     pub(super) sends_no_task: bool,
-    /// Whether the worker has stayed although the master, which has not accepted it yet, left an ALIVE unanswered.
+    /// Whether the master left an ALIVE unanswered before accepting the worker, and the worker has kept waiting for it
+    /// instead of giving up.
     pub(super) is_silent: bool,
     /// The link on which the worker registered with its borrower, while it is open. It may differ from the session
     /// link.

@@ -91,8 +91,8 @@ impl MasterList {
                 }
             }
         }
-        // A failover list omits its sender, which the worker may know only through a loan. Add it, so that it is still
-        // known after it sends the worker home.
+        // A master's failover list omits that master, which may not be configured either if the worker was only lent to
+        // it. Add its address, so that the worker still knows it after being sent home.
         if !self.configured.contains(address) && !self.failover.contains(address) {
             self.failover.truncate(MAX_FAILOVER - 1);
             self.failover.insert(0, address.clone());

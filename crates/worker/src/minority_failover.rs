@@ -40,8 +40,8 @@ impl WorkerMachine {
     pub fn on_master_in_minority(&mut self, others: &[Address], is_urgent: bool, now: Time) {
         let Some(own) = self.session().map(|session| session.address.clone()) else { return };
         self.watch_only(others.iter().filter(|other| **other != own));
-        // App instances can restart elsewhere, but running jobs would lose their progress, so stay while any job should
-        // still wait for this master.
+        // Moving would stop the running jobs and lose their progress, whereas app instances can restart elsewhere. So
+        // stay for as long as the grace policy says that a job should wait for this master.
         if self.jobs.should_wait_for_master(now, now) {
             return;
         }

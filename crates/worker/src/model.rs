@@ -41,7 +41,7 @@ const SLOTS: usize = 2;
 /// Maximum number of attempts per job.
 const ATTEMPTS: u32 = 2;
 
-/// The budget for each kind of fault.
+/// The model's parameters: how many times each kind of fault may occur.
 struct WorkerModel {
     disconnects: u8,
     /// How many times the worker may give up on its master.
@@ -533,7 +533,7 @@ impl WorkerModelState {
             }
             WorkerModelAction::GiveUp => {
                 self.budget.1 -= 1;
-                // A new link would not be answered either.
+                // A reconnect would get no answer either, so let the link time out and then give up on the master.
                 if self.force_link_timeout() {
                     self.worker.tick(NOW);
                 }

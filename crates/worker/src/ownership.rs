@@ -76,10 +76,10 @@ pub(super) struct WorkerOwnership {
     pub(super) owner: Option<ServerId>,
     /// The owner's address.
     pub(super) home: Option<Address>,
-    /// The address of the last master that was not a borrower, and the id in its heartbeat answers.
+    /// The address of the last master that was not a borrower, and the server id that it gave in its heartbeat answers.
     heartbeat_id: Option<(Address, ServerId)>,
-    /// How many loans by a third-party owner have followed each other quickly, and until when another one would count
-    /// as quick.
+    /// The number of times in quick succession that a third-party owner has lent this worker, and the time until which
+    /// another loan would extend that series.
     rapid_loans: (u32, Time),
     /// The current loan, or the one that the worker is moving for.
     pub(super) loan: Option<CurrentLoan>,
@@ -138,7 +138,8 @@ impl WorkerOwnership {
         self.loan.as_ref().filter(|loan| loan.lease_end < Time::FAR).map(|loan| loan.lease_end.since(now))
     }
 
-    /// The owner to report to the master at `address`. `None` if that is the home master.
+    /// The name by which the worker identifies its owner to the master at `address`. `None` if that master is the home
+    /// master.
     pub(super) fn owner_reported_to(&self, address: &Address) -> Option<String> {
         let owner = || self.owner.as_ref().map(|owner| owner.as_str().to_owned());
         match &self.home {
@@ -197,8 +198,9 @@ impl WorkerOwnership {
         }
     }
 
-    /// Applies the lease in the borrower's answer to a message sent at `sent_at`. One answer extends the lease by at
-    /// most `third_party_loan_limit`. At a third-party master, that also limits the whole loan.
+    /// Updates the lease from `terms`, the borrower's answer to a message sent at `sent_at`. One answer extends the
+    /// lease by at most `third_party_loan_limit`. At a third-party borrower, the loan's total length has the same
+    /// limit.
     fn extend_lease(&mut self, terms: &Terms, sent_at: Time) {
         let Some(loan) = &mut self.loan else { return };
         let Some(lease) = loan.lease.filter(|_| terms.loan_id.is_none() || terms.loan_id == loan.id) else { return };
@@ -276,7 +278,8 @@ impl WorkerMachine {
         self.is_closed || self.is_ending() || self.draining.is_some() || self.ownership.moving.is_some()
     }
 
-    /// Applies the terms from the native master `server_id`, which answer a message sent at `sent_at`.
+    /// Applies the owner, epoch and lease (`terms`) that the native master `server_id` stated in its answer to a
+    /// message sent at `sent_at`.
     pub(super) fn apply_terms(&mut self, server_id: &ServerId, terms: Option<Terms>, sent_at: Time) {
         let Some(address) = self.session_mut().map(|session| session.address.clone()) else { return };
         // A master that sends no terms does not support loans, so it owns all its workers.
@@ -365,7 +368,8 @@ impl WorkerMachine {
             // Ignore a duplicate command.
             return;
         }
-        // Away from home, only an adoption can move the worker, and a borrower cannot report one.
+        // Away from home, obey a REDIRECT only if it shows that another master has adopted the worker. Never trust a
+        // borrower to report an adoption.
         let adopted = native.loan_id.is_none() && native.epoch.generation > seen.generation;
         if !is_home && (!adopted || self.ownership.is_lent_to(&here)) {
             let text = format!(
@@ -452,8 +456,8 @@ impl WorkerMachine {
             moving.until = moving.until.min(until);
             return;
         }
-        // An orphan's host knows the owner's current address. A borrower does not, so a lent worker prefers the address
-        // it already has.
+        // A master that hosts an orphaned worker knows the owner's current address, so prefer the address in its
+        // command. A borrower does not, so a lent worker prefers the address it already has.
         let home = match self.ownership.is_lent_to(here) {
             true => self.ownership.home.clone().or(target),
             false => target.or(self.ownership.home.clone()),

@@ -42,8 +42,8 @@ const STABLE_LINK_AGE: Duration = Duration::from_secs(1);
 /// How long a stopping worker whose jobs have ended tries to deliver their results. Its master may be gone for good.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum number of steps per tick. Only a few steps can trigger one another, so reaching the limit means that a
-/// deadline is permanently due, which the node detects.
+/// Maximum number of steps per tick. Normally only a few are needed. Reaching the limit means that a deadline stays due
+/// after being handled, which is a bug that the node detects.
 const MAX_STEPS: usize = 32;
 
 /// The master whose jobs the worker holds.
@@ -88,7 +88,8 @@ pub struct WorkerMachine {
     pub(super) is_closed: bool,
     pub(super) interval: Duration,
     pub(super) timeout: Duration,
-    /// The silence after which the native master considers the worker lost, as stated in its welcome.
+    /// How long the worker may be silent before its native master considers it lost. The master states this in its
+    /// answer to ALIVE.
     pub(super) master_timeout: Duration,
     pub(super) services: Vec<ServiceOffer>,
     pub(super) jobs: WorkerJobs,
@@ -259,8 +260,8 @@ impl WorkerMachine {
             } else if was_expected {
                 self.reconnect_at(now);
             } else {
-                // Do not probe a master that has accepted this worker before, because it evidently understands the
-                // protocol.
+                // Try other dialects only with a master that has never accepted this worker. One that has evidently
+                // understands the current dialect.
                 if self.job_owner != Some(AssigningMaster::ThirdParty(address.clone()))
                     && let Some(probes) = &mut self.course.dialect_probes
                 {
@@ -357,7 +358,7 @@ impl WorkerMachine {
         if self.services != services {
             self.services = services;
             if let Some(session) = self.session_mut() {
-                // If a welcome is still pending, the services are sent after it arrives.
+                // If the master has not answered the first ALIVE yet, the services are sent once it has.
                 session.needs_refresh = true;
             }
             self.refresh(now);
@@ -476,14 +477,14 @@ impl WorkerMachine {
         self.session_mut().filter(|session| session.link() == Some(link))
     }
 
-    /// When the current master times out. Until the master has accepted the worker, only the timeouts of connecting and
-    /// registering apply.
+    /// When the worker gives up on an unresponsive master, or `Time::FAR` if no such deadline applies. Until the master
+    /// has accepted the worker, only the timeouts for connecting and registering apply.
     fn timeout_due(&self, session: &MasterSession) -> Time {
         match (session.disconnected_since, &session.connection) {
             _ if !session.joined => Time::FAR,
             (Some(away), _) => away + self.silence_limit(),
-            // A third-party master may ignore heartbeats while it waits for a result, so only its answer to ALIVE
-            // counts.
+            // A third-party master may ignore heartbeats while it waits for a result, so missed heartbeats never make
+            // it time out. Only an unanswered ALIVE does.
             _ if self.is_third_party_owner() => Time::FAR,
             (None, SessionLinkState::Up { .. } | SessionLinkState::Down { .. })
                 if session.answers_heartbeats == Some(false) =>
@@ -494,8 +495,9 @@ impl WorkerMachine {
         }
     }
 
-    /// How long a master may be silent before the worker tries another. A worker that holds jobs waits at least as long
-    /// as its master lets it resume them. Otherwise the jobs would be stopped here and run again there.
+    /// How long a master may be silent before the worker tries another. A worker with jobs waits at least as long as
+    /// the master keeps those jobs assigned to it. Leaving earlier would stop jobs that the master would then have to
+    /// run again.
     fn silence_limit(&self) -> Duration {
         let holds_jobs = self.jobs.holds_attempts() && self.native_owner().is_some();
         if holds_jobs { lost_after(self.timeout.max(self.master_timeout)) } else { self.timeout }
@@ -518,7 +520,8 @@ impl WorkerMachine {
     fn connect(&mut self, now: Time) {
         let link = LinkOwner::Worker.link(self.next_link);
         let is_native_owner = self.is_native_owner();
-        // A powered-off machine must not delay the next attempt to reach the lost master.
+        // While searching for a lost master, use a short timeout, so that connecting to a powered-off machine does not
+        // delay the next attempt to reach that master.
         let within = if self.lost_master.is_some() {
             (self.last_connect_time * 4).clamp(CONNECT_TIMEOUT * 3 / 2, MAX_CONNECT_TIME)
         } else {
@@ -568,7 +571,7 @@ impl WorkerMachine {
         self.close(link);
         self.schedule_reconnect(now, now);
         if let Some(session) = self.session_mut().filter(|_| first) {
-            // Count the master's absence from its last message.
+            // Treat the master as disconnected since its last message, not since now.
             session.disconnected_since = Some(session.last_received);
         }
         self.out.log(

@@ -60,8 +60,8 @@ impl ResourceReservations {
         self.announced.take().filter(|it| it.attempt == *attempt).map(|it| it.needs).unwrap_or_default()
     }
 
-    /// The resources left after subtracting the runs without a reservation. `held` counts all runs that are not
-    /// stopped.
+    /// The resources left after subtracting one slot for each running job without needs, since those jobs have no
+    /// reservation. `held` is the number of all runs that have not been told to stop.
     fn free_after_plain_runs(&self, slots: u32, held: usize) -> FreeResources<'_> {
         let reserved =
             self.runs.values().filter(|reservation| !matches!(reservation, RunReservation::Stopped(_))).count();
@@ -253,8 +253,8 @@ impl WorkerMachine {
         self.jobs.reservations.resources = Some(resources);
     }
 
-    /// Frees the slots of a run that is only delivering outputs, and tells the master. Does nothing if too many runs
-    /// are delivering.
+    /// Frees the slots of a run whose command has ended but whose outputs are still being delivered, and tells the
+    /// master. Does nothing if there is already one such run per slot.
     pub fn release_slots(&mut self, run: RunId) {
         if let Some(attempt) = self.jobs.release_slots(run) {
             self.progress(Box::new(AttemptProgress { attempt, result: Json::trusted(SLOTS_RELEASED) }));
@@ -278,15 +278,15 @@ impl WorkerMachine {
         Some((run, timeout, self.grant(run).and_then(|grant| grant.needs.memory())))
     }
 
-    /// Reserves resources for these app instances, keyed by fencing token. Returns the grants of those that have got
-    /// theirs.
+    /// Reserves resources for these app instances, keyed by fencing token. Returns the resource grants of the instances
+    /// that are no longer waiting for resources.
     pub fn reserve_for_instances(
         &mut self,
         wanted: &SortedMap<u64, Needs>,
         now: Time,
     ) -> Vec<(u64, Arc<ResourceGrant>)> {
         if self.jobs.reservations.set_instances(wanted) {
-            // If a welcome is still pending, the new amounts are sent after it arrives.
+            // If the master has not answered the first ALIVE yet, the new amounts are sent once it has.
             if let Some(session) = self.session_mut() {
                 session.needs_refresh = true;
             }

@@ -54,7 +54,8 @@ impl WorkerMachine {
             MasterSource::List(masters) => match masters.next(&mut self.rng) {
                 NextMaster::Connect(address) => self.attach(address, None, now),
                 NextMaster::Pause(delay) => {
-                    // Only third-party course masters expect the backoff to keep growing.
+                    // Keep the delay short, unless the last master was third-party: those masters expect the backoff to
+                    // keep growing.
                     let is_third_party = matches!(self.job_owner, Some(AssigningMaster::ThirdParty(_)));
                     let delay = if is_third_party { delay } else { delay.min(self.rng.jittered(CONNECT_TIMEOUT)) };
                     let text = format!("no master can be reached; retrying all of them in {} s", Seconds(delay));

@@ -41,8 +41,8 @@ use crate::small_dialects::{MasterDialect, Version1Heartbeat};
 /// How long the worker waits for an answer. The course's protocol requires 5 s.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The delay between a STATUS and the next task if the master has already pushed that one. Such masters often send no
-/// ACK, and the next STATUS must not arrive together with this one.
+/// How long to wait after sending a STATUS before starting the next task, if the master has already pushed it. Such
+/// masters often send no ACK, and without a delay they could receive two STATUS lines in one read.
 const PUSHED_TASK_DELAY: Duration = Duration::from_millis(250);
 
 /// Maximum number of pushed tasks queued behind the running one. More than one is rare.
@@ -457,7 +457,7 @@ impl WorkerMachine {
         }
         let next = self.next_refresh(now);
         let refresh = match self.session_link() {
-            // The lease may be shorter than when ALIVE was last sent.
+            // The welcome may have shortened the lease, so bring the next ALIVE forward if necessary.
             Some((_, SessionStage::Native { refresh, .. })) => next.min(refresh),
             _ => next,
         };

@@ -66,7 +66,8 @@ impl WorkerMachine {
         let (Some((_, stage)), (master, Ok(message))) = (self.session_link(), line.read()) else { return };
         self.record_activity(now);
         match (stage, message) {
-            // An orphaned or lent worker must not register here: its owner would lose it to a master that has no tasks.
+            // An orphaned or lent worker must not register with a version 1.0 master. Such a master has no tasks, and
+            // the worker's owner would lose the worker to it.
             (SessionStage::AliveSent { .. }, Version1Message::Refused(_))
                 if self.ownership.owner.is_some() || self.ownership.loan.is_some() =>
             {

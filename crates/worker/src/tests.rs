@@ -584,8 +584,8 @@ fn a_master_that_closes_after_each_answer_gets_a_new_link_for_each_exchange() {
 fn closing_after_each_answer_causes_no_backoff() {
     let mut harness = WorkerHarness::new(&[1]);
     for nth in 0..20 {
-        // The master sends QUERY and closes. STATUS is sent on a new link, which ends after the ACK. ALIVE was sent on
-        // the link that ended.
+        // The master closes the link after sending QUERY. The worker sends STATUS on a new link, and then ALIVE after
+        // the ACK. The master closes that link too, without answering the ALIVE.
         let link = harness.open();
         harness.deliver(link, query());
         let run = harness.started()[0];

@@ -29,7 +29,7 @@ use super::session::{ANSWER_TIMEOUT, SessionStage};
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for the ALIVE that follows a registration on the same link. Some masters ignore worker messages on a
-/// connection that began with an envelope.
+/// connection whose first message was in the envelope format, as a registration is.
 const FIRST_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a push-only master may be silent before the worker tries another, if it has one. Such masters send
@@ -71,7 +71,8 @@ impl WorkerMachine {
         true
     }
 
-    /// Sends the first line of a link with a uuid v4 as its request id, and waits briefly for an answer.
+    /// Sends a registration or return notice as the first message on a link, with a UUID v4 as its request id, and
+    /// waits briefly for an answer.
     fn send_envelope_first(&mut self, link: LinkId, body: Body, now: Time) {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.rng.next().to_be_bytes());
@@ -119,7 +120,8 @@ impl WorkerMachine {
         } else if is_silent_everywhere && (is_lent || !is_only_master) {
             self.give_up("is TIMEOUT: it answers neither heartbeats nor ALIVE", now);
         } else if session.answers_heartbeats == Some(true) && (has_served || is_only_master) {
-            // The master may have missed the ALIVE, or give tasks only when it is asked.
+            // The master is alive, but may have missed the ALIVE or may only send tasks on request. Keep listening, and
+            // send ALIVE again later.
             let until = now + if session.sends_no_task { ANSWER_TIMEOUT } else { PUSH_TIMEOUT };
             self.join_third_party();
             self.set_stage(SessionStage::Listening { until });
@@ -149,8 +151,9 @@ impl WorkerMachine {
         matches!(&self.source, MasterSource::List(masters) if masters.is_single()) && self.native_owner().is_none()
     }
 
-    /// Handles a master that has not accepted the worker and does not understand ALIVE. A master from the course's
-    /// sprint 1 knows only heartbeats, so they continue if there is no other master to try.
+    /// Handles a master that has not accepted the worker and does not understand ALIVE. A master written for the
+    /// course's first sprint supports only heartbeats, so if there is no other master to try, the worker keeps sending
+    /// heartbeats and retries ALIVE with backoff.
     pub(super) fn on_alive_rejected(&mut self, why: &str, now: Time) {
         let has_no_other = self.has_only_one_master() && self.ownership.loan.is_none();
         let session = match &mut self.attachment {
@@ -245,7 +248,7 @@ impl WorkerMachine {
         let run = if self.refuses_jobs() { None } else { self.jobs.accept_task_on(link, user) };
         match run {
             Some(run) => self.out.notice(WorkerNotice::Start(Box::new(run))),
-            // The master may give the task to another worker.
+            // Refuse the task explicitly, so that the master can give it to another worker.
             None => self
                 .send(link, self.jobs.refusal(None, Cause::HandedBack, "the worker is not accepting jobs now").body()),
         }

@@ -49,8 +49,8 @@ impl BorrowerUsage {
         self.idle_timeout = self.idle_timeout.max(COURSE_IDLE_TIMEOUT);
     }
 
-    /// Records the start of a task. `was_ready` is true if it arrived as soon as the worker asked, in which case the
-    /// preceding gap may only have been the wait for an ACK.
+    /// Records the start of a task. `was_ready` is true if the task arrived as soon as the worker asked for one. A
+    /// longer gap since the previous task is then tolerated, because the worker may have spent it waiting for an ACK.
     pub(super) fn task_began(&mut self, was_ready: bool, now: Time) {
         let longest_pause = if was_ready { ANSWER_TIMEOUT + USUAL_TASK_GAP } else { MAX_TASK_GAP };
         if self.busy_since.is_none() || now.since(self.last_task) > longest_pause {

@@ -129,7 +129,8 @@ fn download(args: &BackupArgs) -> io::Result<(BackupLabel, u64)> {
     }
     let bytes = part.as_file().metadata()?.len();
     part.as_file().sync_all()?;
-    // Treat a previous backup as a replaceable output, so that daily backups to the same file do not fill the trash.
+    // Keep a replaced backup in the trash only until the next replacement, so that daily backups to the same file do
+    // not fill the trash. Any other file is kept for the usual time.
     let is_backup = fs::File::open(&args.file).is_ok_and(|old| BackupInfo::read(BufReader::new(old)).is_ok());
     let retention = if is_backup { OldVersionPolicy::Output } else { OldVersionPolicy::Trash };
     UserFiles::default().rename(&canonical(part.path()), &canonical_parent(&args.file), retention)?;

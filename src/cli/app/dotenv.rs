@@ -51,7 +51,8 @@ fn parse_value<'a>(text: &str, mut next: impl Iterator<Item = &'a str>) -> Resul
         match quotes.iter().find(closes) {
             Some(at) if inner.is_empty() || *at == quotes[0] => break inner.push_str(&line[..*at]),
             None if quotes.is_empty() => inner.extend([line, "\n"]),
-            // The value only starts with a quoted part, as in "Ana" <ana@shop.example>.
+            // The quotes enclose only the start of the value, as in "Ana" <ana@shop.example>, so treat the value as
+            // unquoted.
             None if inner.is_empty() && quotes.len() % 2 == 1 && !line[..quotes[0]].contains('#') => return Ok(plain),
             _ => return Err("the quotes of this value do not match"),
         }

@@ -28,7 +28,8 @@ use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::{exit, path};
 
-/// How long a command waits for a worker, and for a master that may be restarting.
+/// How long a command waits for an instance to be placed on a worker, and how long it retries a master that may be
+/// restarting.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 const MASTER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -192,7 +193,8 @@ pub(crate) fn run(command: AppCommand) -> AppCommandResult {
 }
 
 impl AppChangeArgs {
-    /// Prints the outcome for an app. `state` is its machine-readable form.
+    /// Prints the outcome of a change to an app. `text` is the message for people, and `state` is the `STATE` value in
+    /// the JSON output.
     fn report(&self, name: &AppName, state: &str, text: String) -> u8 {
         self.request
             .style()
@@ -266,7 +268,7 @@ fn warn_about_lease(change: &AppChange) {
     }
 }
 
-/// Sends the inputs, makes the changes, and waits for their results.
+/// Uploads the apps' input files, sends the changes to the master, and waits until each app has settled or failed.
 fn apply_changes(changes: Vec<AppChange>, archives: &[AppArchive], args: &AppChangeArgs) -> AppCommandResult {
     let mut master = args.request.to.open();
     let mut codes = Vec::new();
@@ -316,8 +318,8 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &A
             let (index, report) = current().find(|(_, report)| report.state == state && report.reason.is_some())?;
             Some(format!("{name}.{index}: {}", printable(report.reason.as_ref()?)))
         };
-        // An app that is only being scaled may have restarted before this change, so count only the restarts since
-        // then.
+        // Scaling keeps the existing instances, which may have restarted in the past. Count only the restarts since the
+        // first poll.
         let count: u64 = current().map(|(_, report)| u64::from(report.restarts)).sum();
         let has_failed = count > *restarts.get_or_insert(count) || current().any(|(_, it)| it.failures > 1);
         let more = format!("`{PROGRAM} app logs {name}` shows its output");

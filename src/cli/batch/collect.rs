@@ -99,9 +99,11 @@ pub(crate) struct BatchCollector<'a> {
     pub(crate) tag: Vec<u8>,
     /// The output merges (`--output .`) of the runs that these jobs may belong to.
     pub(crate) merges: Vec<Arc<OutputMerge>>,
-    /// Whether to merge only the jobs that an earlier command postponed.
+    /// Whether `merges` applies only to jobs whose changes an earlier command left unmerged, because they had failed or
+    /// their merge was postponed.
     pub(crate) merges_only_awaited: bool,
-    /// The records of which input files were edited in place, one for each command that may have submitted these jobs.
+    /// The records of which input files were edited in place. There is one for each command that may have submitted the
+    /// batch's jobs.
     pub(crate) edits: Vec<Arc<EditTracker>>,
     /// Whether any job has files to save.
     pub(crate) saves_files: bool,
@@ -175,7 +177,7 @@ impl<'a> BatchCollector<'a> {
         self.finish(outcome, Some(total))
     }
 
-    /// Prints or saves the output of a finished job. Only errors on standard output are returned.
+    /// Prints or saves the output of a finished job. Returns an error only if writing to standard output fails.
     pub(crate) fn show(&mut self, job: &CollectedJob<'_, JobDescription>) -> io::Result<()> {
         self.bar.inc(1);
         self.shown += 1;
@@ -245,8 +247,8 @@ impl<'a> BatchCollector<'a> {
         let in_project = || {
             let merge = self.merges.iter().find(|merge| !self.merges_only_awaited || merge.awaits(job.id));
             let ended = JobToMerge { id: job.id, is_ok, line, outputs };
-            // Without a merge, save the named outputs only if the job succeeded, so that they cannot replace good
-            // files.
+            // Without `--output .`, save the `--output` paths only if the job succeeded, so that a failed job's outputs
+            // cannot replace good files.
             let edited = merge.map_or(Ok(is_ok.then(Vec::new)), |merge| merge.apply(&ended, saved))?;
             edited.map(|edited| save_named(outputs, &job.info.outputs, saved).map(|()| edited)).transpose()
         };
@@ -289,8 +291,8 @@ impl<'a> BatchCollector<'a> {
         self.saves_files && total != Some(self.shown)
     }
 
-    /// Warns once about a job that wrote to the parent of its working directory. With a merge, that is an error
-    /// instead.
+    /// Warns once about a job that wrote to the parent of its working directory. Does nothing with `--output .`, where
+    /// this is reported as an error.
     fn warn_of_parent(&mut self, job: &CollectedJob<'_, JobDescription>) {
         if !self.has_warned_of_parent
             && self.merges.is_empty()
@@ -301,7 +303,8 @@ impl<'a> BatchCollector<'a> {
         }
     }
 
-    /// Warns once about files left behind on a worker. With `--output-dir` or `--output .`, that is an error instead.
+    /// Warns once about output files that a job's worker did not deliver. Does nothing with `--output-dir` or `--output
+    /// .`, where this is reported as an error.
     fn warn_of_left_behind(&mut self, job: &CollectedJob<'_, JobDescription>) {
         let has_left = job.result.is_some_and(|result| result.as_str().contains(LEFT_BEHIND_FIELD));
         if has_left

@@ -70,7 +70,8 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|letter: char| !letter.is_alphanumeric()).filter(|word| !word.is_empty())
 }
 
-/// Lists the words in which the commands differ, or a whole command if it has no such words.
+/// Guesses each job's input by listing the words of its command that the other commands do not share. If there are
+/// none, lists the whole command.
 fn inputs(commands: &[String]) -> String {
     let all = Vec::from_iter(commands.iter().map(|command| Vec::from_iter(command.split(' '))));
     let inputs = all.iter().map(|own| {

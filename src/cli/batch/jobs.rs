@@ -109,8 +109,8 @@ pub(crate) fn oldest_first<T>(
     std::iter::from_fn(next).collect()
 }
 
-/// Fetches the progress of one batch or all batches, together with the response that a single master holding all jobs
-/// would give.
+/// Fetches the progress of one batch or all batches, merged across masters. Also returns it as a raw response, as if a
+/// single master held all the jobs.
 pub(crate) fn views(
     connection: &Connection,
     name: Option<&ServiceName>,
@@ -122,7 +122,8 @@ pub(crate) fn views(
     merged_views(connection, summary)
 }
 
-/// Notes which other users have jobs in this batch, or a batch of the same name. This is printed once per command.
+/// Prints a note if other users have jobs in this batch, or have their own batch of the same name. Prints it only once
+/// per batch.
 pub(super) fn print_owner_notes(summary: &BatchSummary, name: &ServiceName) {
     static REPORTED: Mutex<Vec<ServiceName>> = Mutex::new(Vec::new());
     let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);

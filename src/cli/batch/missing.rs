@@ -33,7 +33,8 @@ impl BatchCompleteness {
         }
     }
 
-    /// Prints what the command is waiting for, unless it is the same as last `reported`.
+    /// Prints which missing jobs the command is waiting for, unless that has not changed since the last report,
+    /// `reported`.
     pub(super) fn report_if_changed(self, reported: &mut BatchCompleteness) {
         if self != *reported {
             self.messages.iter().for_each(|message| eprintln!("note: {message}"));
@@ -41,7 +42,7 @@ impl BatchCompleteness {
         }
     }
 
-    /// Adjusts the exit code `code` if jobs are missing. Prints a note if that cannot be determined.
+    /// Returns `code`, adjusted if jobs are missing. Prints a note if a master is too old to tell whether any are.
     pub(super) fn exit_code(&self, code: u8) -> u8 {
         if self.is_unknown {
             eprintln!(

@@ -39,7 +39,7 @@ pub(super) fn print(
     let mut table = CsvResultTable::default();
     table.has_bom = has_bom;
     let mut buffer = vec![0; MAX_OUTPUT_BYTES];
-    // The rows of the jobs that have ended since they were listed.
+    // The row indices of jobs that finished after `list` was called, so that their records are out of date.
     let mut outdated = Vec::new();
     let mut is_incomplete = false;
     let mut links = FileLinkPools::default();

@@ -95,7 +95,8 @@ fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the host name has no address".to_owned())
 }
 
-/// Ignores write errors: a closed pipe must not stop the check, which may still have borrowed workers to return.
+/// Prints to standard output, ignoring errors. A closed pipe must not stop the check, which may still have borrowed
+/// workers to return.
 fn print(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }

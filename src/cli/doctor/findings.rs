@@ -71,8 +71,8 @@ pub(crate) fn problem(detail: impl Display, solution: &'static str) -> DoctorFin
     DoctorFinding { level: FindingLevel::Problem, ..warning(detail, solution) }
 }
 
-/// Reports whether a neighbour is connected, and whether its jobs should be sandboxed. It may just be switched off, so
-/// its absence is only a warning.
+/// Reports whether a neighbour is connected, and warns if its jobs run here without a sandbox. A disconnected neighbour
+/// is only a warning, because it may just be switched off.
 pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFinding> + use<> {
     let (reconnect, sandbox_advice) = match view.is_outbound {
         true => (
@@ -134,7 +134,8 @@ fn slurm(name: &str, error: &str) -> DoctorFinding {
     )
 }
 
-/// A peer that does not vote is a concern only if it elects a leader of its own under the same group name.
+/// Reports a peer that does not vote. This is a warning if the peer exchanges only heartbeats, or elects its own leader
+/// under the same group name. Otherwise it is normal.
 pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) -> DoctorFinding {
     let detail = format!("{name} at {address} does not vote: {reason}");
     match cause {
@@ -298,7 +299,7 @@ pub(super) fn worker_disks(disk: &DiskAnswer) -> Option<DoctorFinding> {
     disk.worker_is_full.then(|| problem("a worker is rejecting jobs, because its disk is full", solution))
 }
 
-/// Warns if results are about to expire early.
+/// Warns if stored results are close to their size or count limit, at which they start to expire early.
 pub(super) fn retention(disk: &DiskAnswer) -> Option<DoctorFinding> {
     const WARN_FROM_PERCENT: u64 = 80;
     let (percent, limit) = (disk.kept_bytes_percent, "half of --max-bytes")

@@ -38,7 +38,7 @@ use crate::cli::output::command_output::CommandOutput;
 const SMALL_ECHO_BYTES: usize = 320;
 const ECHO_TRIES: u32 = 4;
 
-/// The number of requests that a node forwards at a time.
+/// The maximum number of requests that a node forwards at a time, and so the most peers that are queried through it.
 const MAX_FORWARDED: usize = 64;
 
 /// Options of `node doctor`.
@@ -139,7 +139,7 @@ impl Doctor {
     }
 
     fn report(&self, at: &Address, check: &'static str, finding: DoctorFinding) {
-        // The receiver is gone after the deadline.
+        // Ignore a send error, which only means that the deadline has passed and the receiver was dropped.
         let _ = self.found.send(DoctorFinding {
             node: at.to_string(),
             check,
@@ -166,9 +166,9 @@ impl Doctor {
         }
     }
 
-    /// Checks credential expiry for the node `target` or its `peer`, and for their clients. Client credentials are only
-    /// revealed with a token, so the target forwards the request. Reports nothing for a node that is too old to support
-    /// it.
+    /// Checks credential expiry for the node `target` or its `peer`, and for that node's clients. A node lists its
+    /// clients' credentials only to a caller with a token, and the token is only sent to `target`, so a peer is queried
+    /// through `target`. Reports nothing for a node that is too old to support the query.
     fn check_expiry(&self, target: &Address, peer: Option<&NodeEntry>) {
         let at = peer.map_or(target, |peer| &peer.address);
         let line = self.query_via(target, peer, "doctor?expiry=true").or_else(|| {

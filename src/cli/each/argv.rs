@@ -116,7 +116,8 @@ fn looks_like_option(word: &OsStr) -> bool {
     matches!(word.as_encoded_bytes(), [b'-', _, ..])
 }
 
-/// Whether `first` is the whole command, and `tail` is meant for `node each`.
+/// Whether `first` is the whole command, so that the words in `tail` are options of `node each` rather than arguments
+/// of the command.
 fn is_followed_by_options(first: &OsStr, mut tail: &[OsString], own: &[&Arg]) -> bool {
     let Some(next) = tail.first().filter(|next| looks_like_option(next)) else { return false };
     let first = first.to_string_lossy();

@@ -114,11 +114,13 @@ pub(super) struct BatchPaths {
     pub(super) saved: SavedOutputs,
     /// The record of in-place edits. Present with any `--output`.
     pub(super) edits: Option<Arc<EditTracker>>,
-    /// The merge for `--output .`, which is not listed in `outputs`.
+    /// The state for applying the jobs' file changes to the current directory, with `--output .`. That path is not
+    /// listed in `outputs`.
     pub(super) merge: Option<Arc<OutputMerge>>,
     /// The files under the shared input paths that do not count as inputs, such as saved outputs.
     incidental: IncidentalFiles,
-    /// Whether the run resumes an interrupted one, whose jobs got the files as they were before any later edits.
+    /// Whether this run resumes an interrupted one. Its jobs may then have received older versions of files that the
+    /// user has edited since.
     pub(super) is_resumed: bool,
     /// Whether files are transferred, so that each job runs in its own directory.
     pub(super) transfers_files: bool,
@@ -220,8 +222,9 @@ impl BatchPaths {
         self.outputs_of(input).into_iter().map(path_from_bytes).map(expected).chain(whole).collect()
     }
 
-    /// The outputs that the command may leave unchanged, as a formatter or `make` does: those also named by `--input`,
-    /// and `{}`. Any other output found among the inputs is left over from an earlier run.
+    /// The outputs that this input's command edits in place, and so may leave unchanged, as a formatter does. These are
+    /// the outputs that are also named by `--input` or are the input value `{}` itself. Any other output found among
+    /// the input files is left over from an earlier run.
     pub(super) fn in_place_outputs(&self, input: &EachInput) -> Vec<String> {
         let outputs = self.outputs_of(input).into_iter().map(|path| name_in_job(&path_from_bytes(path)));
         outputs.filter(|name| self.is_in_place(input, name)).map(|name| listing::escape(&name)).collect()
@@ -268,8 +271,8 @@ impl BatchPaths {
         )
     }
 
-    /// The otherwise ignored files that count as inputs because the job's command names them. `own` comes from
-    /// [`BatchPaths::files_of`].
+    /// The files that are normally not counted as inputs, such as saved outputs, but that this job's command names and
+    /// that therefore do count. `own` comes from [`BatchPaths::files_of`].
     pub(super) fn referenced_files(
         &self,
         input: &EachInput,
@@ -283,7 +286,7 @@ impl BatchPaths {
         [&self.incidental, own].map(|files| files.named(params, &outputs, &self.saved)).concat()
     }
 
-    /// Registers the outputs of this input with [`SavedOutputs::expect_output`].
+    /// Records which input files the outputs of this input's job may replace, using [`SavedOutputs::expect_output`].
     pub(super) fn expect_outputs(&self, input: &EachInput) {
         for path in self.outputs_of(input).into_iter().map(path_from_bytes) {
             self.saved.expect_output(&path, !self.is_resumed && self.is_in_place(input, &name_in_job(&path)));

@@ -35,8 +35,8 @@ impl<'a> JobTemplate<'a> {
         Ok(JobTemplate { args, dir, paths, options: plan.options.clone(), written_twice: WrittenTwice::default() })
     }
 
-    /// Checks the first input for errors that every job would have, and records in the plan which newer option the
-    /// master must support.
+    /// Checks the first input for errors that every job would have. If the jobs use an option that older masters lack,
+    /// records it in the plan so that the master's support can be checked.
     pub(super) fn check_first(
         &mut self,
         input: &EachInput,
@@ -70,8 +70,8 @@ impl<'a> JobTemplate<'a> {
         Ok(batch)
     }
 
-    /// Builds the job for an input, along with the suffix of its key and the data needed to show its result. Call it
-    /// once per input.
+    /// Builds the job for an input. Also returns the suffix of the job's idempotency key, and the data needed to show
+    /// its result. Call it once per input.
     pub(super) fn job(&mut self, input: EachInput) -> Result<(JobDraft, String, InputInfo), String> {
         let input_error = |what: String| format!("input {}: {what}", input.number);
         let submit = self.submit(&input).map_err(input_error)?;
@@ -101,8 +101,8 @@ impl<'a> JobTemplate<'a> {
         };
         command.apply(&mut draft.submit, &mut draft.options).map_err(|error| input_error(error.into()))?;
         let is_update = self.args.job.update;
-        // Leave in-place inputs out of the digest. An interrupted run may have replaced the input with its output,
-        // which must not be processed again.
+        // Leave files that are edited in place out of the digest. An interrupted run may already have replaced such a
+        // file with its output, and a changed digest would make the job process it a second time.
         let own = if is_update || !is_in_place { draft.files.as_mut() } else { None };
         draft.content = own.as_ref().map(|own| own.digest()).unwrap_or_default();
         let mut key_suffix = input.number.to_string();

@@ -173,7 +173,8 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, SubmitCommandError> {
     code
 }
 
-/// Reports whether the run resumes an earlier one, and starts reporting why it is waiting.
+/// Tells the user if this run resumes an interrupted one, and starts the monitor that explains delays in submitting the
+/// jobs.
 fn watch(
     run: &BatchRun,
     batch: &BatchName,
@@ -239,7 +240,8 @@ impl EachArgs {
         self.halt.is_some_and(|halt| halt.when != HaltMode::Never)
     }
 
-    /// The maximum number of submitted jobs that may be unfinished. A halt must be able to withdraw them all.
+    /// The maximum number of submitted jobs that may be unfinished, or `None` for no limit. `--halt` imposes a limit
+    /// even without `-j`, because a halt must be able to withdraw all those jobs.
     fn max_in_flight(&self) -> Option<usize> {
         self.jobs.filter(|limit| *limit > 0).or(self.halts().then_some(mutirao_client::engine::pipeline::WINDOW))
     }

@@ -76,7 +76,7 @@ struct CollectProgress {
     counts: OutcomeCounts,
     /// The exit code, once `--halt` has stopped the batch.
     halted: Option<u8>,
-    /// Jobs that were buried before they started, and still have to be cancelled.
+    /// Jobs that `--halt soon` kept from starting by burying them, and that still have to be cancelled.
     buried: Vec<(Address, JobId)>,
     buffered: SpillMap<BufferedOutput>,
     /// The inputs up to this number have been printed.
@@ -96,7 +96,7 @@ impl<'a> EachCollector<'a> {
     ) -> Result<(Self, Receiver<CollectorFeedback>), SubmitCommandError> {
         let total = plan.total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
-        // Register the run first, so that the directories created below are logged as its changes.
+        // Register the run first, so that the undo log attributes the directories created below to this run.
         paths.saved.files.start_run(batch, &plan.record.run, is_shared);
         let mut collector =
             BatchCollector::new(&args.request, batch, args.results.as_deref(), paths.saved.clone(), bar)

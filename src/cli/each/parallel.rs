@@ -131,7 +131,8 @@ pub(super) fn translate(args: &mut EachArgs) {
     args.jobs = args.jobs.or(args.parallel.max_procs);
     args.job.attempts = args.job.attempts.or(args.parallel.retries);
     args.job.retry_on_exit |= args.parallel.retries.is_some();
-    // A longer delay is unlikely to be meant as a gap between starts.
+    // Warn only about delays of up to 60 s. A longer one is unlikely to be meant in GNU parallel's sense, as a gap
+    // between job starts.
     if !args.detach && args.job.delay.is_some_and(|delay| !delay.0.is_zero() && delay.0 <= Duration::from_secs(60)) {
         eprintln!(
             "warning: --delay postpones all jobs by the same time, whereas GNU parallel staggers them; -j \

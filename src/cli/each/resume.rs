@@ -78,7 +78,8 @@ pub(super) fn resume(
         return Ok(());
     }
     if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
-        // Files merged by the interrupted run do not count as changed inputs.
+        // Changes that the interrupted run applied with `--output .` do not count as changed inputs, so look up the run
+        // by the digests of the original files.
         let mut originals = merge.original_digests(&run_key(args, dir, &String::new()), shared).into_iter();
         if let Some(content) = originals.find(|content| plan.has_record(run_key(args, dir, content).as_bytes())) {
             plan.content = content;
@@ -96,8 +97,8 @@ pub(super) fn resume(
         if !record.is_old() {
             return ahead.any(|input| record.inputs.contains(&input));
         }
-        // For an old run, resume only if the inputs match, so that the same command with other inputs starts afresh.
-        // Either run may have read only some of its inputs.
+        // A run that was interrupted long ago is resumed only if the inputs match, so that the same command with other
+        // inputs starts afresh. The comparison allows for either run having read only some of its inputs.
         let ahead = HashSet::from_iter(ahead);
         let has_no_new = !record.has_all_inputs || ahead.is_subset(&record.inputs);
         has_no_new

@@ -50,7 +50,8 @@ struct InputProgress {
     /// The error in the input at which reading stopped.
     input_error: Option<String>,
     refused: InputProblems,
-    /// The exit code from printing the batch name, or `None` until it has been printed.
+    /// `None` until the batch name is printed. Then `exit::OK`, or an error code if standard output could not be
+    /// written.
     announced: Option<u8>,
     advisor: Option<JobAdvisor>,
 }
@@ -263,7 +264,7 @@ impl JobSource for EachJobSource<'_> {
     fn on_removed(&mut self, jobs: &[JobId]) {
         let Some(dir) = &self.template.args.results else { return };
         for job in jobs {
-            // A folder that cannot be removed is reported with the results.
+            // Ignore errors here. A folder that could not be removed is reported later, with the results.
             let _: io::Result<()> = self.template.paths.saved.remove_folder(&folder_of(dir, job));
         }
     }

@@ -9,7 +9,7 @@ const TABLE: &str = include_str!("common_options.txt");
 /// The default heading for the less common options.
 const MORE_HEADING: &str = "More options";
 
-/// The names that the table lists for a command, each with its summary, which may be empty.
+/// The option names that `common_options.txt` lists for a command, each with its summary, which may be empty.
 fn listed(path: &str) -> Vec<(&'static str, &'static str)> {
     let lines = super::section(TABLE, path).unwrap_or_default().lines();
     lines.map(|line| line.split_once("  ").map_or((line, ""), |(name, summary)| (name, summary.trim()))).collect()
@@ -21,8 +21,8 @@ fn position(listed: &[(&str, &str)], arg: &Arg) -> Option<usize> {
     listed.iter().position(|(listed, _)| *listed == name)
 }
 
-/// The positional arguments and common options of a command that has been built, each with its summary if it has one.
-/// For a command that is not in the table, the common options are those without a heading.
+/// A command's positional arguments and common options, each with its summary if it has one. `Command::build` must have
+/// been called. For a command that is not in `common_options.txt`, the common options are those without a help heading.
 pub(super) fn for_command<'a>(path: &str, command: &'a Command) -> Vec<(&'a Arg, Option<&'static str>)> {
     let listed = listed(path);
     let is_common = |option: &Arg| {

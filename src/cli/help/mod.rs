@@ -203,8 +203,8 @@ Exit codes:
     )
 }
 
-/// Sets the display order, option order and examples of the command at `path`, using the invoked program name. A
-/// command group shows the first example of each subcommand, so those must be described first.
+/// Sets the display order, option order and examples of the command at `path`, using the invoked program name. Call it
+/// for subcommands before their parent, whose help shows the first example of each.
 pub(super) fn describe(name: ProgramName, path: &str, command: &mut Command) {
     let first_of = |below: &Command| Some(format!("\n  {}", first_example(&below.get_after_long_help()?.to_string())?));
     let subcommand_examples =

@@ -58,7 +58,7 @@ fn overview(tree: &Command, detail: HelpDetail) -> String {
     let mut options = option_rows("master", tree, detail);
     let (commands, more) = match detail {
         HelpDetail::Short => {
-            // The first four options are enough for two masters to monitor each other.
+            // Show only the first four options, which are enough to start two masters that monitor each other.
             options.truncate(4);
             let groups = GROUPS.map(|(task, _, words)| (task.to_owned(), words.join(", ")));
             (

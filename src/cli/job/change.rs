@@ -212,7 +212,8 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
             _ => return Err(exchange.jobs.last_error),
         }
     }
-    // The replicas of a lost master's jobs may be spread over several other masters.
+    // Cancel the jobs that this master does not hold one by one, looking up each job's master. After a master is lost,
+    // the replicas of its jobs may be spread over several others.
     let mut connection = exchange.client.duplicate();
     for change in elsewhere {
         let Body::Cancel(job) = change else { continue };

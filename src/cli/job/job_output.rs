@@ -37,7 +37,8 @@ struct StreamState {
     received: u64,
     /// The number of bytes skipped because no report contained them.
     skipped: u64,
-    /// The start of the output written since attempts last diverged, and the total length of that output.
+    /// The first `MAX_REMEMBERED_BYTES` of the output written so far, for comparison with a later attempt, and the full
+    /// length of that output. Both start again when an attempt prints something different.
     written: Vec<u8>,
     length: u64,
     /// The bytes waiting to be written.
@@ -62,7 +63,8 @@ impl StreamState {
         is_same
     }
 
-    /// Writes the suppressed part of the current attempt, so that its output appears in one piece.
+    /// Stops comparing with earlier attempts. Queues the current attempt's bytes that were suppressed as duplicates, so
+    /// that its output appears in full from the start.
     fn restart(&mut self) {
         self.written.truncate(usize::try_from(self.received).unwrap_or(usize::MAX));
         self.pending.extend_from_slice(&self.written);
@@ -94,7 +96,8 @@ pub(crate) struct OutputWriter {
     held: Vec<JobOutput>,
     /// Number of bytes that did not arrive.
     missing: u64,
-    /// The number of bytes missing from the reports that the user has not been told about yet.
+    /// The number of bytes that no progress report contained, and for which no "bytes are left out" note has been
+    /// printed yet.
     unreported_gap: u64,
     /// The last earlier attempt with output, and the size of that output.
     earlier: Option<(u32, u64)>,
@@ -236,7 +239,8 @@ impl OutputWriter {
         }
     }
 
-    /// Accepts the part of a report that extends the written output, followed by any buffered chunks.
+    /// Accepts the part of a progress report's output that has not been seen yet, and then any chunks that were
+    /// buffered behind the gap.
     fn catch_up(&mut self, attempt: u32, report: &Json) {
         if !self.has_reports || attempt < self.attempt {
             return;

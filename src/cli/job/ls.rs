@@ -100,7 +100,8 @@ impl JobsArgs {
         self.status.as_ref().is_none_or(|wanted| wanted.contains(&status))
     }
 
-    /// A master filters by at most one status. For several, it sends all jobs in order, and `selects` filters them.
+    /// Builds the query. A master can filter by at most one status, so if several are wanted, the query asks for all
+    /// statuses and `selects` filters the jobs.
     fn query(&self) -> RecordsQuery {
         literal!(RecordsQuery {
             status: self.status.as_ref().filter(|wanted| wanted.len() == 1).and_then(BTreeSet::first).copied(),
@@ -216,8 +217,8 @@ fn show_all(
     let mut all = jobs::records(connection, &args.query(), style.json)?;
     all.found.iter_mut().for_each(|part| part.answer.retain(|job| args.selects(job.view.status)));
     if all.unreachable.is_empty() {
-        // Drop standby replicas. All masters have answered, so a replica is left only if the filter excluded its
-        // original.
+        // Drop standby replicas. All masters have answered, so a replica is still in the list only if the original job
+        // did not match the filter.
         for part in &mut all.found {
             part.answer.retain(|job| !is_standby(&job.cause_codes()));
         }
@@ -360,7 +361,7 @@ pub(crate) fn command_text(job: &JobRecord) -> String {
     }
 }
 
-/// Formats the number of jobs by status. `retry` is the spelling of the command that retries jobs.
+/// Formats the number of jobs by status. `retry` is the subcommand to suggest for retrying jobs.
 fn summary(answer: &JobsAnswer, retry: &str, style: OutputStyle) -> String {
     let advice = format!("   {PROGRAM} {retry} --all queues them again");
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;

@@ -117,8 +117,8 @@ impl RetryArgs {
     fn note_unchanged_files<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord> + Clone) {
         note_unsaved(jobs.clone());
         if self.input.is_empty() {
-            // Records do not say whether a job has input files, so assume that it does unless it is a command with
-            // `dir`.
+            // Job records do not say whether a job has input files. Assume that it has some, unless it is a command
+            // that sets its own working directory (`dir`).
             if jobs.any(|job| {
                 !runs_command(&job.view) || job.params.as_ref().is_none_or(|it| !CommandSummary::of(it).specifies_dir)
             }) {

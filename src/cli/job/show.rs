@@ -144,8 +144,8 @@ fn lock(printed: &Mutex<OutputWriter>) -> MutexGuard<'_, OutputWriter> {
     printed.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Writes a command's output so far, and then polls its reports for as long as `printed` exists. Errors are ignored,
-/// because the code that waits for the job hits them too.
+/// Writes a command's output so far, and then polls the job's progress reports for more, until the caller drops
+/// `printed`. Errors are ignored, because the code that waits for the job hits them too.
 fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<OutputWriter>>) {
     let reply = ask_about(master, job, &status_query(job.clone(), None));
     let Ok((_, JobAnswer { job, .. })) = reply.and_then(|reply| reply.read(master.address())) else { return };

@@ -23,8 +23,8 @@ use super::up::{self, UpArgs};
 use crate::cli::exit;
 use crate::cli::node::run::NodeRunError;
 
-/// The files of the lab directory that are backed up in addition to its JSON files. The others only matter while
-/// processes run, or belong to the owner, such as an encryption key.
+/// The files of the lab directory that are backed up in addition to its JSON files. All remaining files either matter
+/// only while processes run, or are the user's own, such as an encryption key.
 const BACKED_UP_FILES: [&str; 9] =
     ["secret", "seed", "ca.pem", "ca.key", "cert.pem", "cert.key", "token", "client.token", "answered"];
 

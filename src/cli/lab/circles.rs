@@ -86,12 +86,12 @@ pub(super) fn find_by_name<'a>(all: &'a [CircleView], name: &str) -> Vec<(&'a Ci
 pub(super) enum CircleRevocation {
     /// The revocation is complete. Contains the report for the user.
     Done(String),
-    /// The name refers to an invited member or neighbour, which still has to be revoked.
+    /// The name is left to the ordinary revocation of invited members and neighbours. Contains the name to revoke.
     Invited(String),
 }
 
-/// Revokes the circle or circle member with this name. An invited member or neighbour of the same name takes
-/// precedence.
+/// Revokes the circle or circle member with this name. If an invited member or neighbour has the same name, revokes
+/// nothing and returns `Invited`.
 pub(super) fn revoke(home: &LabHome, name: &str) -> LabResult<CircleRevocation> {
     let all = circles::overview(home)?;
     let is_invited = home.load::<LabRoster>()?.without_circles().names().any(|(known, _)| known == name)
@@ -157,8 +157,8 @@ fn remove(home: &LabHome, circle: &CircleView, member: &MemberView) -> LabResult
     Ok(report)
 }
 
-/// Prevents circles from reintroducing the revoked neighbours in `ended`. Returns a note if they remain in a circle
-/// that this lab founded.
+/// Prevents circles from reintroducing the revoked neighbours in `ended`. Returns a note for each of those neighbours
+/// that remains in a circle that this lab founded.
 pub(super) fn keep_revoked(home: &LabHome, ended: &LabRoster) -> LabResult<String> {
     circles::refuse(home, ended, None)?;
     let founded = circles::overview(home)?.into_iter().filter(|circle| circle.is_founder);

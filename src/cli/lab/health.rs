@@ -9,12 +9,12 @@ use mutirao_supervisor::{SUPERVISOR, lifetime, slurm, waiting};
 
 use crate::cli::doctor::findings::{DoctorFinding, ok, problem, warning};
 
-/// Probes how well a worker of this account can sandbox commands.
+/// Probes which sandboxing features would be available to a worker run by the current OS user.
 pub(crate) fn sandbox() -> SandboxSupport {
     SandboxSupport::probe(LabHome::find().ok().map(|home| home.0).as_slice())
 }
 
-/// The findings about this machine. Empty unless it should be running nodes.
+/// The `doctor` findings about this machine. Empty unless the machine is marked as up and has a master or a worker.
 pub(crate) fn findings() -> Vec<DoctorFinding> {
     let Ok(home) = LabHome::find() else { return Vec::new() };
     let machine: MachineConfig = home.load().unwrap_or_default();

@@ -177,8 +177,8 @@ pub(crate) fn is_known_name(name: &str) -> bool {
     lookup().unwrap_or(false)
 }
 
-/// Tells a master to leave its group. If it were only removed, it would rejoin while the previous secret is still
-/// accepted.
+/// Tells a master to leave its consensus group. If the group merely removed it, the master would rejoin, because the
+/// lab's previous secret is still accepted for a while.
 fn request_leave(profile: &mut MemberProfile, id: &str, request: &RequestArgs) -> LabResult<()> {
     profile.request(Some(id), &AdmissionRequest::default())?;
     let address = profile.routes.get(id).ok_or("that master cannot be reached")?.parse()?;
@@ -232,7 +232,7 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Lab
     let mut output = request.style().text_or_json(report, &json!({"REVOKED": name}));
     let users = ended.members.values().filter(|member| matches!(member.role, MemberRole::Client | MemberRole::Worker));
     for name in SortedSet::from_iter(users.map(|member| member.name.as_str())) {
-        // Keep the jobs if this machine submits under the revoked name too, because they may be its own.
+        // If this machine submits jobs under the revoked name too, cancel nothing: the jobs may be this machine's.
         output =
             super::revoked_jobs::cancel_or_keep(name, keeps_jobs || name == machine.job_owner(), &request.to, output);
     }

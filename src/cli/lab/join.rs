@@ -39,8 +39,8 @@ pub(crate) struct JoinArgs {
     up: UpArgs,
 }
 
-/// Whether these `node join` arguments are the old spelling of `node member join`, that is, they contain an address or
-/// one of its options, but no invitation.
+/// Whether these `node join` arguments are the old spelling of `node member join`: they contain an address or an option
+/// of `node member join`, but no invitation.
 pub(crate) fn is_legacy_member_join(arguments: &[OsString]) -> bool {
     let is_address = |word: &str| word.parse::<Address>().is_ok();
     let is_invitation =
@@ -174,7 +174,8 @@ fn join_as_member(
     let _: Result<(), _> = renewal::renew(&change.home, role, &AdmissionRequest::default());
     if !is_repeated {
         record_origin(&change.home)?;
-        // Clones of this disk may have the same worker id and, with a multi-use invitation, even the same key.
+        // Discard the worker id, because clones of this disk may share it. With a multi-use invitation, they may even
+        // share the key.
         clones::forget_worker_id(&change.home, &change.machine)?;
         if role == MemberRole::Worker && !before.is_up {
             clones::check(&change.home, &mut change.machine)?;

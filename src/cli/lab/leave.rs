@@ -61,8 +61,8 @@ pub(crate) fn run(args: &LeaveArgs) -> LabResult<String> {
              on a master"
         );
     }
-    // Remove the seed from which keys are derived too, or an invitation with remaining uses would produce the key that
-    // was just revoked.
+    // Also remove the seed from which keys are derived. Otherwise, rejoining with the same multi-use invitation would
+    // derive the key that was just revoked.
     ["seed", "token", "client.token"].into_iter().for_each(|file| home.remove(file));
     let kept = move_aside(home)?;
     home.save(&change.machine.without_lab())?;

@@ -9,8 +9,8 @@ use mutirao_supervisor::machine::MachineConfig;
 
 use super::usage;
 
-/// If this machine has no lab, returns the host with `--slurm` that shares its home directory, and whether that host is
-/// up.
+/// If this machine has no lab, finds a host that shares its home directory and was set up with `--slurm`. Returns the
+/// host's name, and whether it is marked as up.
 pub(super) fn other_login_node(home: &LabHome) -> Option<(String, bool)> {
     if std::env::var_os(HOST_VARIABLE).is_some() || home.load::<MachineConfig>().ok()?.exists() {
         return None;

@@ -18,8 +18,8 @@ use crate::cli::node::options::{NodeOptions, RunArgs, complete};
 use crate::cli::node::worker::WorkerArgs;
 use crate::cli::node::{run, worker};
 
-/// The options that users cannot set: the lab sets them itself, or they would weaken its security or lose its data at
-/// each start.
+/// The node options that `up` and `join` do not accept. Either the lab sets them itself, or they would weaken its
+/// security or discard its data at each start.
 const RESERVED_OPTIONS: &str = "secret-file token-file tls-ca tls-cert tls-key tls-client-auth master config output fresh \
     ephemeral insecure allow-exec-from-anybody";
 
@@ -36,7 +36,7 @@ fn contains_word(list: &str, name: &str) -> bool {
     list.split(' ').any(|word| word == name)
 }
 
-/// The definitions of `node master` or `node worker`.
+/// The clap definition of `node master` or `node worker`, with all its options.
 fn definitions(node: MemberRole) -> Command {
     let command = Command::new(node.as_str());
     if node == MemberRole::Master { RunArgs::augment_args(command) } else { WorkerArgs::augment_args(command) }

@@ -9,8 +9,8 @@ use mutirao_supervisor::machine::MachineConfig;
 use super::usage;
 use crate::cli::node_args::AddressList;
 
-/// Handles `--master`. Fails unless each address belongs to a master of this machine's lab, or of a neighbour that it
-/// connects to.
+/// Records the master addresses given by `--master`. Fails unless each belongs to a master of this machine's lab, or of
+/// a neighbour that the lab connects to.
 pub(super) fn learn(home: &LabHome, machine: &MachineConfig, typed: &[AddressList]) -> LabResult<()> {
     for address in typed.iter().flat_map(|named| &named.0) {
         if !machine.exists() {

@@ -83,7 +83,8 @@ pub(crate) fn listens_on(port: u16) -> bool {
     home.is_running("master") && to.split(',').next().is_some_and(|own| own.ends_with(&format!(":{port}")))
 }
 
-/// Sets the defaults of the command at `path`.
+/// Uses the stored lab as the default for `--to`, and for `--secret-file` of `admin token`. `path` is the command's
+/// full name, such as `job ls`.
 pub(crate) fn set_defaults(path: &str, command: &mut Command) {
     let Some(StoredLab { home, machine, to: Some(to), .. }) = LAB.get() else { return };
     let complete = |arg: Arg| match arg.get_env().and_then(|name| name.to_str()) {
@@ -103,7 +104,8 @@ pub(crate) fn credentials_for(targets: &[Address], tries_unknown: bool) -> Optio
     let StoredLab { home, machine, .. } = lab;
     let files = (home.path("ca.pem"), home.path("client.token"));
     let is_known = targets.iter().any(|address| lab.is_master_address(address).unwrap_or(false));
-    // Ignore relay errors, because the command will report that it cannot reach a master.
+    // The lab runs on another login node, so use that node's tunnel if it has one. Ignore errors, because the command
+    // will then report that it cannot reach a master.
     if is_known && lab.is_from_other_host && relay::use_remote_tunnel(home, machine).unwrap_or(true) {
         return Some(files);
     }

@@ -125,8 +125,8 @@ impl MachineChange {
         let MachineChange { home, before, machine, .. } = self;
         given.apply(machine)?;
         if machine.role == MemberRole::Master && !(before.exists() && before.role == MemberRole::Master) {
-            // This limit is stored instead of being a default, so that a master from an earlier release keeps its old
-            // limit.
+            // Store this limit in each new master's options. Changing the built-in default would also affect masters
+            // that were set up by an earlier release.
             machine.master.entry("max-file-bytes".to_owned()).or_insert(vec!["1T".to_owned()]);
         }
         machine.only_stored_variables |= !before.exists();
@@ -173,7 +173,8 @@ impl MachineChange {
         Ok(())
     }
 
-    /// Prevents a machine that may just have been renamed from accidentally creating a second lab.
+    /// Fails if this machine may already have a lab under a previous host name, so that it does not accidentally create
+    /// a second one.
     fn check_other_hosts(&self) -> LabResult<()> {
         let has_left_a_lab = self.home.0.with_extension("before-1").exists();
         if self.before.exists() || has_left_a_lab || env::var_os(HOST_VARIABLE).is_some() {
@@ -324,7 +325,8 @@ impl MachineChange {
         Ok(format!("{preamble}{}", self.report(&survives, cfg!(windows))?))
     }
 
-    /// Restores the previous options, or else shuts down. Returns a message that says which.
+    /// Restores the previous options if the machine was already up in the same role, and otherwise shuts its nodes
+    /// down. Returns a message that says which happened.
     fn roll_back(&self) -> LabResult<&'static str> {
         let MachineConfig { master, worker, up_options, environment, named_variables, umask, .. } = self.before.clone();
         let previous =

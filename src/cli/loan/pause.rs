@@ -22,7 +22,8 @@ use crate::cli::admin::token::parse_ttl;
 use crate::cli::exit;
 use crate::cli::output::command_output::CommandOutput;
 
-/// Workers poll the file once a second, so even one that is not in the process list has answered after this time.
+/// The minimum time to wait for answers. Workers poll the pause file once a second, so even one that is missing from
+/// the process list has answered by then.
 const MIN_WAIT: Duration = Duration::from_millis(1300);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -91,7 +92,7 @@ fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
             break (answers, silent);
         }
     };
-    // Leftover answers are harmless, because each one names the request that it answers.
+    // Ignore errors: answer files that remain are harmless, because each one names the request that it answers.
     let _ = dir.stop_listening();
     answers.order_by(|one, other| one.name.cmp(&other.name));
     report(&answers, &silent, is_pause.then_some(&request.reason)).print()

@@ -13,7 +13,7 @@ use mutirao_wire::text::one_line;
 /// A master's reply to a query for its totals.
 enum TotalsReply {
     Totals(TotalsAnswer),
-    /// An older version ignores `TOTALS`, and lists its loans.
+    /// An older master ignores `TOTALS` in the query, and replies with its list of loans.
     Loans,
 }
 

@@ -74,7 +74,7 @@ pub(crate) fn list(args: &LeaseListArgs, kind: LeaseKind) -> u8 {
     if let Ok((lines, leases)) = &mut outcome {
         match schedules::read(&mut Client::from_connection(connection), leases) {
             Ok(found) => schedules = found,
-            // Older masters have no shared values.
+            // Schedule records are kept in the shared key-value store, which older masters do not have.
             Err(error) if error.is_code(&ErrorCode::UnknownTask) => {}
             Err(error) => eprintln!("warning: schedules and results are not shown: {error}"),
         }
@@ -126,8 +126,8 @@ enum ResetError {
     Ask(#[from] AskError),
 }
 
-/// Resets a schedule whose last tick is in the future. `unix` is the current time in seconds since 1970, which becomes
-/// the last tick.
+/// Resets a schedule whose last recorded run (its tick) is in the future, by setting the tick to `unix`, the current
+/// time in seconds since 1970.
 fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> Result<String, ResetError> {
     let (_, leases) = leases(connection, false)?;
     let lease = leases.into_iter().find(|lease| lease.name == name);
@@ -141,8 +141,8 @@ fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> Result<S
         question(connection, Body::Lease(Box::new(request)), CONSENSUS_TIMEOUT)
             .map(|(_, lease): WithLines<Lease>| lease)
     };
-    // Only the lease holder can change the tick. If there is a holder, act under its grant; it sees the change at its
-    // next renewal. Otherwise acquire a short lease.
+    // Only the lease holder can change the time of the last run (the tick). If there is a holder, use its name and
+    // fencing token; it sees the change at its next renewal. Otherwise acquire a short lease.
     let (holder, fence, is_ours) = match lease.holder {
         Some(holder) => (holder, lease.fence, false),
         None => {
@@ -270,7 +270,7 @@ mod tests {
         let mut well = ScriptedNode::new("a:1", [found(None, 100)]);
         assert!(reset(&mut well, "report", 100).unwrap().contains("no run"));
         assert!(asked(&well).is_empty());
-        // Version 0.1 ignores BACK.
+        // Version 0.1 ignores the `BACK` flag, so it refuses to move the tick backwards.
         let claimed = ErrorAnswer::new("LEASE", ErrorCode::Claimed, "");
         let mut old =
             ScriptedNode::new("a:1", [found(Some("me"), 3700), ScriptStep::Answer(Body::Error(Box::new(claimed)))]);

@@ -19,7 +19,8 @@ pub(crate) struct ScheduleStatus {
     /// The time of the next run. `None` while no process runs the schedule.
     next_run: Option<u64>,
     last_run: Option<RunRecord>,
-    /// The subject of the token with which the schedule was last published. The master adds it to the record.
+    /// Who last published the schedule: the subject claim of the publisher's token. The master adds it to the schedule
+    /// record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<String>,
 }

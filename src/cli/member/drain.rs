@@ -99,8 +99,8 @@ pub(crate) fn run(command: ControlCommand) -> u8 {
     CommandOutput { code: if timed_out { exit::UNFINISHED } else { shown.code }, ..shown }.print()
 }
 
-/// Resumes a worker on every master whose jobs have failed there, because each master tracks failures separately.
-/// Returns one of the answers.
+/// Resumes a worker on every master that lists it as failing, because each master tracks failures separately. Returns
+/// the answer of one of those masters.
 fn resume_failing(to: &ToArgs, word: &ServerId) -> Option<WithLines<ControlAnswer>> {
     let resume = |connection: &mut Connection| {
         let query = Body::Failing(Box::new(FailingQuery { failing: true }));
@@ -111,9 +111,9 @@ fn resume_failing(to: &ToArgs, word: &ServerId) -> Option<WithLines<ControlAnswe
     gather(&to.join().ok()?, resume).ok()?.found.into_iter().find_map(|part| part.answer)
 }
 
-/// Resolves a name or id to a worker and the master responsible for it. Returns `None` if no reachable master has such
-/// a worker; the target node then resolves the word itself, since it may name a master, or a drained worker that has
-/// disconnected.
+/// Resolves `word`, a name or id, to a worker and the master responsible for it. Returns `None` if no reachable master
+/// has such a worker. The node that gets the request then resolves `word` itself, since it may name a master, or a
+/// drained worker that has disconnected.
 fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<(Address, ServerId)>, Box<dyn Error>> {
     let names = |id: &ServerId| [id.as_str(), id.tag()].contains(&word.as_str());
     let is_release = action == ControlAction::Release;

@@ -64,7 +64,8 @@ pub(crate) struct MemberListArgs {
 struct MasterListing {
     masters: Vec<NodeEntry>,
     workers: Vec<WorkerView>,
-    /// The structured details that the master sent with its lists of masters and workers.
+    /// The machine-readable details, such as whether a node is drained, for the entries in the lists of masters and
+    /// workers.
     facts: Vec<Facts>,
     loans: Vec<LoanView>,
     group: Option<ElectAnswer>,
@@ -173,7 +174,7 @@ fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> 
     })
 }
 
-/// Adds the absent members of a lab, and the versions and last contacts of the others.
+/// Adds a row for each absent lab member, and fills in the version and last contact time in the other members' rows.
 fn add_lab(rows: &mut Vec<MemberRow>, lab: &LabPresence) {
     for member in &lab.members {
         let is_own = |row: &MemberRow| match row.role {
@@ -296,7 +297,8 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
             None => known.address == member.address,
         };
         match all.iter_mut().find(is_same) {
-            // A master's drained state only appears in other masters' entries for it.
+            // Only other masters report a master as drained, so take the reason from their entry even if there is a
+            // fresher one.
             Some(known) if is_drained => known.reason = std::mem::take(&mut member.reason),
             Some(_) => {}
             None => all.push(member),

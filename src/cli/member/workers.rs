@@ -37,8 +37,8 @@ pub(crate) fn run(args: &WorkersArgs) -> u8 {
     CommandOutput::answer(workers, style, |workers| listing(&workers, &facts, style) + &slot_loans(&mut node)).print()
 }
 
-/// Describes any lent and borrowed slots. The table shows neither whose jobs a worker is running nor other masters'
-/// workers whose slots are borrowed.
+/// Describes any lent and borrowed slots, for printing below the worker table. The table itself does not show whose
+/// jobs a worker runs, and it omits the workers on which this master has borrowed slots.
 fn slot_loans(connection: &mut dyn RequestChannel) -> String {
     let all = loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default();
     let lines: Vec<String> = all.iter().filter(|loan| loan.is_slot_loan()).map(|loan| one_line(&loan.reason)).collect();
@@ -116,7 +116,8 @@ fn listing(workers: &[WorkerView], sent: &[Facts], style: OutputStyle) -> String
 
 /// A label for the worker's protocol, unless it is the native one.
 pub(crate) fn protocol_label(worker: &WorkerView) -> Option<&'static str> {
-    // A 2026/2 worker may be this program, but the master cannot tell. No other third-party worker offers this service.
+    // A worker that speaks generation 2026/2 counts as third-party, because the master cannot tell whether it runs this
+    // program. Recognise it by its only service, which no other third-party worker offers.
     let is_course_worker = matches!(&worker.services[..], [only] if only.as_str() == mutirao_wire::course::SUM_RANGE);
     (!worker.native).then_some(if is_course_worker { "2026/2" } else { "foreign" })
 }

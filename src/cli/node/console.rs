@@ -38,7 +38,7 @@ const MAX_PEERS_IN_A_LINE: usize = 8;
 /// The node's short id, added to log lines once it is known. A process only runs one node.
 static SHORT_ID: OnceLock<String> = OnceLock::new();
 
-/// Sends items to the console thread. Used by the watcher and the logger.
+/// Sends items to the console thread. Used by the logger and by the console's `Watcher` implementation.
 #[derive(Clone)]
 struct ConsoleSender {
     items: Sender<Option<ConsoleItem>>,
@@ -70,11 +70,13 @@ pub(crate) struct Console {
     last_seen: LastSeenTimes,
     /// The workers of a master, to be shown with its registry.
     farm: Option<FarmView>,
-    /// Whether leaders, terms and majorities are shown. They are irrelevant until something uses consensus.
+    /// Whether events about Raft leaders, terms and quorum are shown. They are irrelevant until a feature that needs
+    /// consensus is used.
     shows_group: bool,
-    /// The latest leader or quorum event that has been held back.
+    /// The latest leader or quorum event that was hidden. It is shown once `shows_group` becomes true.
     deferred_event: Option<(Event, Option<(HistoryEntry, Facts)>)>,
-    /// Set if events are described in short sentences. The address is used in the commands that they suggest.
+    /// The formatter that describes events in short sentences, and the node address to use in the commands that it
+    /// suggests. `None` if events are logged in full.
     formatter: Option<(EventFormatter, Address)>,
     /// Whether the node serves other machines without authentication.
     pub(crate) is_open: bool,
@@ -85,8 +87,8 @@ pub(crate) struct Console {
 }
 
 impl Console {
-    /// Spawns the console thread and redirects the log to it. `address` is the node's listening address. A worker only
-    /// writes its registry to a pipe if the options request it.
+    /// Spawns the console thread and redirects the log to it. `address` is the node's listening address. If standard
+    /// output is not a terminal, a worker prints its peer registry only if `--output` asks for it.
     pub(crate) fn start(output: OutputArg, level: LogLevelArg, is_worker: bool, address: &str) -> io::Result<Console> {
         let mode = choose_mode(output, io::stdout().is_terminal(), io::stderr().is_terminal(), supports_ansi());
         let live = matches!(mode, ConsoleMode::Table { live: true, .. });
@@ -185,8 +187,8 @@ impl Console {
         std::mem::replace(&mut self.shown, peers) != self.shown
     }
 
-    /// Returns whether this is a group event that should be hidden for now. The last one that still describes the
-    /// group's state is kept for later.
+    /// Returns whether this event is about the consensus group, and so should be hidden for now. The latest leader or
+    /// quorum event that still applies is kept in `deferred_event`.
     fn defer_group_event(&mut self, event: &Event, entry: &Option<(HistoryEntry, Facts)>) -> bool {
         match event.kind {
             // Don't keep an event that names no leader. A new member gets one before it knows the other members.
@@ -218,8 +220,8 @@ impl Console {
             return;
         }
         if event.kind.is_change() {
-            // A state change resets repeat suppression for its subject. When a worker's connection changes, reset it
-            // for all messages, since most are about reaching its master.
+            // After a state change, show suppressed log messages about the event's subject again. When a worker joins
+            // or loses its master, do so for all messages, since most of them are about reaching the master.
             let moves = matches!(event.kind, EventKind::WorkerJoined | EventKind::WorkerLost | EventKind::WorkerLeft);
             let about = if self.is_worker && moves { String::new() } else { view::subject(event) };
             self.sender.try_send(ConsoleItem::Changed(about));

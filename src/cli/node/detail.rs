@@ -59,7 +59,8 @@ pub(crate) fn reasons(view: &ConsoleView, own: &str, width: u16) -> Vec<String> 
     view.nodes.iter().filter(is_silent).take(MAX_REASONS).flat_map(lines).collect()
 }
 
-/// The options that a remote master would need in order to answer this one.
+/// The options with which an unresponsive remote master should be restarted so that it answers this node. `None` if
+/// there is nothing to suggest.
 fn missing_options(view: &ConsoleView, peer: &NodeEntry, own: &str) -> Option<String> {
     let own: Address = own.parse().ok()?;
     if peer.status != Status::Unknown || peer.address.is_loopback() || view.farm.is_none() {

@@ -4,7 +4,8 @@ use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::options::OptionError;
 use mutirao_process::sandbox::SandboxLimits;
 
-/// Parses the option's values for a worker with `memory` bytes for jobs, where 0 means all usable memory.
+/// Parses the values of `--guest-limit`. `memory` is the worker's memory for jobs in bytes, where 0 means all usable
+/// memory.
 pub(super) fn limits(values: &[String], memory: u64, slots: u32) -> Result<SandboxLimits, OptionError> {
     let memory = if memory == 0 { mutirao_service::usable_memory() } else { memory };
     let mut limits = SandboxLimits { default_memory: memory / 2 / u64::from(slots.max(1)), ..SandboxLimits::default() };

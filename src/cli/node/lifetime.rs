@@ -49,8 +49,8 @@ pub(crate) fn apply(lifetime: LifetimeLimits, used: Duration, controls: &NodeCon
     });
 }
 
-/// Queries Slurm for the allocation's end time, which may take a while. A worker that connected before knowing it could
-/// get jobs that do not fit.
+/// Fetches and caches the Slurm allocation's end time, which may take a while. Call it before the worker connects, or
+/// the worker could get jobs that outlast the allocation.
 pub(super) fn prepare(lifetime: Option<LifetimeLimits>) {
     if lifetime.is_some_and(|lifetime| lifetime.after.is_none()) {
         LazyLock::force(&ALLOCATION_END);

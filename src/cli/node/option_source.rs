@@ -27,7 +27,7 @@ use toml::de::{DeTable, Deserializer};
 use super::shared_options::SharedArgs;
 use crate::cli::toml_error;
 
-/// Option variable that Kubernetes and Docker also set, for a service named `node`.
+/// The environment variable for `--port`. Kubernetes and Docker also set it if there is a service named `node`.
 const SERVICE_LINK_VARIABLE: &str = "NODE_PORT";
 
 /// Whether a variable holds a service link such as `tcp://10.0.0.11:80` instead of a port.
@@ -53,7 +53,7 @@ pub(crate) fn warn_of_service_link() {
 /// Adds the environment variable's name to a parse error, if the bad value came from the environment.
 pub(crate) fn with_variable_name(mut error: clap::Error, command: &clap::Command, typed: &[String]) -> clap::Error {
     let [option, value] = [ContextKind::InvalidArg, ContextKind::InvalidValue].map(|kind| text_of(&error, kind));
-    // Arguments can only be printed after the definitions are built.
+    // A clap `Arg` can only be formatted after its `Command` has been built.
     let mut built = command.clone();
     built.build();
     if let (Some(option), Some(value)) = (&option, &value)
@@ -97,8 +97,8 @@ pub(crate) fn is_on_command_line(option: &str, typed: &[String]) -> bool {
     typed.iter().any(is_it)
 }
 
-/// The time that was typed as a separate word after `--wait`. `--wait` only takes a time after `=`, because the next
-/// word may be another argument.
+/// Finds the duration in a mistaken `--wait 30`. The option only accepts `--wait=30`, because the next word may be
+/// another argument.
 pub(crate) fn time_after_wait(typed: &[String]) -> Option<&str> {
     let own = typed.split(|word| word == "--").next()?;
     let after = own.windows(2).find(|pair| pair[0] == "--wait").map(|pair| pair[1].as_str())?;
@@ -287,7 +287,8 @@ mod tests {
         assert_eq!(args.peer.as_ref().map(|peers| peers.iter().map(|peers| peers.0.len()).sum()), Some(2));
         assert_eq!((args.max_bytes, args.discovery), (Some(ByteSizeArg(2 << 30)), Some(DiscoveryArg(Some(5000)))));
         assert_eq!((args.log_level, args.output), (Some(LogLevelArg::Debug), Some(OutputArg::Json)));
-        // Any option missing from the test file would show up as `None`. Only `config` itself is allowed to.
+        // Any option missing from the test file would show up as `None`. Only `config` and the shared `token_file` may
+        // be missing.
         let debug = format!("{args:?}");
         assert_eq!(debug.matches("None").count(), 2, "only `config`, the shared `token_file`: {debug}");
     }

@@ -34,8 +34,8 @@ pub(crate) struct NodeOptions {
     pub(crate) setup: Setup,
     /// Whether other machines can use the node without authentication, which requires `--insecure`.
     pub(crate) open: bool,
-    /// Whether only the options of the course's first sprint are set. The node then answers heartbeats from other
-    /// machines.
+    /// Whether only the basic options of the course's first assignment (sprint) are set. The node then answers
+    /// heartbeats from other machines, even though it listens on loopback.
     pub(crate) is_first_sprint: bool,
     /// The course supervisor that this master reports to.
     pub(crate) supervisor: Option<SupervisorArg>,
@@ -141,8 +141,8 @@ impl NodeOptions {
         let state = match (ephemeral, args.data_dir.clone()) {
             (true, _) => StatePlace::Memory,
             (false, Some(dir)) => StatePlace::Under(dir),
-            // With port 0, a master gets a new port at each start and could not find its stored state again. A worker's
-            // state is found by name instead.
+            // A master's stored state is found by its port, and port 0 gives a new port at each start, so keep the
+            // state in memory. A worker's state is found by name instead.
             (false, None) if bind.port() == 0 && worker.is_none() => StatePlace::Memory,
             (false, None) => StatePlace::Default,
         };
@@ -195,7 +195,7 @@ impl NodeOptions {
             supervisor: args.supervisor.as_ref().map(|supervisor| supervisor.address.clone()),
             load: LoadConfig { capacity, release, hold, cpu_threshold },
             queue,
-            // Events for ended jobs are logged at `debug` level and always written as JSON.
+            // Only emit events for ended jobs if they will be shown: in JSON output, or at log level `debug` and above.
             tell_ends: output == OutputArg::Json || log_level >= LogLevelArg::Debug,
             commands_for_anybody: false,
             worker,
@@ -244,7 +244,7 @@ impl NodeOptions {
         Ok(options.with_peer_info(&peers, team))
     }
 
-    /// Adds the operator's information about other nodes: their protocols and the team manifests.
+    /// Adds the dialects given in `--peer`, and the settings read from the course teams' manifests.
     pub(crate) fn with_peer_info(mut self, peers: &[PeerArg], team: Team) -> NodeOptions {
         self.setup.dialects = peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect();
         let course_peers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();

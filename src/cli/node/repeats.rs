@@ -34,7 +34,7 @@ struct Repeat {
     suppressed: u64,
     /// The latest suppressed message.
     latest: Vec<u8>,
-    /// The position of the latest message among all suppressed messages.
+    /// The sequence number of `latest` among all suppressed messages, used to order the summaries.
     number: u64,
 }
 

@@ -229,8 +229,8 @@ fn supervisor_tls(options: &NodeOptions) -> Result<Option<Tls>, NodeRunError> {
 /// Maximum number of directories that are listed. A shared volume may hold hundreds.
 const MAX_LISTED: usize = 10;
 
-/// Keeps the state directory's lock renewed, and exits if another machine takes it over. Also warns about other unused
-/// state, unless `fresh` is set.
+/// Keeps the state directory's lock renewed, and exits if another machine takes it over. Unless `fresh` is set, also
+/// warns about other state directories that are not in use.
 fn hold_state_dir(dir: &mut StateDir, fresh: bool) -> Result<(), StartError> {
     dir.keep_marked(|lost| {
         eprintln!("error: {lost}; this node stops at once without writing anything");
@@ -242,7 +242,7 @@ fn hold_state_dir(dir: &mut StateDir, fresh: bool) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Warns about unused state that the operator may have expected to be used.
+/// Warns about unused state directories, in case the operator meant to start the node with one of them.
 fn warn_of_unused(dir: &StateDir) {
     let others = newest_first(dir.unused());
     let Some(newest) = others.first() else { return };

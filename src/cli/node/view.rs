@@ -42,8 +42,8 @@ pub(crate) struct ConsoleView {
 pub(crate) struct NodeCondition {
     /// Set while the group has no majority, with the names of the missing voters if they are known.
     pub(crate) missing_voters: Option<Vec<String>>,
-    /// The peers omitted from the registry because they answer with this node's own id. Only set if the registry is
-    /// empty.
+    /// The addresses of peers that answer with this node's own id, and so are omitted from the registry. Only filled in
+    /// if the registry is empty.
     pub(crate) duplicate_ids: Vec<Address>,
     pub(crate) has_stopped: bool,
 }

@@ -40,7 +40,8 @@ impl OutputStyle {
         }
     }
 
-    /// The output of a command that has no single node answer to print: `text`, or `fields` with `--json`.
+    /// Returns `text`, or `fields` with `--json`. For commands whose JSON output is not simply one response from a
+    /// node.
     pub(crate) fn text_or_json(self, text: impl Into<String>, fields: &serde_json::Value) -> CommandOutput {
         if self.json { self.value(&fields.to_string()) } else { text.into() }.into()
     }
@@ -53,7 +54,7 @@ impl OutputStyle {
     }
 
     /// Encodes a list as one or more pages, because a line is limited to 64 KiB. `answer` builds a page from its
-    /// entries and its `MORE` flag, which is `more` for the last page.
+    /// entries and its `MORE` flag. The flag is true on every page but the last, where it has the value of `more`.
     pub(crate) fn pages<T: Clone>(entries: &[T], more: bool, answer: fn(Vec<T>, bool) -> Body) -> Vec<String> {
         let line = |more| OutputStyle::encoded(answer(entries.to_vec(), more));
         if entries.len() < 2 || line(false).ends_with(r#""MORE":false}"#) {
@@ -77,7 +78,8 @@ pub(crate) struct CommandOutput {
     /// Text for standard error.
     pub(crate) err: String,
     pub(crate) code: u8,
-    /// Output of a job that is not UTF-8, for standard output and standard error. It is printed first.
+    /// A job's raw standard output and standard error, if they are not valid UTF-8. They are printed before `out` and
+    /// `err`.
     pub(crate) bytes: [Vec<u8>; 2],
 }
 

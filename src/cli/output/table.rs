@@ -112,7 +112,8 @@ pub(crate) fn rtt_text(rtt: Duration) -> String {
     if millis < 100.0 { format!("{millis:.2} ms") } else { format!("{millis:.0} ms") }
 }
 
-/// The rows kept free for log lines above a growing table. They fit the messages of a whole loan.
+/// The number of terminal rows kept free for log lines above the live table. It is enough for all the messages about
+/// one loan.
 const LOG_ROWS: u16 = 8;
 
 /// The live table of a node, at its level of [`TableDetail`]. It has at most `viewport.height - 1` lines.
@@ -170,7 +171,7 @@ fn full_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<Stri
     let since = view.taken_at.elapsed();
     let is_fixed = view.detail == TableDetail::Fixed;
     let mut lines = vec![fit(&header(view, address), viewport.width), load_text(view, viewport.width)];
-    // The leader is irrelevant until something uses consensus.
+    // Don't mark the Raft leader until a feature that needs consensus is used.
     let shows_leader = is_fixed || view.group.is_some();
     let row = |entry: &NodeEntry| peer_row(&NodeEntry { leads: entry.leads && shows_leader, ..entry.clone() }, since);
     let nodes: Vec<PeerRow> = view.nodes.iter().map(row).collect();
@@ -188,8 +189,8 @@ fn full_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<Stri
     let owners = if is_fixed { &[] } else { &view.nodes[..] };
     let workers: Vec<_> = farm.workers.iter().map(|worker| workers::live_row(worker, owners, since)).collect();
     let count = workers.len().max(usize::try_from(farm.local + farm.borrowed).unwrap_or(usize::MAX));
-    // Also reserve rows for the titles of the workers and an empty line before them. If not everything fits, each list
-    // gets at least half.
+    // Also reserve rows for the worker table's headings and an empty line before them. If not everything fits, the
+    // peers and the workers may each use at least half of the space.
     let space = usize::from(viewport.height).saturating_sub(lines.len() + 4);
     let for_workers = count.max(1).min((space / 2).max(space.saturating_sub(nodes.len().max(1))));
     if nodes.is_empty() {
@@ -332,7 +333,8 @@ const GAP: usize = 2;
 /// Narrowest table: below this width, cells cannot hold a single character.
 const MIN_WIDTH: u16 = 16;
 
-/// A column's heading. A terminal shows the manual's term, while a pipe keeps the title that scripts know.
+/// A column's heading. A terminal shows the term used in the manual. Piped output keeps the original title, because
+/// scripts depend on it.
 fn heading(title: &str, viewport: Viewport) -> String {
     match title {
         _ if viewport.width == u16::MAX => title,
@@ -452,7 +454,7 @@ mod tests {
         assert!(live(&leader, "x", VIEWPORT)[3].contains("master, leads"));
     }
 
-    /// The lines of a node that has just been started on a terminal.
+    /// Renders the live table at the level of detail that a newly started node would choose, with whitespace collapsed.
     fn adapted(view: ConsoleView) -> Vec<String> {
         let view = ConsoleView { detail: TableDetail::Heartbeats.updated(&view), ..view };
         live(&view, "h:1", VIEWPORT).iter().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()

@@ -1,5 +1,5 @@
-//! Reports when the proxy's token and certificates expire, both in its metrics and to its registry nodes, where
-//! `node doctor` picks them up.
+//! Reports when the proxy's token and certificates expire. The times appear in its metrics, and are sent to the nodes
+//! that it uses for service discovery (its registries), where `node doctor` picks them up.
 
 use std::time::Duration;
 use std::{io, thread};
@@ -16,7 +16,7 @@ use serde_json::Value;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Spawns the reporting threads, and returns a function that renders the expiry metrics. `others` are the certificates
-/// not used for the registry. Fails if a thread cannot be spawned.
+/// for TLS with clients and with backends. Fails if a thread cannot be spawned.
 pub(super) fn publish(
     registries: &[Address],
     credentials: &Credentials,

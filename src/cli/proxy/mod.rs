@@ -142,8 +142,8 @@ fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
     let stop = interrupts(false).map_err(NodeRunError::Console)?;
     let listener = listen((args.host.0, args.port).into())?;
     let address = listener.local_addr();
-    // Start at the debug level. Other levels suppress lines that differ only in a number, such as lines about two
-    // different backends.
+    // Start the console at the debug level, and then apply the real level. At other levels, the console suppresses
+    // lines that differ only in a number, such as lines about two different backends.
     let console = Console::start(OutputArg::None, LogLevelArg::Debug, false, "").map_err(NodeRunError::Console)?;
     log::set_max_level(level_filter(args.log_level));
     let others = [tls.clone(), config.backend_ca.clone()];
@@ -208,7 +208,8 @@ impl ProxyArgs {
         let Some(authority) = self.tls_ca.clone() else { return Ok(None) };
         let certificate = self.registry_cert.clone().or(self.tls_cert.clone());
         let key = self.registry_key.clone().or(self.tls_key.clone());
-        // `--tls-cert` and `--tls-key` were loaded earlier, so any error must concern the registry's files.
+        // Reword errors to name `--registry-cert` and `--registry-key`. The files of `--tls-cert` and `--tls-key` were
+        // loaded earlier, so they cannot be at fault.
         credentials::certificates(certificate, key, Some(authority), false)
             .map_err(|error| error.0.replace("--tls-cert", "--registry-cert").replace("--tls-key", "--registry-key"))
     }

@@ -107,7 +107,8 @@ pub(crate) struct SubmitFileArgs {
 pub(crate) struct OutputSaver<'a> {
     pub(crate) files: &'a [PathBuf],
     pub(crate) dir: Option<&'a Path>,
-    /// The paths in `files` that were also inputs of the job. `None` if only its master knows.
+    /// The paths in `files` that were also inputs of the job. `None` if they are not known locally, so that the job's
+    /// master must be asked.
     pub(crate) inputs: Option<&'a [PathBuf]>,
     pub(crate) saved: &'a SavedOutputs,
     /// The edit tracker and the job's command line, if an `--update` job edits its inputs in place.
@@ -138,8 +139,8 @@ impl SubmitFileArgs {
             eprintln!("warning: {}", super::paths::flattened_input_note(&input));
         }
         let mut inputs = InputFiles::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
-        // Only require file modes if the command contains `./`. Some file systems mark every file as executable, and
-        // `sh job.sh` must keep working on older workers.
+        // Only insist on a worker that preserves the executable bit if the command contains `./`. Some file systems
+        // mark every file as executable, and `sh job.sh` must keep working on older workers, which drop the bit.
         inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
         let is_named = self.input.iter().any(|path| path.file_name().is_some_and(|name| name == PARAMS_FILE));
@@ -220,8 +221,8 @@ impl OutputSaver<'_> {
             return shown;
         }
         let mut shown = render(outcome, true);
-        // Files left behind are only an error with `--output-dir`. With `--output` alone, the user has named all wanted
-        // files.
+        // Files that the worker could not deliver are only an error with `--output-dir`. With `--output` alone, the
+        // user has named all wanted files.
         match left_behind_message(&outputs) {
             Some(text) if self.dir.is_some() => shown = shown.with_errors([text]),
             Some(text) => shown.err += &format!("warning: {text}\n"),
@@ -284,8 +285,8 @@ impl OutputSaver<'_> {
         Ok(took_result)
     }
 
-    /// Saves the job's outputs. Returns whether its result, or a command's standard output, was saved in place of a
-    /// missing file.
+    /// Saves the job's outputs. Returns `true` if the job did not write the `--output` file, and the job's result (for
+    /// a command, its standard output) was saved there instead.
     pub(crate) fn save(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
         self.check()?;
         if job.status != JobStatus::Ok {
@@ -331,7 +332,7 @@ impl OutputSaver<'_> {
         // destination is an empty file, a device or a pipe.
         let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
         let was_input = || self.inputs.map_or_else(|| outputs.had_as_input(path), |inputs| inputs.contains(path));
-        // An update may overwrite the file as its first run would have, unless the job produced nothing.
+        // With `--update`, a file that this batch created earlier may be overwritten, unless the job produced nothing.
         let is_updated = self.saved.is_updating(path) && !(at_top.is_empty() && is_empty(&outputs.result));
         if has_content
             && !is_updated

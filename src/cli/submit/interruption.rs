@@ -15,7 +15,8 @@ use mutirao_wire::{Body, ErrorCode, JobRef};
 use crate::cli::exit;
 use crate::cli::make::MakeTarget;
 
-/// How long a job may take to arrive and be stored. It cannot be cancelled before that.
+/// How long to keep trying to cancel a job that was just submitted. It cannot be cancelled until the master has
+/// received and stored it.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a worker may take to stop a command, including its two seconds of grace.

@@ -166,8 +166,8 @@ impl JobSettings {
         Ok(())
     }
 
-    /// Adds the files of `--setup-input` to `inputs`, captures the environment for `--inherit-env`, and notes if
-    /// workers may cap `--stop-within`.
+    /// Adds the files of `--setup-input` to `inputs`, captures the environment for `--inherit-env`, and prints a note
+    /// if `--stop-within` exceeds the workers' default limit.
     pub(crate) fn complete(&mut self, inputs: &mut Vec<PathBuf>, datasets: &[PathBuf]) -> Result<(), String> {
         if self.inherit_env {
             let mut variables = exported();
@@ -181,7 +181,8 @@ impl JobSettings {
                 "note: a worker limits --stop-within to 60 s, unless it was started with a longer --max-stop-within"
             );
         }
-        // A dependency may produce the setup's inputs, and a local file of the same name may be outdated.
+        // With `--after`, don't send the setup's inputs from this machine. A dependency may produce them, and a local
+        // file of the same name may be outdated.
         if self.options().after.is_some() {
             return Ok(());
         }
@@ -215,7 +216,8 @@ impl JobSettings {
         Ok(())
     }
 
-    /// The part of a run record's key for the path options that earlier releases did not have.
+    /// The text that `--setup-input` and multiple `--checkpoint` paths add to the key under which a submission is
+    /// recorded for resuming. It is empty if neither is used, so that keys from earlier releases still match.
     pub(crate) fn run_key_paths(&self) -> StableText {
         let is_newer = self.checkpoint.len() > 1 || !self.setup_input.is_empty();
         format_stable(
@@ -224,12 +226,12 @@ impl JobSettings {
         )
     }
 
-    /// The shell of this terminal, if the jobs inherit it.
+    /// The user's shell, if `--inherit-env` was given and the shell quotes like bash.
     pub(crate) fn inherited_shell(&self) -> Option<&'static str> {
         self.inherited.as_ref()?.shell
     }
 
-    /// The plan of a run with these settings.
+    /// Builds the batch engine's plan for submitting jobs with these settings.
     pub(crate) fn plan(&self, to: &ToArgs, again: bool, has_inputs: bool) -> BatchPlan {
         let keep = if again { KeepPolicy::Nothing } else { KeepPolicy::UnlessFailed };
         let mode = if self.update { BatchMode::Update(keep) } else { BatchMode::Add };
@@ -240,21 +242,23 @@ impl JobSettings {
         plan.inherited.clone_from(&self.inherited);
         plan.misses_edits = self.update && !has_inputs && !again;
         if self.setup.is_some() {
-            // Workers distinguish runs of a setup by their file sets, so jobs without inputs share an empty set.
+            // Workers use a job's file set to decide whether the setup has already run for it, so give jobs without
+            // inputs one shared, empty set.
             plan.options.files = Some(long_output_set());
         }
         plan
     }
 
-    /// These settings as they appear in the key of a stored run record. A new option may only change the text when it
-    /// is given.
+    /// These settings as text, for the key under which a submission is recorded for resuming. A new option must not
+    /// change the text unless that option is given, so that existing records still match.
     pub(crate) fn run_key_text(&self) -> StableText {
         destructure! {
             let JobSettings {
                 priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within, batch, update, env, setup,
                 queue, copies, local, after, after_any, take, needs,
             } = self;
-            // `run_key_paths` covers `setup_input`. A resumed run compares job identities, which cover the others.
+            // `setup_input` enters the key through `run_key_paths`. The other ignored fields are part of each job's
+            // identity, which is compared when resuming.
             ignore setup_input, inherit_env, inherited, software, conda, solve_again, bundle, in_place
         }
         let checkpoint = &format_stable("%%", &[&checkpoint.first().cloned(), &self.run_key_paths()]);
@@ -273,7 +277,8 @@ impl JobSettings {
         )
     }
 
-    /// The setup given by `--setup`. Each working directory counts as a separate project with its own setups.
+    /// The setup given by `--setup`. It is named after the current directory, so that different projects do not share
+    /// setups.
     pub(crate) fn setup(&self, shell: Shell) -> Result<Option<SetupSpec>, String> {
         let Some(line) = &self.setup else { return Ok(None) };
         let once = !self.setup_input.is_empty();
@@ -284,7 +289,7 @@ impl JobSettings {
                 .filter(|path| !self.in_place.iter().any(|dataset| Path::new(path).starts_with(dataset)))
                 .map(|path| String::from_utf8_lossy(&name_in_job(path.as_ref()).to_bytes()).into_owned()),
         );
-        // The path `.` maps to an empty name, and means that all inputs count.
+        // The path `.` maps to an empty name. It means that the setup depends on all inputs, so no list is sent.
         let inputs = (once && !paths.iter().any(String::is_empty)).then_some(paths);
         let command = shell.words().iter().copied().chain([line.as_str()]).map(str::to_owned).collect();
         let project = std::env::current_dir().unwrap_or_default();
@@ -367,7 +372,8 @@ pub(crate) fn without_statuses(mut words: Vec<std::ffi::OsString>) -> Vec<std::f
         let [option, id, status] = [at - 2, at - 1, at].map(|at| words[at].to_string_lossy());
         let is_after = matches!(&*option, "--after" | "--after-any") || id.starts_with("--after");
         if is_after && id.ends_with(|last: char| last.is_ascii_digit()) && is_status(&status) {
-            // The status may be followed by a remark. The common remarks end with one of these words.
+            // The status may be followed by an explanation, which is removed too. The common explanations end with one
+            // of these words.
             let is_last = |word: &&std::ffi::OsString| ["OK", "ended", "key"].iter().any(|last| *word == last);
             let mut remark = words[at..].iter().take_while(|word| !word.to_string_lossy().starts_with('-'));
             let length = if status.ends_with([':', ',']) { remark.position(|word| is_last(&word)) } else { Some(0) };

@@ -102,8 +102,8 @@ struct JobFileStats {
 }
 
 impl JobFileStats {
-    /// Counts a job, and records the features and batch that it needs in the plan. Fails if the job is too large to
-    /// send.
+    /// Counts a job, and adds to the plan the job's batch and the newest option that the master must support for it.
+    /// Fails if the job is too large to send.
     fn add(
         &mut self,
         position: JobPosition,
@@ -259,7 +259,8 @@ impl<'a> JobFile<'a> {
         }
         run_key.extend(self.args.job.run_key_paths().0.bytes());
         run_key.extend(self.datasets.fingerprint().bytes());
-        // In records from earlier releases, the key also covers the files' modification times.
+        // Earlier releases included the files' modification times in the key. Compute that key too, so that their
+        // interrupted submissions can be resumed.
         let with_times = [&run_key, inputs.root().to_string().as_bytes()].concat();
         if !inputs.is_empty() {
             plan.share(inputs);

@@ -246,8 +246,8 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
         if outcome.as_ref().is_ok_and(has_exited) {
             target.written();
         } else {
-            // Move the target aside ourselves. Make deletes the target of a killed command, but here it only sees this
-            // process's exit code.
+            // Rename the target, which may be half written. Make would delete it if a signal had killed the command,
+            // but make only sees this process's exit code.
             sleep(interruption::STOP_TIMEOUT);
             target.move_aside();
         }
@@ -310,7 +310,8 @@ fn draft(
     let datasets = args.files.datasets().map_err(SubmitCommandError::Other)?;
     let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
     args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
-    // `--update` matches jobs by their input. Use an empty one, so that this job always matches its earlier version.
+    // `--update` pairs each job with its earlier version by its `input` label. Use an empty label, so that this single
+    // job always matches.
     let mut draft = JobDraft { input: Some(String::new()), ..JobDraft::new(submit, plan.options.clone()) };
     let command = CommandOptions {
         inherited: args.job.inherited.as_ref(),
@@ -346,8 +347,8 @@ impl SubmitArgs {
         plan
     }
 
-    /// The record of files that earlier updates with this command edited in place. `None` if this command cannot edit
-    /// its inputs.
+    /// Opens the record of input files that earlier `--update` runs of this command edited in place. `None` if this
+    /// command cannot edit its inputs.
     fn edits(&self, submit: &Submit, saved: &SavedOutputs) -> Option<EditTracker> {
         let batch = self.job.options().batch?.to_string();
         let command = digest([submit.params.as_str(), &batch]);
@@ -385,8 +386,8 @@ impl SubmitArgs {
             follow: self.follow,
             ..self.job.defaults(target)
         };
-        // Apply `--env` and `--setup` first, because the inputs depend on them. The other options depend on the inputs:
-        // see `draft`.
+        // Apply `--env` and `--setup` now, because they affect which input files are collected. The other options
+        // depend on the inputs, so `draft` applies them later.
         let setup = self.job.setup(self.shell.unwrap_or(Shell::Sh))?;
         let command = CommandOptions { env: &self.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
         command.apply(&mut submit, &mut self.job.options())?;

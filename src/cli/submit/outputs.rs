@@ -34,7 +34,8 @@ impl SubmitFileArgs {
         SavedOutputs::new(job.options().batch.as_ref(), self.output.iter().chain(&self.output_dir).cloned(), job.update)
     }
 
-    /// Excludes the batch's saved outputs from the inputs, unless the job refers to them by name.
+    /// Removes from the inputs any files that were saved earlier as this batch's outputs, unless the job refers to them
+    /// by name.
     pub(super) fn leave_out_saved(
         &self,
         inputs: &mut InputFiles,
@@ -61,9 +62,10 @@ impl SubmitFileArgs {
         let mut without_directories = Vec::new();
         for path in self.output.iter().filter(|path| !is_dash(path)) {
             let name = name_in_job(path);
-            // List the outputs whose directory the worker must not create in advance, because a `mkdir out` in the
-            // command or its script would then fail. Scripts written for earlier releases may do that, and those
-            // releases required the user to create the local directory.
+            // List the outputs whose parent directory the worker must not create in advance, because a `mkdir out` in
+            // the command or its script would then fail. That is a risk if the command names the directory. It is also
+            // one if the user created the local directory by hand, as earlier releases required, since scripts written
+            // for those releases may call `mkdir`.
             let is_expected = || named.contains(&name) || path.parent().is_some_and(|dir| saved.has_created(dir));
             if name.depth() > 1 && (named.iter().any(|dir| name.is_below(dir)) || !is_expected()) {
                 without_directories.push(escape(&name));

@@ -1,4 +1,5 @@
 //! Suggests `--input` or `--output` when the error output of a command shows that it cannot reach the user's files.
+//! Also resolves `--workdir`.
 
 use std::path::Path;
 

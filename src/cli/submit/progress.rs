@@ -42,7 +42,7 @@ pub(crate) enum SubmitCommandError {
     /// The command or its inputs are wrong.
     #[error("{0}")]
     Usage(String),
-    /// An update without inputs, which is more likely a mistake than a request for an empty batch.
+    /// `--update` was given no inputs, which is more likely a mistake than a request to empty the batch.
     #[error("--update received no inputs, so the batch is unchanged; `{PROGRAM} batch rm` removes a batch")]
     EmptyUpdate,
     #[error(transparent)]
@@ -81,7 +81,7 @@ pub(crate) fn show(event: EngineEvent<'_>) {
     }
 }
 
-/// Prints what an update with these jobs would do, and returns the exit code.
+/// Prints what `--update` would do with these jobs, without submitting them. Returns the exit code.
 pub(crate) fn preview(
     plan: BatchPlan,
     drafts: impl IntoIterator<Item = Result<JobDraft, SubmitCommandError>>,
@@ -97,7 +97,8 @@ pub(crate) fn preview(
 /// The first few problems in the input, with their positions. Consecutive identical problems are merged.
 #[derive(Default)]
 pub(crate) struct InputProblems {
-    /// The first position, last position and message of each group. The last entry is always the most recent group.
+    /// The first position, last position and message of each run of identical problems. Beyond `MAX_LISTED`, one extra
+    /// entry holds the most recent run.
     groups: Vec<(String, String, String)>,
     omitted: usize,
     pub(crate) count: usize,

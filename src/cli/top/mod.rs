@@ -126,7 +126,7 @@ fn watch(
     }
 }
 
-/// Fetches these `WHY` and `JOBS` URLs, and returns the explanations in their responses.
+/// Fetches these URLs, and returns lines of explanation from the `WHY` and `JOBS` fields of the responses.
 fn explain(node: &mut Connection, targets: &[String]) -> Result<Vec<String>, AskError> {
     let mut lines = Vec::new();
     for target in targets {

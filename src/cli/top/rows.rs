@@ -41,9 +41,9 @@ pub(super) struct PaneRow {
     pub(super) name: String,
     pub(super) text: String,
     pub(super) colour: Color,
-    /// The explanation shown on request if the row has no HTTP targets.
+    /// The explanation shown when the user opens the row, if `why` is empty.
     pub(super) detail: String,
-    /// The HTTP targets that explain the row.
+    /// The URLs (path and query) from which the row's explanation is fetched.
     pub(super) why: Vec<String>,
 }
 
@@ -64,8 +64,8 @@ pub(super) struct RowSource {
 }
 
 impl RowSource {
-    /// Builds the rows of each pane. `open` says whether farms list their workers by default, and `show_remedies`
-    /// whether each remedy gets its own row.
+    /// Builds the rows of each pane. `open` says whether each master's workers are listed by default, and
+    /// `show_remedies` whether the suggested fix for each problem gets its own row.
     pub(super) fn rows(&self, open: bool, show_remedies: bool) -> [Vec<PaneRow>; PANES] {
         let mut farms = Vec::new();
         let mut queue = Vec::new();
@@ -296,7 +296,8 @@ impl RowSource {
         self.state.masters.get(key).map(|master| &master.name).or_else(worker).map_or("", String::as_str)
     }
 
-    /// Builds the HTTP target for a query to the master with this key, if that master can be queried.
+    /// Builds a URL (path and query) that puts a query to the master with this key. `start` is the URL up to the name
+    /// of the parameter that takes `value`. `None` if that master cannot be queried.
     fn target(&self, key: &str, start: &str, value: &str) -> Option<String> {
         let master = self.state.masters.get(key).filter(|master| master.native && !self.state.viewer.is_empty())?;
         let [value, at] = [value, &master.id].map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC));

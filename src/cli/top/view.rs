@@ -22,14 +22,14 @@ const LOST_AFTER_SECS: u64 = 4;
 /// The width reserved for a master's numbers and state. Names may use the rest.
 const FIGURES_WIDTH: usize = 64;
 
-/// The heading of the attention pane when there is no space to show remedies.
+/// The heading of the pane that lists problems, when there is no space to show their suggested fixes.
 const REMEDIES: &str = "(Shift-Tab, then Enter shows the remedy)";
 
 /// The action that the caller must take after a key press.
 #[derive(Debug, PartialEq)]
 pub(super) enum KeyAction {
     Quit,
-    /// Keep [`TopView::answer`] up to date from these HTTP targets.
+    /// Fetch these URLs repeatedly, and store the resulting explanation in [`TopView::answer`].
     Ask(Vec<String>),
     StopAsking,
 }

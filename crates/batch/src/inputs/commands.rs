@@ -12,7 +12,8 @@ pub(super) struct CommandInputs {
 }
 
 impl CommandInputs {
-    /// Returns `None` unless this command makes each input a shell line of its own.
+    /// Returns `None` unless the inputs are themselves the commands: the command line is empty, or is just `{}` in a
+    /// shell other than `cmd.exe`.
     pub(super) fn new(CommandText { line, shell }: CommandText<'_>) -> Option<CommandInputs> {
         let takes_paths = line.trim() == "{}" && shell != Shell::Cmd;
         (takes_paths || line.is_empty()).then_some(CommandInputs { shell, takes_paths, has_warned: false })

@@ -7,19 +7,20 @@ use mutirao_wire::InvalidInput;
 
 use super::{InputValues, LazyItems, readable};
 
-/// How lists and files become the values of jobs.
+/// The options that determine how input lists and files are split and grouped into each job's values.
 #[derive(Clone, Debug, Default)]
 pub struct InputLayout {
     /// Whether NUL bytes separate the values in a file, instead of line breaks.
     pub null: bool,
-    /// Whether all lists advance together, until the longest one ends.
+    /// Whether to zip the lists instead of forming all combinations. Zipping continues until the longest list ends.
     pub link: bool,
     pub columns: Option<ColumnSeparator>,
     /// Whether the first value of each list is its name.
     pub has_header: bool,
     /// How many inputs a job gets. With 0, each input still makes a job, but is not passed to it.
     pub per_job: Option<usize>,
-    /// Whether GNU parallel would repeat a word such as `{}.out` for each value. We refuse such a word.
+    /// Whether `-N` was given, with which GNU parallel repeats a word such as `{}.out` for each of a job's values. That
+    /// is not supported here, so a job that would need it is an error.
     pub repeats_words: bool,
     pub skips_blank: bool,
 }

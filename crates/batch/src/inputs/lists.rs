@@ -9,8 +9,8 @@ use super::{InputLayout, InputValues, records};
 /// The separator that introduces files, each of which contains a list.
 pub const FILES: &str = "::::";
 
-/// Whether this word is `:::` or `::::`, which begin a list of values or of files. A trailing `+` pairs each such list
-/// with the one before it.
+/// Whether this word is `:::` or `::::`, which begin a list of values or of files. With a trailing `+`, the list is
+/// zipped with the one before it.
 pub fn is_separator(word: &[u8]) -> bool {
     matches!(word, b":::" | b":::+" | b"::::" | b"::::+")
 }
@@ -131,7 +131,7 @@ impl ValueList {
     }
 }
 
-/// Lists that advance together.
+/// Lists that are zipped: they all advance to their next value together.
 #[derive(Debug)]
 struct LinkedLists {
     lists: Vec<ValueList>,

@@ -55,7 +55,8 @@ pub struct EachInputs {
     origin: InputKind,
     template: CommandTemplate,
     commands: Option<CommandInputs>,
-    /// Whether a job with several values is an error: see [`InputLayout::repeats_words`].
+    /// Whether a job with several values is an error, because GNU parallel would repeat a word such as `{}.out` for
+    /// each value. See [`InputLayout::repeats_words`].
     takes_one_value: bool,
     /// The differences from GNU parallel that the user has been warned of.
     differences: Vec<&'static str>,
@@ -91,7 +92,8 @@ impl EachInputs {
         })
     }
 
-    /// An input for each line that is not blank. Unless `skips_quietly`, a blank line before an input gets a warning.
+    /// Creates an input for each line that is not blank. Warns once about skipped blank lines, unless they are at the
+    /// end or `skips_quietly` is set.
     pub fn lines(
         command: CommandText<'_>,
         source: impl Read + Send + 'static,
@@ -172,8 +174,8 @@ impl EachInputs {
         };
         let mut rows = CsvRows::new(source, &command.columns()).map_err(&with_context)?;
         let names = rows.names.clone();
-        // A number in the header suggests a data row, unless it is the column's own position, which is the name given
-        // to an unnamed column.
+        // A numeric column name suggests that the first row is data, not a header. The exception is the column's own
+        // number, which is the name that an unnamed column gets.
         let is_value = |(name, number): (&String, u32)| name.parse().is_ok_and(|it: f64| it != f64::from(number));
         // pandas leaves the first column without a name, and numbers the others from 0.
         let is_from_pandas = names.first().is_some_and(|name| name == "column1");
@@ -197,8 +199,8 @@ impl EachInputs {
         Ok(EachInputs { total, ..EachInputs::new(command, InputKind::Table, names, values.fuse())? })
     }
 
-    /// Switches to a more readable quoting style. Use this only for display, because a job's identity depends on its
-    /// line.
+    /// Switches to a more readable quoting style. Use this only for display, because a job is identified by its command
+    /// line, which this changes.
     pub fn quote_in_place(&mut self) {
         self.template.quote_in_place();
     }

@@ -9,8 +9,8 @@ use super::rows::SEPARATORS;
 /// How many lines are searched for the header.
 const MAX_LINES: usize = 200;
 
-/// Reads up to the header, and returns what it has read without the preamble. If no row is clearly the header, nothing
-/// is dropped.
+/// Reads lines up to and including the header, and returns them without the titles and comments above it. If no row is
+/// clearly the header, returns all lines read.
 pub(super) fn skip(
     lines: &mut impl Iterator<Item = io::Result<TextLine>>,
     columns: &[String],
@@ -26,8 +26,8 @@ pub(super) fn skip(
         // `#id,name` may be a header.
         let is_comment =
             text.starts_with("# ") || text.starts_with("##") || (text.starts_with('#') && fields.len() == 1);
-        // Accept a header only if all earlier rows are narrower. An equally wide row may be data, which must not be
-        // dropped.
+        // Accept a row as the header only if all earlier rows have fewer fields. An earlier row with as many may be
+        // data, which must not be dropped.
         if columns.iter().all(has_column) && fields.len() > widest {
             read.retain(|above: &TextLine| above.bytes.starts_with(b"sep=") || above.bytes.starts_with(b"\"sep="));
             read.push(line);

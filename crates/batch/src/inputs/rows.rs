@@ -78,8 +78,8 @@ impl<R: Read> CsvRows<R> {
         self.lookahead.next().map(Ok).or_else(|| self.lines.next()).transpose().map_err(|error| error.to_string())
     }
 
-    /// Warnings for the first and last rows if only they lack a value in a used column, as rows of units or totals do.
-    /// Call it after the last row.
+    /// Warns about a first or last row that seems to hold units or totals: it has an empty cell in a column that the
+    /// command uses and that all the rows in between fill. Call this after reading the last row.
     pub(super) fn summary_row_warnings(&self, is_used: impl Fn(usize) -> bool) -> Vec<String> {
         let is_odd = |column: &&usize| {
             let at_ends = self.edge_rows.iter().filter(|(_, empty)| empty.contains(column)).count() as u64;

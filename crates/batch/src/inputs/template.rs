@@ -13,8 +13,8 @@ use mutirao_wire::quote;
 use mutirao_wire::shell::{HereDoc, Shell, ShellLexer, SyntaxContext, bashisms, is_name_char, quoted, shell_word};
 pub use path::PathTemplate;
 
-/// The modifiers that may follow a value's name. They select the whole value, the value without its extension, without
-/// its directory, without both, and its directory.
+/// The modifiers that may follow a value's name in a placeholder. In order, they select the whole path, the path
+/// without its extension, the file name, the file name without its extension, and the directory.
 const PARTS: [&str; 5] = ["", ".", "/", "/.", "//"];
 
 /// GNU parallel's placeholders that are not supported here.
@@ -51,7 +51,7 @@ enum Placeholder {
     Part(usize, Option<isize>),
 }
 
-/// Which of `count` values the index of a [`Placeholder::Part`] selects.
+/// The range of a job's `count` values that the `index` of a [`Placeholder::Part`] selects.
 fn selected(index: Option<isize>, count: usize) -> Range<usize> {
     let Some(index) = index else { return 0..count };
     let start = if index < 0 { count } else { 0 };
@@ -87,8 +87,9 @@ pub(super) struct CommandTemplate {
 }
 
 impl CommandTemplate {
-    /// Parses the placeholders for values with these names. If there are none, the values are appended as arguments.
-    /// Fails if the command clearly refers to a column that the table lacks.
+    /// Parses the placeholders in a command. `names` are the names of the lists or columns. If the command has no
+    /// placeholders, the values are appended as arguments. Fails if the command clearly refers to a column that the
+    /// table lacks.
     pub(super) fn new(
         command: CommandText<'_>,
         origin: InputKind,
@@ -105,7 +106,8 @@ impl CommandTemplate {
             if let Some(name) = braced(before, rest) {
                 let has_backslash = (at - before.trim_end_matches(escape).len()) % 2 == 1;
                 match placeholder(name, origin, names) {
-                    // Outside quotes, the shell removes the backslash.
+                    // A backslash makes the placeholder literal. Within quotes the shell would keep the backslash, so
+                    // remove it here.
                     Some(_) if has_backslash && within.is_text() => {
                         edits.push((at - 1..at, TemplateEdit::Text(String::new())))
                     }
@@ -176,7 +178,7 @@ impl CommandTemplate {
         )
     }
 
-    /// Whether a placeholder for all values touches other text, such as a quote.
+    /// Whether a placeholder that stands for all values, such as `{}`, is quoted or part of a longer word.
     pub(super) fn has_values_within_word(&self) -> bool {
         let texts = [&self.start].into_iter().chain(self.substitutions.iter().map(|substitution| &substitution.after));
         texts.zip(&self.substitutions).enumerate().any(|(nth, (before, substitution))| {
@@ -201,7 +203,8 @@ impl CommandTemplate {
         for (before, substitution) in texts.zip(&self.substitutions) {
             is_for_shell |= SECOND_SHELLS.iter().any(|shell| before.contains(shell));
             let Placeholder::Part(part, index) = substitution.placeholder else { continue };
-            // The quotes of `sh -c '...' _ "{}"` and `sh -c "cat '{}'"` already keep the value whole.
+            // A second shell reads a double-quoted value as code, except in forms such as `sh -c '...' _ "{}"` and `sh
+            // -c "cat '{}'"`.
             let is_code =
                 is_for_shell && substitution.within == SyntaxContext::DoubleQuotes && !before.ends_with(['"', '\'']);
             for value in &values[selected(index, values.len())] {
@@ -232,7 +235,8 @@ impl CommandTemplate {
         let mut line = self.start.clone();
         let number = [number.to_string().into_bytes()];
         for substitution in &self.substitutions {
-            // Each part of each value has a variable of its own, and the number of the job has the last one.
+            // Each combination of value and modifier gets its own shell variable. The job number is treated as one more
+            // value, after the last.
             let (part, first, chosen) = match substitution.placeholder {
                 Placeholder::Number => (0, values.len(), &number[..]),
                 Placeholder::Part(part, index) => {
@@ -301,8 +305,8 @@ impl CommandText<'_> {
     }
 }
 
-/// Unquotes the delimiter of a here-document that has placeholders, so that variables expand, and escapes its text
-/// instead.
+/// Lets variables expand in a here-document that has placeholders, by unquoting its delimiter. The rest of its text is
+/// escaped so that it stays literal.
 fn allow_variables(command: &str, document: &HereDoc, edits: &mut Vec<(Range<usize>, TemplateEdit)>) {
     let HereDoc { opening, body, closing, .. } = document;
     if !edits.iter().any(|(range, edit)| matches!(edit, TemplateEdit::Substitution(..)) && body.contains(&range.start))
@@ -325,7 +329,8 @@ fn allow_variables(command: &str, document: &HereDoc, edits: &mut Vec<(Range<usi
 /// The text between the braces at the start of `rest`, unless they belong to the shell or to awk.
 fn braced<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
     let (name, _) = rest.strip_prefix('{')?.split_once('}')?;
-    // `${}` and similar forms mean nothing to the shell, so they are a dollar sign followed by a placeholder.
+    // `${name}` is a shell variable. But `${}`, `${.}` and the like are not, so they are a dollar sign followed by a
+    // placeholder.
     let is_variable = before.ends_with('$') && !PARTS.contains(&name);
     let is_awk = before.contains("awk") && ["print", "next", "nextfile", "exit", "getline"].contains(&name);
     (!is_variable && !is_awk).then_some(name)

@@ -14,7 +14,8 @@ use super::peer::{neighbour_ports, offer};
 use super::worker_pool::{GUEST, UNREGISTERED_GUEST};
 use super::*;
 
-/// The cases that take tasks from the master's queue, and so lower its load. The guest is offered before them.
+/// The cases that take tasks from the master's queue, and so lower its load. The checker offers to lend a worker before
+/// them, while the master still wants help.
 const TASK_CONSUMING_CASES: &str = "S2-CT01 S2-CT02 S2-CT04 S2-CT05 R-DUPLICATE S3-CT04 S3-CT05 R-LOST-TASK S3-CT06";
 
 #[derive(Default)]
@@ -65,8 +66,8 @@ pub(super) fn offer_guest_before(run: &CheckRun, case: &CheckCase) {
         _ => case.id.starts_with("S3"),
     };
     if has_loans && is_wanted && schedule::is_listed(TASK_CONSUMING_CASES, case) {
-        // If the offer fails, the guest registers although the master did not request it, and the cases then expect
-        // less of the master.
+        // Ignore a failed offer. The worker then registers without having been requested, and the cases judge the
+        // master more leniently.
         let _ = offer_guest(run);
     }
 }
@@ -81,7 +82,8 @@ pub(super) fn ensure_registered(run: &CheckRun) {
     }
 }
 
-/// Returns a borrowed worker: the registered one until it is released, and otherwise an unregistered one.
+/// Returns a fake worker that the master has borrowed: the registered one (`GUEST`) if it is available and not yet
+/// released, and otherwise one that skips registration.
 pub(super) fn borrowed(run: &CheckRun) -> CaseOutcome<FakeWorker<'_>> {
     let guest = FakeWorker::resume(run, GUEST).filter(|guest| guest.state.release.is_none());
     guest.map_or_else(|| FakeWorker::worker(run, UNREGISTERED_GUEST), Ok)
@@ -155,8 +157,8 @@ pub(super) fn releases(run: &CheckRun) -> CaseOutcome {
     let mut guest = registered(run).map_err(CaseFinding::into_not_reached)?;
     let neighbour = neighbour_ports(run)?;
     let wait = run.options.wait;
-    // An earlier case may have sent the registration. Record here too whether it had only the official JSON keys, so
-    // that a failure of this case is retried with more keys.
+    // Called for its side effect: `keys` counts a use of the official JSON keys, so that a failure of this case is
+    // retried with the extended keys. The registration itself may have been sent by an earlier case.
     run.keys();
     let is_asked = *guest_offer(run)?.offered.borrow() == guest.state.id;
     // A master is not required to handle a worker that it did not request.
@@ -170,7 +172,7 @@ pub(super) fn releases(run: &CheckRun) -> CaseOutcome {
     });
     let Some(command) = command? else {
         guest.kill();
-        // The queue may still have tasks, even though the borrowed worker gets none.
+        // The master may have kept the borrowed worker because it still has tasks. Use a local worker to find out.
         if let Ok(mut local) = FakeWorker::worker(run, 1)
             && let Ok(task) = local.task()
         {

@@ -15,7 +15,7 @@ use super::{
 use crate::socket::{JsonLink, POLL_INTERVAL};
 
 /// Sends each line on its own connection: the first immediately, and the others if the first gets no quick answer.
-/// Returns the earliest line's answer that `is_valid` accepts, with the index of that line.
+/// Returns the index and answer of the first of `lines` whose answer `is_valid` accepts.
 pub(super) fn probe(
     run: &CheckRun,
     port: SocketAddr,
@@ -120,8 +120,9 @@ pub(super) fn loans(run: &CheckRun) -> CaseOutcome<usize> {
     smallest.0.ok_or_else(|| run.unless_guessed(failed("no-loans")))
 }
 
-/// Whether the master implements only heartbeats. Later programs may still use the starter program's `SERVER_ID` key,
-/// but they also serve workers or answer requests for help.
+/// Whether the master implements only heartbeats, like the course's starter program. Its `SERVER_ID` key does not prove
+/// that, because more advanced programs may still use it, so check that it neither serves workers nor answers requests
+/// for help.
 fn knows_only_heartbeats(run: &CheckRun) -> CaseOutcome<bool> {
     let mut worker = FakeWorker::worker(run, 1)?;
     worker.state.link.send(&run.style.get().write(worker.with_identity("WORKER", "ALIVE")));

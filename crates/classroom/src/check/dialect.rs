@@ -15,9 +15,9 @@ use crate::socket::JsonLink;
 /// The id that the checker uses when it acts as a master.
 pub(super) const NAME: &str = "CHECKER";
 
-/// The known message formats, as pairs of message kind and pattern. A pattern's first part identifies the message,
-/// ignoring case. The message is official only if it matches all parts exactly. `-` marks formats that are never
-/// official.
+/// The known message formats, as pairs of message kind and pattern. A pattern is a space-separated list of `key` or
+/// `key=value` parts. The first part identifies the message, ignoring case. The message is official (as in the course's
+/// specification) only if it matches all parts exactly. `-` marks formats that are never official.
 const FORMS: &[(&str, &str)] = &[
     ("help", "type=request_help payload/master_id payload/current_load payload/capacity payload/workers_needed"),
     ("accepted", "type=response_accepted payload/workers_offered payload/worker_details"),
@@ -213,7 +213,8 @@ impl MessageStyle {
         }
     }
 
-    /// Builds a loan message: an envelope, or the message `older` in the 2025/2 styles.
+    /// Builds a loan message in this style: `older` in the 2025/2 styles, and otherwise an envelope with `name`, `id`
+    /// and `payload`.
     pub(super) fn loan(self, name: &str, id: impl Into<Value>, payload: Value, older: Value) -> Value {
         let envelope = json!({"type": name, "request_id": id.into(), "payload": payload});
         self.write(if self.is_older() { older } else { envelope })

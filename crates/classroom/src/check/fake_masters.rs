@@ -24,7 +24,8 @@ pub(super) struct FakeMasters {
     /// Whether the fake masters ignore all messages, including heartbeats.
     mute: Arc<AtomicBool>,
     udp: Option<JsonUdpSocket>,
-    /// The replies to a discovery request: a name, and the master whose port to announce.
+    /// The replies to send to a discovery request. Each has a master name, and the index of the fake master whose port
+    /// it announces, if any.
     pub(super) replies: Cell<&'static [(&'static str, Option<usize>)]>,
     pub(super) discovery_requests: Cell<u32>,
     pub(super) elected: Cell<bool>,
@@ -42,7 +43,8 @@ pub(super) struct FakeMasters {
     /// How often the worker has asked for work, and whether it has ever reported a result.
     pub(super) request_count: Cell<u32>,
     pub(super) has_worked: Cell<bool>,
-    /// Whether the worker's first request, which it made at home, named a master.
+    /// Whether the worker named a master (`server_uuid`) even in its first request to its home master. If so, that key
+    /// does not show that the worker is borrowed.
     pub(super) always_names_master: Cell<bool>,
 }
 
@@ -189,8 +191,8 @@ impl FakeMasters {
         })
     }
 
-    /// Answers everything that the worker has sent so far, so that a retried case begins with a request that is still
-    /// open.
+    /// Closes the fake borrower, and answers everything that the worker has sent so far, so that a rerun of a case
+    /// starts with a fresh request.
     pub(super) fn clear(&self, run: &CheckRun) -> CaseOutcome {
         self.masters[BORROWER].take();
         self.unread.borrow_mut().take_if(|unread| unread.0 == BORROWER);
@@ -203,8 +205,8 @@ impl FakeMasters {
         Ok(found.map(|(link, message)| self.unread.replace(Some((master, link, message)))).is_some())
     }
 
-    /// Whether the worker keeps the connection of its latest request at home open. It may still close it later, on a
-    /// timeout.
+    /// Whether the worker keeps `link`, the connection of its latest request to its home master, open for now. It may
+    /// still close it later, on a timeout.
     pub(super) fn keeps_connection(&self, run: &CheckRun, link: &JsonLink) -> CaseOutcome<bool> {
         let is_open = || self.requests[HOME].borrow().as_ref().is_some_and(|(open, _)| open.channel == link.channel);
         poll_until(6 * SHORT_DELAY, || Ok((self.arrives_at(run, HOME, Duration::ZERO)? || !is_open()).then_some(())))?;

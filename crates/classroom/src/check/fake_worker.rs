@@ -207,7 +207,7 @@ impl<'a> FakeWorker<'a> {
         Ok(())
     }
 
-    /// Queues or answers an unsolicited message. Returns the message if no dialect sends it unsolicited.
+    /// Queues or answers a message that the master may send unprompted. Returns any other message to the caller.
     fn handle_unsolicited(&mut self, message: Value) -> Option<Value> {
         match kind(&message) {
             "keepalive" => self.state.link.send(&json!({"STATUS": "PONG", "WORKER_UUID": self.state.id})),
@@ -257,7 +257,7 @@ impl<'a> FakeWorker<'a> {
             Ok(None)
         })?;
         let message = found.ok_or(missing)?;
-        // A release is checked by S3-CT06, whichever case receives it.
+        // Leave the format of a release command to case S3-CT06, even if another case receives it.
         if kind(&message) != "release" {
             note_deviations(self.run, &message);
         }
@@ -298,7 +298,8 @@ impl<'a> FakeWorker<'a> {
         self.run.keys().join(message, address)
     }
 
-    /// Builds the message `{key: word}` with this worker's id and home master, and in 2025/2 its port.
+    /// Builds the message `{key: word}` with the id of this worker, and its home master if it is borrowed. For a master
+    /// that may be of generation 2025/2, it also adds the port of the worker.
     pub(super) fn with_identity(&self, key: &str, word: &str) -> Value {
         let mut message = json!({key: word, "WORKER_UUID": self.state.id});
         // Always include the port: some 2025/2 masters record it only on first contact, so adding it in a retry would
@@ -314,8 +315,9 @@ impl<'a> FakeWorker<'a> {
         self.with_address(message)
     }
 
-    /// Like `poll_once`, but obeys commands to move. A local worker that is lent after a request for help returns home
-    /// immediately. A borrowed worker stops asking after its release, and keeps returning the release command.
+    /// Like `poll_once`, but handles redirect and release commands. If the master lends out one of its own fake
+    /// workers, that worker reconnects to it immediately. A borrowed worker stops asking for work after its release,
+    /// and every later call returns the release command.
     pub(super) fn poll(&mut self) -> CaseOutcome<Value> {
         if let Some(release) = &self.state.release {
             return Ok(release.clone());
@@ -330,7 +332,8 @@ impl<'a> FakeWorker<'a> {
         }
     }
 
-    /// Sends ALIVE. Some masters answer that only once per connection.
+    /// Sends ALIVE. Some masters answer it only once per connection, so a new connection is tried if a reused one stays
+    /// silent.
     fn send_alive(&mut self, kinds: &[&str]) -> CaseOutcome<Value> {
         let answers_again = &self.run.pool.answers_again;
         let may_need_new_link = self.is_resumed && !self.is_closed && !self.is_borrowed();
@@ -463,7 +466,8 @@ impl<'a> FakeWorker<'a> {
             })?;
         }
         while let Ok(task) = self.receive(&["task"], Duration::ZERO) {
-            // The order of the task and the release is only known if both came on the same connection.
+            // Blame the master for a task after the release only if both came on the same connection. Otherwise their
+            // order is unknown.
             self.state.has_late_task |=
                 self.state.release.is_some() && !self.state.was_contacted && self.state.old_links.is_empty();
             // Ignore errors: other cases test the acknowledgement.

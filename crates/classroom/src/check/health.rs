@@ -93,8 +93,8 @@ fn worker_has_stopped(run: &CheckRun, case: &CheckCase, steps: &[TranscriptStep]
     let sent: Vec<_> = sent.map(|step| kind(&step.text.parse().unwrap_or_default())).collect();
     let redirects = sent.iter().filter(|kind| **kind == "redirect").count();
     let is_own_fault = match sent.iter().any(|kind| *kind != "heartbeat") {
-        // Only the first redirect follows the worker's specification. Later ones try other dialects, and may confuse
-        // it.
+        // Only the first redirect is in the worker's own protocol generation. Later ones try other dialects, which may
+        // confuse even a correct worker.
         true => case.id != "S2-CT05" && redirects <= usize::from(!run.is_lenient()),
         false => run.previous().is_some_and(|previous| !schedule::is_listed(LOSE_WORKERS, previous)),
     };

@@ -165,8 +165,8 @@ fn reconnect(run: &CheckRun) -> CaseOutcome {
     check_heartbeat(run, &mut client)
 }
 
-/// Checks that the program survives `line`. No specification requires the connection to survive, so closing it is only
-/// reported as `deviation`.
+/// Checks that the program survives `line`. No specification requires it to keep the connection open, so closing it is
+/// not a failure, only a difference with the finding key `deviation`.
 fn survives(run: &CheckRun, line: &str, deviation: &'static str) -> CaseOutcome {
     let lasts = |mut client: FakeWorker| {
         client.state.link.send(&heartbeat(run));
@@ -182,8 +182,8 @@ fn survives(run: &CheckRun, line: &str, deviation: &'static str) -> CaseOutcome 
     require(lasted, differs(if keeps_connections { deviation } else { "one-per-connection" }))
 }
 
-/// Checks that an envelope of unknown type is ignored. It is sent to the port for masters, which need not answer
-/// heartbeats.
+/// Checks that a message of unknown type is ignored. It is sent to the port that serves other masters. If heartbeats
+/// use a different port, a request for help tests whether the master has survived.
 fn ignores_unknown(run: &CheckRun) -> CaseOutcome {
     if run.heartbeat_port.get() == run.options.target {
         return survives(run, &unknown_type(run).to_string(), "unknown-type");
@@ -241,10 +241,12 @@ fn lost_task(run: &CheckRun) -> CaseOutcome {
     let count =
         |tasks: &[Value], like: &Value| tasks.iter().filter(|it| field(it, "user") == field(like, "user")).count();
     run.pool.take_finished();
-    // Draining serves the borrowed worker of S3-CT06 first, so that the load drops while it is on loan.
+    // Draining gives tasks to the borrowed worker first. Case S3-CT06 needs the load to drop while that worker is on
+    // loan.
     FakeWorker::worker(run, 1)?.drain()?;
     let before = run.pool.take_finished();
-    // The master may already have timed out the two workers and reassigned their tasks.
+    // If a held task was handed out again during the drain, the master has already timed out the two workers, and has
+    // nothing left to requeue.
     let timed_out = before.iter().any(|(at, task)| *at > start + 8 * SHORT_DELAY && count(&held, task) > 0);
     let before: Vec<_> = before.into_iter().map(|(_, task)| task).collect();
     victims.into_iter().for_each(FakeWorker::kill);
@@ -291,8 +293,8 @@ fn lost_task(run: &CheckRun) -> CaseOutcome {
 fn empty_queue(run: &CheckRun) -> CaseOutcome {
     let answer = FakeWorker::worker(run, 1)?.drain()?;
     if answer.is_null() {
-        // A master that has not implemented sprint 2 is silent too, so blame the empty queue only if the master should
-        // serve workers.
+        // A master that does not serve workers yet (sprint 2 of the assignment) is silent too. Report silence on an
+        // empty queue only if this master is expected to serve workers.
         require(run.has_served_worker.get() || !run.is_lenient(), not_reached("no-workers"))?;
         return run.mistake_of_2026("silent-when-idle");
     }

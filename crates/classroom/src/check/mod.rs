@@ -103,7 +103,7 @@ pub struct CaseFinding {
     verdict: CaseVerdict,
     key: &'static str,
     detail: String,
-    /// When the finding was made, which identifies the line that it refers to.
+    /// When the finding was made. Reports use this to locate the transcript line that it refers to.
     at: Instant,
 }
 
@@ -132,7 +132,7 @@ impl CaseFinding {
         CaseFinding { detail: detail.to_string(), ..self }
     }
 
-    /// Turns this finding into the reason why a case could not start.
+    /// Changes the verdict to "not reached", for a problem that occurred while setting up a case.
     fn into_not_reached(self) -> CaseFinding {
         CaseFinding { verdict: CaseVerdict::NotReached, ..self }
     }
@@ -344,7 +344,8 @@ impl CheckRun {
         let start = Instant::now();
         let was_blocked = blocked.is_some();
         self.notes.take();
-        // For a worker, keep the log: the messages that it has sent since the last case are answered in this one.
+        // When checking a worker, keep the traffic log, because this case answers the messages that the worker has sent
+        // since the last one.
         if case.role != CheckedRole::Worker {
             self.pool.save_loan_steps(&self.log.take());
         }
@@ -415,8 +416,8 @@ impl CheckRun {
         require(self.is_lenient(), failed(key)).map(|()| self.note(differs(key)))
     }
 
-    /// Downgrades a finding to "not reached" if the generation is only a guess. Such a program has no loans yet, and
-    /// should not fail the cases of later sprints.
+    /// Downgrades a finding to "not reached" if the generation is only a guess. It is a guess only if the program has
+    /// not implemented loans yet, and unfinished parts of the assignment should not count as failures.
     fn unless_guessed(&self, finding: CaseFinding) -> CaseFinding {
         if self.is_generation_guessed.get() { finding.into_not_reached() } else { finding }
     }

@@ -35,8 +35,8 @@ fn printf(text: &str) -> String {
 /// at any time.
 const READ_LINE_FN: &str = r#"n() { while read -r l; do printf '%s\n' "$l" | cat -v >&2; case $l in *HEARTBEAT*) echo '{"SERVER_UUID":"CHECKER","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}';; *) return;; esac; done; }"#;
 
-/// A shell command that listens on a port for 15 s. It is driven by the lines that arrive, because the program decides
-/// when to connect.
+/// A shell command that listens on a port for 15 s and replays the checker's answers. Each answer is triggered by an
+/// incoming line rather than by a timer, because the program decides when to connect.
 fn listener(steps: &[&TranscriptStep], port: LoggedChannel) -> String {
     let own = steps.iter().filter(|step| step.channel.address == port.address && step.channel.way == port.way);
     let turns = own.take(2 * MAX_WRITES).map(|step| match step.event {

@@ -26,8 +26,8 @@ fn ask(run: &CheckRun, task: &str, response: &str) -> CaseOutcome<Value> {
     link.send(&run.style.get().write(json!({"TASK": task})));
     let mut received = link.receive(SHORT_DELAY);
     if received == ReceivedLine::Silence {
-        // Answers arrive in order, so if the program ignores the task, its answer to this heartbeat saves waiting for
-        // the timeout.
+        // Send a heartbeat too. Answers arrive in order, so if the heartbeat's answer comes first, the program has
+        // ignored the task and there is no need to wait for the timeout.
         link.send(&master::heartbeat(run));
         received = link.receive(run.short_wait().max(run.options.timeout / 3));
     }

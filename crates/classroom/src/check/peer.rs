@@ -156,7 +156,8 @@ pub(super) fn silent_neighbour(run: &CheckRun) -> CaseOutcome {
         None => run.note(differs("no-address")),
     }
     let alone = neighbour.servers.len() == 1;
-    // The master may not ask again for a long time, so accept its next request on behalf of S3-CT06.
+    // Case S3-CT06 needs a loan, and the master may not ask again for a long time. If that case has yet to run, accept
+    // the master's next request now.
     let wants_loan = run.is_queued("S3-CT06");
     neighbour.case_answers.store(wants_loan, SeqCst);
     let moved_on = neighbour.wait_for(run.options.wait + SPEC_TIMEOUT, |link, received| match received {
@@ -244,7 +245,7 @@ pub(super) fn probe_lending(run: &CheckRun) -> Option<CaseOutcome<Value>> {
 
 /// Whether this is a port at which the checker acts as a worker's home master.
 pub(super) fn is_home(run: &CheckRun, port: u16) -> bool {
-    // Some masters assume that workers are served on the next higher port.
+    // For a 2025/2 master, also accept the port plus one: some assume that a neighbour serves its workers there.
     let fits = |server: &JsonListener| port.wrapping_sub(server.address.port()) <= u16::from(run.is_lenient());
     neighbour_ports(run).is_ok_and(|neighbour| neighbour.servers.iter().any(fits))
 }
@@ -276,8 +277,8 @@ fn offered_ids(answer: &Value) -> Vec<String> {
     ids.map(str::to_owned).collect()
 }
 
-/// Chooses the JSON keys for a request that should really borrow workers. If the checker is not a configured neighbour,
-/// its address is sent under every known key.
+/// Chooses the JSON keys for a request for help that is meant to be granted. If the checker is not a configured
+/// neighbour, its address is sent under every known key.
 fn keys_to_borrow(run: &CheckRun) -> KeySet {
     let is_unknown = run.options.neighbours.is_empty() && !run.style.get().is_older();
     let keys = run.keys();
@@ -386,7 +387,8 @@ fn loan(run: &CheckRun, count: usize, notifies: bool) -> CaseOutcome<Vec<String>
         run.note(differs("fewer-workers"));
     }
     neighbour.has_lent.set(true);
-    // If several workers moved, return one without notifying the master. This saves S3-CT08 a loan and its cool-down.
+    // If several workers moved, return one without notifying the master. Case S3-CT08 needs that, and then does not
+    // have to make its own loan and wait for the cool-down.
     let unannounced_count = usize::from(moved.len() > 1 && run.is_queued("S3-CT08"));
     let announced = if notifies { moved.len() - unannounced_count } else { 0 };
     neighbour.unannounced.borrow_mut().extend_from_slice(&moved[announced..]);
@@ -400,13 +402,13 @@ fn loan(run: &CheckRun, count: usize, notifies: bool) -> CaseOutcome<Vec<String>
 
 /// Asks for two workers, and expects the master to grant a loan and redirect the workers that it offers.
 pub(super) fn lends(run: &CheckRun) -> CaseOutcome {
-    // Workers can be left over from an earlier loan only if this case is rerun. S3-CT08 checks whether the master takes
-    // such workers back, so they do not fail this case.
+    // `still-lent` means that the master considers workers lent from an earlier loan, which happens only if this case
+    // is rerun. S3-CT08 checks that, so it does not fail this case.
     loan(run, 2, true).map(drop).map_err(|end| if end.key == "still-lent" { end.into_not_reached() } else { end })
 }
 
-/// Returns workers without notifying the master, as if the borrower had died. The master must lend one of them again,
-/// at the latest after lending each worker once.
+/// Returns workers without notifying the master, as if the borrower had died. Then borrows repeatedly: the master must
+/// lend one of the returned workers again, at the latest after it has lent each worker once.
 pub(super) fn dead_borrower(run: &CheckRun) -> CaseOutcome {
     // After a failed loan, the master may be right to still consider workers lent.
     if let Some(cause) = run.failure_of("S3-CT01") {
@@ -416,8 +418,8 @@ pub(super) fn dead_borrower(run: &CheckRun) -> CaseOutcome {
         let returned = neighbour_ports(run)?.unannounced.borrow().clone();
         let moved = loan(run, WORKER_COUNT.into(), false)
             .map_err(|end| if end.key == "still-lent" { end } else { end.into_not_reached() })?;
-        // A master may retry with different keys if a worker seems not to have arrived. Its normal keys are checked by
-        // S3-CT01.
+        // Ignore non-standard JSON keys here: a master may resend a redirect with other keys if the worker seems not to
+        // have arrived. S3-CT01 checks the keys that it normally uses.
         run.notes.borrow_mut().retain(|note| note.key != "other-keys");
         if moved.iter().any(|id| returned.contains(id)) {
             return Ok(());

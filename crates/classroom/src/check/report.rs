@@ -66,8 +66,9 @@ fn abbreviate(text: &str, limit: usize) -> String {
     printable(&shown).replace('\n', "\\n")
 }
 
-/// The index of the step that a finding refers to: the last earlier step that contains its detail, or otherwise just
-/// the last earlier step. Routine steps are only used as a last resort.
+/// The index of the transcript step that a finding refers to: the last line received before the finding that contains
+/// `finding.detail`, or else the last message before the finding. Periodic messages such as heartbeats are only used as
+/// a last resort.
 fn relevant_step(steps: &[TranscriptStep], finding: &CaseFinding) -> Option<usize> {
     let before = &steps[..steps.partition_point(|step| step.at <= finding.at)];
     let detail = finding.detail.rsplit(" = ").next().unwrap_or_default();

@@ -19,8 +19,8 @@ use crate::socket::{POLL_INTERVAL, lock};
 const TIMING_SENSITIVE: &str = "no-answer closed crashed split-line joined-lines unknown-key one-at-a-time no-ack silent-when-idle \
     register-unanswered no-register no-discovery wrong-choice asks-before-answer missed-redirect stray-result \
     ct-no-answer ct-split ct-joined ct-no-error ct-no-comeback ct-task-twice ct-mismatch ct-no-expiry ct-guest-refused ct-twins";
-/// These findings may only mean that the master needs a key that is not in the specification, so the case is repeated
-/// with more keys.
+/// Findings whose cause may simply be that the master needs a JSON key that is not in the specification. The case is
+/// then rerun with the extended key set.
 const MISSING_KEY_FAILURES: &str = "no-answer closed wrong-answer no-ack register-unanswered no-redirect empty-redirect \
     never-lends still-lent no-release no-notice wrong-way-home";
 const MISSING_KEY_FINDINGS: &str = "no-workers guessed-address other-workers refused";
@@ -101,7 +101,8 @@ impl CaseResult {
         self.findings.iter().any(|finding| finding.key == suspect.key)
     }
 
-    /// Marks this result as undecided, with `reason` in place of the unconfirmed finding and of other failures.
+    /// Marks this result as undecided. The unconfirmed finding `suspect` and all other failures are replaced by one
+    /// finding with the key `reason`.
     fn undecided(mut self, suspect: &CaseFinding, reason: &'static str) -> CaseResult {
         let reason =
             CaseFinding { verdict: CaseVerdict::Undecided, at: suspect.at, ..failed(reason).with(suspect.key) };
@@ -213,7 +214,8 @@ impl CheckRun {
                 CaseVerdict::Failed if is_among(INTERMITTENT, finding) => !first.was_clean,
                 // No rerun is needed if the case had a clean state and waited for the full timeout.
                 CaseVerdict::Failed => is_quick || !first.was_clean,
-                // A dialect difference does not justify another long wait.
+                // Rerun for a mere dialect difference only if it depends on timing, and the checker stalled or the case
+                // was quick.
                 CaseVerdict::Differs => is_timed && (first.stall >= SHORT_DELAY || *duration < self.options.timeout),
                 _ => finding.key == "machine-busy",
             };
@@ -296,7 +298,8 @@ impl CheckRun {
         self.options.timeout.min((self.options.timeout / 10).max(slowest_answer.get() * 4).max(SHORT_DELAY * 2))
     }
 
-    /// The timeout for a variation of a request that the program has just answered.
+    /// The timeout for a variation of a request that the program has just answered: short in a first run, and the full
+    /// timeout in a rerun.
     pub(super) fn repeated_wait(&self) -> Duration {
         if self.retry_state.is_second_run.get() { self.options.timeout } else { self.short_wait() }
     }

@@ -20,10 +20,10 @@ const MAY_RUN_MEANWHILE: &[(&str, &str)] = &[
     ("S4", "S2 S3-CT01 S3-CT02 S3-CT03 S3-CT04 S3-CT05 S3-CT06 S3-CT07 S3-CT08 R-DUPLICATE R-LOST-TASK R-IDLE"),
     // While S1 waits for the heartbeats of a worker, these cases can run, because they do not send the worker away.
     ("S1", "S2-CT01 S2-CT03 S2-CT04 R-EXTRA"),
-    // Lending cases are excluded, because they reuse the ids of the workers that this case has killed.
+    // Lending cases may not run during R-LOST-TASK, because they reuse the ids of the workers that it has killed.
     ("R-LOST-TASK", "S2-CT03"),
     ("CT_10", "CT_01 CT_03 CT_07 CT_08 CT_11 CT_12 CT_13 CT_14-LEND CT_14-RECOVER CT_14-BORROW"),
-    // With two workers lent, only one is left for the cases that run meanwhile.
+    // While both of these cases wait, two fake workers are lent, so only cases that need a single worker can run.
     ("CT_14-LEND", "CT_14-RECOVER CT_01 CT_03"),
     ("CT_14-RECOVER", "CT_01 CT_03"),
 ];
@@ -34,13 +34,15 @@ const MAY_RUN_MEANWHILE: &[(&str, &str)] = &[
 const START_ORDER: &str = "R-ENVELOPE CT_10 CT_14-LEND CT_12-LEND CT_08-LEND CT_14-RECOVER CT_13 CT_11-LEND CT_14-BORROW \
     CT_12-BORROW CT_11-BORROW CT_08-BORROW CT_07 CT_09 CT_01 CT_02 CT_03 CT_04 CT_05 CT_06";
 
-/// Families of cases. If one case of a family has to run alone, so do the others.
+/// Groups of related cases: those in which the master borrows, and those in which it lends. If one case of a group has
+/// to run alone, so do the others.
 const FAMILIES: [&str; 2] = [
     "CT_07 CT_08-BORROW CT_11-BORROW CT_12-BORROW CT_14-RECOVER CT_14-BORROW",
     "CT_08-LEND CT_11-LEND CT_12-LEND CT_13 CT_14-LEND",
 ];
 
-/// Each entry is a case and the later cases that would time out waiting for the same thing.
+/// Each entry is a case and the later cases that wait for the same event. If the first times out, the later ones are
+/// skipped.
 const DEPENDENT_CASES: &[(&str, &str)] = &[
     ("S3-CT01", "S3-CT08"),
     ("CT_07", "CT_08-BORROW CT_11-BORROW CT_12-BORROW CT_14-RECOVER CT_14-BORROW"),
@@ -123,7 +125,7 @@ impl CheckRun {
         let result = self.run_and_confirm(case);
         in_progress.borrow_mut().pop();
         if self.must_run_alone(&result) {
-            // The rest of the case's family must run alone too, unless the case only failed for lack of a performance
+            // The related cases in `FAMILIES` must run alone too, unless this one only failed for lack of a performance
             // report.
             let is_about_loans = result.ended_by.is_some_and(|finding| finding.key != "ct-no-report");
             let family = FAMILIES.into_iter().find(|family| is_about_loans && is_listed(family, case));
@@ -211,8 +213,8 @@ impl CheckRun {
         if self.is_shared() { self.options.wait / 2 } else { self.options.wait }
     }
 
-    /// Whether the current case is the case `id`, or may cover it too. If so, it must pass the result to
-    /// [`CheckRun::finish_covered`].
+    /// Whether the current case should do the checks of case `id`: either it is that case, or both may share one loan.
+    /// If so, it must pass the outcome of those checks to [`CheckRun::finish_covered`].
     pub(super) fn covers(&self, id: &'static str) -> bool {
         let CaseSchedule { shared, alone, .. } = &self.schedule;
         let are_free = [id, self.current_case()].iter().all(|id| !alone.borrow().contains(id));
@@ -221,7 +223,8 @@ impl CheckRun {
         joins || id == self.current_case()
     }
 
-    /// Finishes a case that the current one has covered, with the steps and findings so far.
+    /// Records the result of case `id`, whose checks the current case has done, with the transcript and findings so
+    /// far.
     pub(super) fn finish_covered(&self, id: &'static str, outcome: CaseOutcome) {
         let queue = &self.schedule.queue;
         match outcome.err() {

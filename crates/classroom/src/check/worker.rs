@@ -122,11 +122,13 @@ fn does_task_variant(run: &CheckRun, task: &str, mistake: &'static str) -> CaseO
 
 fn split_task(run: &CheckRun) -> CaseOutcome {
     does_task_variant(run, &TASK.replace(',', ",\0"), "split-line")?;
-    // If the worker reports a result for any input, this result does not prove that it parsed the split line.
+    // A worker that reports a result for any input (`stray-result` in an earlier case) would pass without having parsed
+    // the split line.
     require(run.is_new(&differs("stray-result")), not_reached("stray-result"))
 }
 
-/// Answers a request for work with `message`. Returns whether the worker keeps its connection.
+/// Answers a request for work with `message`, and checks that the worker asks again. If it does not, the finding
+/// `mistake` is reported. Returns whether the worker keeps its connection.
 fn continues_after(run: &CheckRun, message: Value, mistake: &'static str) -> CaseOutcome<bool> {
     let fakes = fake_masters(run)?;
     let (first, _) = fakes.next_work_request(run, HOME)?;
@@ -139,8 +141,8 @@ fn continues_after(run: &CheckRun, message: Value, mistake: &'static str) -> Cas
     Ok(is_kept)
 }
 
-/// Checks that an unknown message type is ignored. As with masters, closing the connection is only a difference. Some
-/// workers close it after every answer.
+/// Checks that an unknown message type is ignored. Closing the connection counts as a dialect difference and not a
+/// failure, as it does for masters. Some workers close it after every answer.
 fn ignores_unknown(run: &CheckRun) -> CaseOutcome {
     let is_kept = continues_after(run, master::unknown_type(run), "stops")?;
     require(is_kept || !continues_after(run, json!({"TASK": "NO_TASK"}), "stops")?, differs("unknown-type"))
@@ -270,8 +272,8 @@ fn lend(run: &CheckRun) -> CaseOutcome<bool> {
     answer_registration(run).map(|()| at_own_port)
 }
 
-/// Calls [`lend`] to prepare a case that needs a lent worker. Problems with the registration are left to their own
-/// case.
+/// Calls [`lend`] to prepare a case that needs a lent worker. Its findings are discarded, because another case checks
+/// the redirect and the registration.
 fn lent(run: &CheckRun) -> CaseOutcome<bool> {
     let lent = lend(run).map_err(CaseFinding::into_not_reached)?;
     run.notes.borrow_mut().clear();
@@ -300,8 +302,8 @@ fn answer_registration(run: &CheckRun) -> CaseOutcome {
         run.note(failed("wrong-way-home").with(fakes.address(run, HOME)));
     }
     if fakes.arrives_at(run, BORROWER, SHORT_DELAY)? {
-        // Only an ALIVE shows that the worker does not wait for the answer to its registration. A second registration
-        // is just a retry.
+        // The worker has sent another message before its registration was answered. Report that only for an ALIVE: a
+        // second registration is just a retry.
         if fakes.unread.borrow().as_ref().is_some_and(|(.., next)| kind(next) == "alive") {
             run.note(differs("asks-before-answer"));
         }
@@ -376,8 +378,8 @@ fn confirms_choice(run: &CheckRun) -> CaseOutcome {
     require(fakes.elected.get(), differs("other-keys").with("TYPE=ELECTION_ACK"))
 }
 
-/// Kills the home master. The worker's next discovery request gets these replies, and it must choose the new home
-/// master.
+/// Replaces the worker's home master with one on a new port, and answers the worker's next discovery request with
+/// `replies`. The worker must choose the new home master.
 fn elects(run: &CheckRun, replies: &'static [(&str, Option<usize>)]) -> CaseOutcome {
     let fakes = require_discovery(run).and_then(|()| fake_masters(run))?;
     fakes.next_work_request(run, HOME)?;

@@ -20,8 +20,8 @@ pub(super) struct FakeWorkerPool {
     parked: RefCell<Vec<FakeWorkerState>>,
     /// Whether the master serves other clients while one connection is idle. `None` until that has been tested.
     may_park: Cell<Option<bool>>,
-    /// Whether the master answers on a connection that an earlier case has used. `None` until it has been silent on
-    /// one.
+    /// Whether the master answers ALIVE on a connection that an earlier case has used. `None` until an ALIVE on a
+    /// reused connection goes unanswered, which triggers the test.
     pub(super) answers_again: Cell<Option<bool>>,
     /// The number of worker connections that the checker has closed. The master may still list them.
     pub(super) dead_links: Cell<usize>,

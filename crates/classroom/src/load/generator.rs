@@ -61,7 +61,8 @@ pub(super) struct LoadGenerator<'a> {
     connections: Vec<LoadConnection>,
     /// The free request slots, each as the index of its client.
     free: VecDeque<usize>,
-    /// Slots that wait for the next tick, so that a closed loop does not spin on a dead server.
+    /// Request slots that are not reused until the next tick, so that a test without a target rate does not spin on a
+    /// dead server.
     backing_off: Vec<usize>,
     to_read: Vec<usize>,
     to_write: VecDeque<usize>,

@@ -34,7 +34,8 @@ pub struct LoadTestPlan {
     /// Requests in flight on each connection, at least 1.
     pub pipeline: usize,
     pub duration: Duration,
-    /// The response timeout. Delayed requests may also start up to this long after `duration`.
+    /// The response timeout. Requests that are behind schedule may also start up to this long after `duration` has
+    /// ended.
     pub timeout: Duration,
     /// The maximum number of redirects to follow per request. If 0, a redirect counts as a success.
     pub redirects: u8,

@@ -49,8 +49,9 @@ impl LatencyHistogram {
 pub(super) struct LoadTestStats {
     pub(super) started: u64,
     pub(super) good: u64,
-    /// Successful answers within one test duration of the first answer. Unlike the total, this is not skewed by
-    /// constant latency or stragglers.
+    /// The number of successful answers in a window that starts at the first answer and lasts for the test's
+    /// `duration`. The achieved rate is computed from this, because the total is skewed by constant latency and
+    /// stragglers.
     pub(super) good_in_window: u64,
     pub(super) resent: u64,
     pub(super) errors: CountsByName,
@@ -68,7 +69,8 @@ impl LoadTestStats {
         self.latency.record(latency, 1);
     }
 
-    /// Counts the requests that were due during `span` and never started. The first of them has waited `longest`.
+    /// Records the requests that were due during `span` but never started, with their waiting times as latencies.
+    /// `longest` is the waiting time of the oldest.
     pub(super) fn add_unsent(&mut self, longest: Duration, span: Duration, rate: f64) {
         // Subtract a nanosecond, so that the rounding of the schedule does not count one request too many.
         self.unsent = ((span.as_secs_f64() - 1e-9) * rate).ceil() as u64;

@@ -29,8 +29,8 @@ pub struct TargetOrigin {
 }
 
 impl TargetOrigin {
-    /// Returns the first address that accepts a connection. If the host has only one, it is tested only if `probe` is
-    /// set.
+    /// Resolves the host, and returns the first address that accepts a connection. If there is only one address and
+    /// `probe` is false, it is returned without connecting.
     pub(super) fn resolve(&self, timeout: Duration, probe: bool) -> io::Result<SocketAddr> {
         let addresses: Vec<_> = self.address.to_string().to_socket_addrs()?.collect();
         let mut found =

@@ -119,7 +119,8 @@ impl PartnerRelay {
             scope.spawn(move || {
                 while let Ok(line) = self.partner.receive(&mut requests) {
                     let mut message: Value = serde_json::from_slice(&line).unwrap_or_default();
-                    // The node trusts loopback connections, so forward only course envelopes and never native commands.
+                    // The node trusts every loopback connection, so forwarding a native command would give the sender
+                    // full control. Forward only 2026/2 messages, with only the top-level fields in `ENVELOPE`.
                     if message["source"].is_object() && message["version"].is_string() {
                         message
                             .as_object_mut()

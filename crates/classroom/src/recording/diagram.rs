@@ -4,7 +4,8 @@ use mutirao_sorted::{SortedMap, SortedSet};
 
 use super::{TrafficEvent, TrafficRecord, clipped, endpoints, kind};
 
-/// The maximum number of lanes in a diagram. Any further programs share one more.
+/// The maximum number of programs that get their own lane (vertical line) in a diagram. All other programs share one
+/// extra lane.
 const MAX_LANES: usize = 16;
 /// The maximum length, in messages, of an exchange that is detected as repeating.
 const MAX_PERIOD: usize = 12;
@@ -64,8 +65,8 @@ impl SequenceDiagram {
         })
     }
 
-    /// Collapses each repeated exchange between two programs into its first round plus a count. A note ends a
-    /// repetition, but traffic between other programs does not.
+    /// Collapses each repeated exchange between two programs into its first round plus a count. Rounds may have other
+    /// programs' messages between them, but not a note row.
     fn collapse_repeats(&mut self) {
         let mut pairs = SortedMap::<_, Vec<&mut DiagramRow>>::new();
         let mut section = 0;

@@ -20,8 +20,8 @@ pub(super) enum ReplayFinding {
 #[derive(Default)]
 pub(super) struct IdMapping(SortedMap<String, Value>);
 
-/// The [`IdMapping`] key for a field, if it is an id. Short ids such as 1 can collide, so they are scoped by field
-/// name.
+/// The [`IdMapping`] key for a field, or `None` if the field is not an id. For a short id such as 1, the key includes
+/// the field's name, because unrelated fields may have the same value.
 fn mapping_key(key: &str, value: &Value) -> Option<String> {
     let is_id = matches!(key.rsplit('_').next(), Some("id" | "uuid" | "label" | "sequence"));
     let scope = if value.as_str().is_some_and(|id| id.len() >= 32) { "" } else { key };

@@ -75,7 +75,8 @@ impl RecordedConnection {
                 Ok(count) => {
                     for piece in buffer[..count].split_inclusive(|byte| *byte == b'\n') {
                         line.extend(piece);
-                        // Record a complete JSON object even without a newline, because some programs answer it.
+                        // Treat a complete JSON object as a line even without a newline, because some programs reply
+                        // without waiting for the newline.
                         let whole = || piece.ends_with(b"}") && parse(&String::from_utf8_lossy(&line)).is_some();
                         if piece.ends_with(b"\n") || line.len() >= MAX_LINE || whole() {
                             self.flush(&mut line, dir, &ends);

@@ -44,8 +44,9 @@ pub struct ReplayStep {
     bytes: Vec<u8>,
 }
 
-/// Selects the first client and server matching `names`, and returns a title and their steps. A non-empty `only`
-/// restricts the connections. The error lists the available pairs.
+/// Extracts the steps to replay: the traffic of the first client/server pair that matches `names`. Returns a title and
+/// the steps. If `only` is not empty, only the connections with those numbers are used. If no pair matches, the error
+/// lists the recorded pairs.
 pub fn script(
     records: &[TrafficRecord],
     names: [Option<&str>; 2],

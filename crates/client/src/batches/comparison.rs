@@ -15,13 +15,14 @@ use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit, destructur
 /// compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct JobIdentity {
-    /// Distinguishes the job from the others in its batch. Jobs with the same `input` are versions of one job.
+    /// A digest of the input value that distinguishes the job from the others in its batch. An old and a new job with
+    /// the same `input` count as versions of the same job.
     pub input: u64,
     /// A digest of the service, the parameters, and the names of the dependencies.
     pub command: u64,
     pub files: u64,
-    /// A digest of the limits and needs. A change to them matters only for unfinished jobs, which may be waiting
-    /// because of the old values.
+    /// A digest of the job's limits and resource needs. Changing them does not invalidate a successful result, but
+    /// affects unfinished jobs, which may be waiting because of the old values.
     pub(super) settings: u32,
     /// A digest of the conda environment. It only serves to tell the user why a job runs again, because `files` already
     /// changes with the environment.
@@ -82,7 +83,7 @@ impl JobIdentity {
         JobIdentity { conda, ..JobIdentity::of(submit, options, input, &format!("{files}{versions}")) }
     }
 
-    /// The value for [`JobOptions::identity`].
+    /// Encodes the identity as the string that is stored with the job in [`JobOptions::identity`].
     pub(crate) fn to_name(self) -> Option<ServiceName> {
         let conda = self.conda.map(|conda| format!("-{conda:x}")).unwrap_or_default();
         ServiceName::new(format!("{:x}-{:x}-{:x}-{:x}{conda}", self.input, self.command, self.files, self.settings))
@@ -106,7 +107,7 @@ impl JobIdentity {
     }
 }
 
-/// Which of the unchanged jobs are kept.
+/// Which unchanged jobs a batch update keeps instead of running them again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeepPolicy {
     Nothing,
@@ -125,7 +126,8 @@ pub struct UpdateReport {
     pub kept: usize,
     /// How many of the kept jobs are unfinished, and get a different priority or limits.
     pub rescheduled: usize,
-    /// The number of results that an earlier update had set aside, and that are restored without running again.
+    /// The number of jobs that an earlier update removed from the batch, and that this one restores with their stored
+    /// results.
     pub restored: usize,
     /// The number of jobs to run, by reason.
     pub run: BTreeMap<&'static str, usize>,
@@ -161,20 +163,22 @@ impl fmt::Display for UpdateReport {
 pub(crate) struct BatchComparison {
     /// The existing jobs. An entry becomes `None` once its job is kept or moved to `to_remove`.
     existing: Vec<Option<BatchJob>>,
-    /// The indexes of the jobs that may be kept, by the digests of their input, command and files, and then by
-    /// position. Of two equal jobs, the later comes first.
+    /// The existing jobs that may be kept, as (digests of input, command and files; position in the batch; index in
+    /// `existing`). The index is reversed, so that the newer of two otherwise equal jobs sorts first.
     keepable: BTreeSet<([u64; 3], Option<u64>, Reverse<usize>)>,
     /// The indexes of the existing jobs that no new job has matched yet, by input.
     unclaimed: BTreeSet<(Option<u64>, Reverse<usize>)>,
     /// Maps job ids to indexes in `existing`. Built on first use.
     indexes: Option<BTreeMap<JobId, usize>>,
     pub(super) to_remove: Vec<JobId>,
-    /// Jobs that an earlier update set aside, and that this one restores to the batch.
+    /// Jobs that an earlier update removed but whose results were retained, and that the current update restores to the
+    /// batch.
     pub(super) to_restore: Vec<JobId>,
     pub(super) moves: Vec<NewPosition>,
     /// Whether all work of the existing jobs is discarded, including their checkpoints.
     discards_all: bool,
-    /// The job that the most recently compared new job replaces, if the new job can resume from its checkpoint.
+    /// The old job that was just replaced, with its index in `existing`. Set only if its replacement may resume from
+    /// its checkpoint.
     unfinished: Option<(usize, BatchJob)>,
     pub(crate) report: UpdateReport,
     pub(crate) rescheduling: super::reschedule::Rescheduling,
@@ -193,7 +197,7 @@ impl BatchComparison {
                 _ => keep != KeepPolicy::Nothing,
             };
             if let Some(identity) = identity.filter(|_| is_keepable && !job.is_outdated) {
-                // Prefer jobs that are still in the batch to those that were set aside.
+                // Sort jobs that an earlier update removed last, so that jobs still in the batch are preferred.
                 let position = if job.is_displaced { Some(u64::MAX) } else { job.position };
                 comparison.keepable.insert((identity.work_key(), position, Reverse(index)));
             }
@@ -226,7 +230,8 @@ impl BatchComparison {
         None
     }
 
-    /// Keeps the given existing job in place of the next new one, if it is still in the batch.
+    /// Keeps the existing job `id` as the match for the next new job, without comparing the two. Does nothing if `id`
+    /// is no longer in the batch.
     pub(crate) fn keep(&mut self, id: &JobId, position: Option<u64>) {
         let indexes = || {
             self.existing.iter().enumerate().filter_map(|(at, job)| Some((job.as_ref()?.job_id.clone(), at))).collect()
@@ -312,8 +317,8 @@ impl BatchComparison {
         self.unfinished.as_ref().map(|(_, job)| job)
     }
 
-    /// Postpones the removal of the replaced unfinished job until the update ends, so that an interrupted update loses
-    /// no checkpoint. With `permanently`, that job is not removed at all.
+    /// Cancels the pending removal of the job in `self.unfinished`. It is removed at the end of the update instead, so
+    /// that an interrupted update does not lose its checkpoint. With `permanently`, it is not removed at all.
     pub(crate) fn retain_unfinished(&mut self, permanently: bool) {
         let Some((index, job)) = self.unfinished.take() else { return };
         self.to_remove.retain(|id| *id != job.job_id);

@@ -1,7 +1,7 @@
-//! Marks batches as incomplete while one client submits their jobs.
+//! Marks batches as open (incomplete) while one client submits their jobs.
 //!
-//! A *mark* is a shared value that says that a batch is open. A *run* is one submission of jobs, for example by
-//! `node each`.
+//! The *mark* is an entry in the cluster's replicated key-value store (a shared value). A *run* is one submission of
+//! jobs, for example by `node each`.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::sleep;
@@ -29,8 +29,8 @@ struct PublishedMarks {
 }
 
 impl OpenBatches {
-    /// Marks the batches as open for a run that plans to submit `jobs` jobs. An empty `run` uses the mark shared by all
-    /// runs.
+    /// Marks the batches as open while `jobs` jobs are submitted. `run` is the submission's id, which gives it its own
+    /// mark on each batch. If `run` is empty, the batch's single common mark is used.
     pub fn begin<'n>(
         master: &Connection,
         batches: impl IntoIterator<Item = &'n BatchName>,
@@ -40,7 +40,8 @@ impl OpenBatches {
         let jobs = jobs.map(|count| count as u64);
         let mut marks = PublishedMarks { client: Client::from_connection(master.duplicate()), keys: Vec::new(), jobs };
         for batch in batches {
-            // An older master supports only one mark shared by all clients, and may refuse even that.
+            // An older master supports only one open mark per batch, not one per submission, and may refuse to store
+            // even that.
             let is_newer = supports_batch(&mut marks.client.node);
             let key = if is_newer && !run.is_empty() {
                 format!("{OPEN_PREFIX}{batch}:{run}")
@@ -80,7 +81,7 @@ impl OpenBatches {
         marks.keys.iter().try_for_each(|key| delete(&mut marks.client, key))
     }
 
-    /// Removes the batch's marks, including those of all other runs.
+    /// Closes the batch by removing all its open marks, including those left by other submissions.
     pub(super) fn close_all(&self, batch: &BatchName) -> Result<(), Error> {
         self.take().map_or(Ok(()), |mut marks| delete(&mut marks.client, &format!("{OPEN_PREFIX}{batch}")))
     }

@@ -1,8 +1,9 @@
-//! Changes an unfinished job in place if an update affects only its priority, limits or number of attempts.
+//! Changes an unfinished job in place if an update affects only its scheduling options: priority, limits or number of
+//! attempts.
 //!
-//! A job's identity has a single digest for all options. If the new job, combined with the old job's scheduling
-//! options, gives the old digest, then nothing else has changed. Older masters do not list scheduling options, so their
-//! jobs are replaced.
+//! A job's identity has a single digest for all options. To check that nothing else has changed, the new job's digest
+//! is recomputed with the old job's scheduling options, and compared with the old digest. Older masters do not list
+//! scheduling options, so their jobs are replaced instead.
 
 use std::collections::BTreeMap;
 
@@ -52,8 +53,8 @@ impl Rescheduling {
         let digest = JobIdentity::from_job(job)?.settings;
         let mut options = options.clone();
         options.needs = options.needs.with_memory_or_none(old.memory);
-        // The listing does not say whether the timeout and the attempts were given or defaulted, so try each
-        // combination.
+        // The master's job list does not say whether the old timeout and number of attempts were explicit or defaults.
+        // The digest depends on that, so try each combination.
         let candidates = [(None, None), (old.timeout, None), (None, old.attempts), (old.timeout, old.attempts)];
         let is_rest_equal = candidates.into_iter().any(|(timeout, attempts)| {
             settings_digest(&Submit { priority: old.priority as u8, timeout, attempts, ..submit.clone() }, &options)

@@ -35,8 +35,8 @@ pub struct MasterBatches {
     pub batches: Vec<BatchView>,
 }
 
-/// The answers of all masters about a batch, the connected master first. If they cover several batches, use only
-/// [`BatchSummary::merged`].
+/// The answers of all masters about a batch, starting with the connected master's. If the query was for several
+/// batches, the only valid method is [`BatchSummary::merged`].
 pub struct BatchSummary {
     pub(super) connection: Connection,
     /// The full names of other users' batches with the same name, which were removed from the answers.
@@ -50,8 +50,8 @@ fn has_jobs(batch: &BatchView) -> bool {
     batch.counts != JobCounts::default()
 }
 
-/// Asks a master to check its file store for lost outputs of a listed batch. Only masters that report `OUTDATED`
-/// support that.
+/// Asks a master whether outputs of a batch in `pages` are missing from its file store. Returns false for an older
+/// master, which cannot check this and is recognised by the absence of the `OUTDATED` field.
 fn has_lost_outputs(connection: &mut Connection, pages: &[BatchesAnswer]) -> bool {
     let mut batches = pages.iter().flat_map(|page| &page.batches);
     let Some(batch) = batches.find(|batch| batch.is_outdated.is_some() && batch.counts.ok > 0) else { return false };
@@ -60,7 +60,8 @@ fn has_lost_outputs(connection: &mut Connection, pages: &[BatchesAnswer]) -> boo
 }
 
 impl BatchSummary {
-    /// Waits briefly until the other masters know that `master` holds jobs of this batch, in case it crashes.
+    /// Waits briefly until the other masters know that `master` holds jobs of this batch. If it then crashes, they can
+    /// report those jobs as missing.
     pub fn await_propagation(master: &Connection, name: &BatchName) {
         let until = Instant::now() + PROPAGATION_TIMEOUT;
         let is_pending = |summary: BatchSummary| {
@@ -68,7 +69,7 @@ impl BatchSummary {
             let lists = |answer: &MasterBatches, fits: &dyn Fn(&Part) -> bool| {
                 answer.batches.iter().any(|batch| batch.gaps.elsewhere.iter().any(fits))
             };
-            // Replicas of another master's jobs do not count as a part.
+            // Wait only if this master has jobs of its own in the batch, and not just replicas of another master's.
             let has_part =
                 own.supports_batch && own.batches.iter().any(has_jobs) && !lists(own, &|part| part.is_copied);
             has_part
@@ -133,8 +134,9 @@ impl BatchSummary {
         Ok(summary)
     }
 
-    /// Each batch with its cluster-wide gaps, and the masters that hold its jobs. With several such masters, the counts
-    /// are only those of the first.
+    /// Merges the answers into one view per batch, paired with the masters that hold its jobs. The view's `gaps` (what
+    /// is missing from the batch) cover the whole cluster, but its job counts come from the first of those masters
+    /// only.
     pub fn merged(&self) -> Vec<(BatchView, Vec<&MasterBatches>)> {
         let mut all = BTreeMap::<&BatchName, Vec<_>>::new();
         for answer in &self.answers {
@@ -162,23 +164,24 @@ impl BatchSummary {
             merged.gaps.lost = merged.gaps.lost.max(view.gaps.lost);
             merged.is_outdated = merged.is_outdated.max(view.is_outdated);
         }
-        // A master that holds replicas may lack their dependencies, and then cannot tell whether the results are mixed.
-        // Its view is ignored if the master that owns those jobs has answered.
+        // `is_mixed` means that results were computed from different versions of the dependencies. A master with only
+        // replicas may lack the dependencies and so cannot tell. Ignore its view if the master that owns the jobs has
+        // answered.
         let defers = |view: &BatchView| {
             let has_answered = |part: &Part| self.answers.iter().any(|answer| answer.id.short() == part.master);
             view.is_outdated != Some(true)
                 && view.gaps.elsewhere.iter().any(|part| part.is_copied && has_answered(part))
         };
         merged.gaps.is_mixed = views.iter().any(|(_, view)| view.gaps.is_mixed && !defers(view));
-        // Believe the master with the fewest open marks, because the removal of a mark takes a moment to reach the
-        // others.
+        // Use the shortest list of unfinished submissions (`open`). When a submission finishes, the other masters take
+        // a moment to learn of it, so longer lists may be stale.
         let marks = holders.iter().filter(|(answer, _)| answer.supports_batch).map(|(_, view)| &view.gaps.open);
         if let Some(open) = marks.min_by_key(|open| open.len()) {
             merged.gaps.open.clone_from(open);
         }
         let mut absent = self.unavailable_parts(views.iter().map(|(_, view)| *view));
-        // A replicated part is not missing if only its own master is unavailable. With two masters unavailable, the
-        // replicas may be on the second one.
+        // Replicated jobs are not missing if their own master is the only unavailable one. If several are unavailable,
+        // the replicas may be unreachable too.
         absent.retain(|part| !part.is_copied || holders.is_empty() || self.unavailable.len() > 1);
         merged.gaps.elsewhere = absent;
         let exists = !holders.is_empty() || merged.gaps != Gaps::default();

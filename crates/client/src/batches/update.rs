@@ -37,8 +37,9 @@ pub(crate) struct BatchUpdate {
 }
 
 impl BatchUpdate {
-    /// Finds the masters that have the batch, without changing anything. With `run`, only jobs with that key prefix are
-    /// compared, and only replaced ones are removed.
+    /// Finds the masters that have the batch, without changing anything. `run` is the key prefix of an interrupted
+    /// submission to resume. If it is given, only that submission's jobs are compared, and a job is removed only if a
+    /// new one replaces it.
     pub(crate) fn new(
         master: &Connection,
         name: &BatchName,
@@ -82,7 +83,8 @@ impl BatchUpdate {
         })
     }
 
-    /// Fetches the batch's jobs. Returns whether more of them might be kept once their dependencies have finished.
+    /// Fetches the batch's existing jobs, and starts a comparison with them. Returns true if, for some jobs, it cannot
+    /// be decided whether to keep them until their dependencies have finished.
     pub(crate) fn compare(&mut self, keep: KeepPolicy) -> Result<bool, Error> {
         self.displaces = keep != KeepPolicy::Nothing && self.query.key_prefix.is_none() && self.can_displace()?;
         let jobs = self.summary.jobs(&BatchQuery { with_displaced: self.displaces, ..self.query.clone() })?;
@@ -91,9 +93,9 @@ impl BatchUpdate {
         Ok(is_undecided)
     }
 
-    /// Whether removed results can be set aside for a later update. With several holders, all must support that,
-    /// because an older master would not restore its replica of a job. An older master that is the only holder just
-    /// ignores the request.
+    /// Whether the results of removed jobs can be retained, so that a later update can restore them. If several masters
+    /// hold the batch, all must support this, because an older one would not restore its replica of a job. With a
+    /// single master no check is needed, because an older one just ignores the option.
     fn can_displace(&self) -> Result<bool, Error> {
         if self.summary.holders().count() > 1 {
             let request = Body::Batch(Box::new(BatchQuery { with_displaced: true, ..self.query.clone() }));
@@ -106,7 +108,8 @@ impl BatchUpdate {
         Ok(true)
     }
 
-    /// Waits while the batches among these dependencies can progress without intervention, but not beyond `until`.
+    /// Waits until the batches named in `after` have finished or cannot progress without the user's intervention, but
+    /// not beyond `until`.
     pub(crate) fn await_dependencies(&self, after: &After, until: Option<Instant>) {
         let is_busy = |name| match BatchSummary::fetch(&self.connection, Some(name)) {
             Ok(summary) => summary.answers.iter().flat_map(|answer| &answer.batches).any(|batch| {
@@ -147,8 +150,9 @@ impl BatchUpdate {
         Ok(())
     }
 
-    /// Removes the jobs that were not kept, and closes the batch. `unsent` is the number of new jobs that will be
-    /// submitted afterwards. Closing before they arrive is safe only if the batch stays empty until then.
+    /// Removes the jobs that were not kept, and marks the batch as complete. `unsent` is the number of new jobs that
+    /// the caller will submit only afterwards. It may be non-zero only if the batch is empty until they arrive, or else
+    /// the batch would look complete without them.
     pub(crate) fn finish(&mut self, open: &OpenBatches, unsent: usize) -> Result<UpdateReport, Error> {
         let is_full_update = self.query.key_prefix.is_none();
         let report = self.comparison.finish(is_full_update);
@@ -187,7 +191,8 @@ impl BatchUpdate {
     }
 }
 
-/// Deletes the results that updates have set aside for the user's batch, on all reachable masters.
+/// Deletes, on all reachable masters, the results that earlier updates removed from the user's batch but retained for
+/// restoring.
 pub(crate) fn discard_displaced(master: &Connection, name: &BatchName) -> Result<(), Error> {
     let mut summary = BatchSummary::fetch_own(master, name)?;
     summary.answers.retain(|answer| answer.supports_batch);

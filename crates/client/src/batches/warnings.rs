@@ -16,7 +16,7 @@ use crate::question::all_pages;
 /// The total run time that an update may cancel without a warning.
 const NEGLIGIBLE_WORK: Duration = Duration::from_secs(600);
 
-/// How long the user has to press Ctrl-C.
+/// How long an update pauses after its warning, so that the user can abort with Ctrl-C.
 const ABORT_WINDOW: Duration = Duration::from_secs(10);
 
 /// The warnings of one update.
@@ -66,7 +66,8 @@ impl UpdateWarnings {
         Ok(())
     }
 
-    /// Whether removing further jobs may still cancel enough work to warn the user and wait for Ctrl-C.
+    /// Whether a later removal could still cause a warning and a pause for Ctrl-C, because the run time of the running
+    /// and cancelled jobs exceeds `NEGLIGIBLE_WORK`.
     pub(crate) fn may_pause(&self) -> bool {
         self.cancelled + self.running.values().sum::<Duration>() > NEGLIGIBLE_WORK && !self.running.is_empty()
     }

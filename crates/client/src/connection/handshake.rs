@@ -82,7 +82,8 @@ impl Connection {
             ConnectionError::NoAnswer(address, wait) if self.masters.has_multiple() => {
                 ConnectionError::NoConnection(address, wait)
             }
-            // Another program has taken the address of a master.
+            // A TLS failure in a known cluster suggests that another program now uses this master's address, so treat
+            // the master as unreachable.
             ConnectionError::Tls(address, error) if self.masters.has_multiple() && self.masters.has_discovered() => {
                 ConnectionError::Connect(address, error)
             }
@@ -90,8 +91,8 @@ impl Connection {
         })
     }
 
-    /// Connects and performs the handshake. With `may_retry`, if the node refuses the current token, the previous one
-    /// is tried, and vice versa.
+    /// Connects and performs the handshake. If the token is refused and `may_retry` is set, tries once more with the
+    /// token file's other token (its previous or its current one), if there is one.
     fn log_in(&mut self, may_retry: bool) -> Result<(), ConnectionError> {
         self.open_stream()?;
         let Some(login) = self.credentials.login.clone() else { return self.handshake(None) };
@@ -116,7 +117,8 @@ impl Connection {
         {
             token = None;
         }
-        // With several masters, a HELLO also detects an unresponsive one before a job is sent to it.
+        // Greet the node even without a token if its version must be checked. Also do so if there are several masters,
+        // to detect an unresponsive one before a job is sent to it.
         let must_ask = are_several || self.newer_option.is_some();
         let Some(greeting) = token.map(Body::Login).or(must_ask.then_some(Body::Hello)) else { return Ok(()) };
         let is_known = match self.exchange(greeting)? {
@@ -129,14 +131,15 @@ impl Connection {
                 }
                 self.masters.on_hello(&self.address, &hello)
             }
-            // A third-party program without token support may still serve the request.
+            // The peer may be a third-party program that does not understand the greeting but can serve the request.
+            // Accept it unless the client is choosing among several masters.
             _ => !are_several,
         };
         if is_known { Ok(()) } else { Err(self.untrusted_error("the node is not a master of the same cluster")) }
     }
 
-    /// Challenges the node to prove that it has the token's secret. Returns false if neither it nor the rest of the
-    /// cluster has a secret.
+    /// Challenges the node to prove that it knows the secret that signed `token`. Returns false if the node offers no
+    /// proof and the cluster is not known to be secured. Any other missing or wrong proof is an error.
     fn verify_secret(&mut self, token: &Token) -> Result<bool, ConnectionError> {
         // The address in the challenge stops an impostor from relaying it to a real master. An address that the user
         // chose is left out, because it may be a forwarded port, which the master would not recognise as its own.

@@ -54,7 +54,8 @@ impl Connection {
         body: &str,
     ) -> Result<(u16, Option<Address>, Vec<u8>), AskError> {
         if self.link.as_mut().is_none_or(|link| link.stream.is_closed()) {
-            // Choosing among several masters, and verifying one before it gets the token, both need the line protocol.
+            // With several masters, first connect with the native protocol, because HTTP cannot choose a master or
+            // verify it before it gets the token.
             if self.masters.has_multiple() {
                 self.connect()?;
             }

@@ -14,8 +14,8 @@ use crate::batches::JobIdentity;
 use crate::connection::Connection;
 use crate::waiting::record_of;
 
-/// Matching stops after this many consecutive jobs whose commands really changed, because each check costs a round
-/// trip.
+/// Stop looking for `--output`-only changes after this many consecutive jobs turn out to differ in other ways, because
+/// each check costs a round trip.
 const MAX_MISSES: usize = 50;
 
 /// Matches an update's jobs with earlier ones that differ only in `--output`.
@@ -26,8 +26,8 @@ pub(super) struct OutputChangeMatcher {
 }
 
 impl OutputChangeMatcher {
-    /// Returns the identity that matches the `earlier` job, if the new job differs only in its outputs and the earlier
-    /// one has those files.
+    /// Checks whether the new job differs from `earlier` only in `--output`, and whether `earlier` has the requested
+    /// files. If so, returns the new job's identity computed with the old `--output`, so that the two match.
     pub(super) fn identity(
         &mut self,
         master: &mut Connection,

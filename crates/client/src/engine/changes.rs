@@ -21,7 +21,7 @@ use crate::files::inputs::InputFiles;
 /// The maximum number of files listed in a message.
 pub(super) const MAX_NAMED: usize = 5;
 
-/// Recording stops once the jobs have this many inputs of their own in total.
+/// The maximum total number of per-job (not shared) input files that are recorded for one run.
 const MAX_RECORDED: usize = 20_000;
 
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -71,8 +71,8 @@ fn load(batch: &BatchName) -> Option<(PathBuf, RecordedInputs)> {
 }
 
 impl InputChanges {
-    /// Records the inherited variables of a run that has no [`BatchPlan`]. Returns some of those that differ from the
-    /// previous run's.
+    /// Replaces only the inherited variables in the batch's record, for a submission that does not use a [`BatchPlan`].
+    /// Returns the names of some variables that have changed since the previous submission.
     pub(super) fn replace_variables(batch: &BatchName, inherited: &InheritedEnv) -> Vec<String> {
         let Some((path, mut current)) = load(batch) else { return Vec::new() };
         let before = std::mem::replace(&mut current.variables, fingerprints_of(inherited));

@@ -1,5 +1,5 @@
-//! Passes a job's checkpoint to the job that replaces it in an update, and warns about output that a checkpoint did not
-//! cover.
+//! Passes a job's checkpoint to the job that replaces it in a batch update. Also warns if a resumed job may have lost
+//! output that was not in its checkpoint.
 
 use std::sync::Arc;
 
@@ -14,8 +14,9 @@ use crate::files::amend::{CheckpointInheritance, has_checkpoint};
 use crate::waiting::record_of;
 
 impl BatchRun {
-    /// Passes the checkpoint of a replaced job to its replacement (the job compared last), if only limits have changed.
-    /// If the master cannot do that, retries the old job instead and returns its id.
+    /// Lets `draft` resume from the checkpoint of the job that it replaces, if only limits have changed. `draft` must
+    /// be the job that was compared last. If the master cannot copy the checkpoint, this retries the old job with the
+    /// new limits instead, and returns its id.
     pub(super) fn inherit_checkpoint(&mut self, draft: &mut JobDraft) -> Result<Option<JobId>, Error> {
         let (Some(update), Some(_)) = (&mut self.update, &draft.options.checkpoint) else { return Ok(None) };
         let Some(earlier) = update.comparison.unfinished().cloned() else { return Ok(None) };
@@ -67,7 +68,7 @@ impl BatchRun {
     }
 }
 
-/// Warns about output that the checkpoints of finished jobs did not cover.
+/// Warns if a resumed job may have lost output that was not in its checkpoint, or if a job never wrote its checkpoint.
 #[derive(Default)]
 pub struct CheckpointWarnings {
     /// Whether a checkpoint path that never appeared was reported. Once is enough, because it is usually wrong for all

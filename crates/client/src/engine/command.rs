@@ -1,7 +1,8 @@
-//! Builds the command of a job from the options of its run, and gives the job the needs that follow from them.
+//! Applies options such as `--env`, `--setup` and `--dataset` to a job's command, and adds the worker capabilities that
+//! they require to the job's needs.
 //!
-//! `PARAMS` to which no option adds anything stay as they were typed. An error message names the option; the job may
-//! then be partly modified, and must not be sent.
+//! If no option applies, the job's `PARAMS` stay exactly as they were typed. An error message names the option; the job
+//! may then be partly modified, and must not be sent.
 //!
 //! A *run* is one submission of jobs, for example by `node each`. A *command* is a job of the `shell` service.
 
@@ -20,7 +21,7 @@ use crate::files::datasets::JobDatasets;
 pub struct CommandOptions<'a> {
     /// The variables of `--env`. Those that the command already has are kept; otherwise the last value of a name wins.
     pub env: &'a [(String, String)],
-    /// The variables of `--inherit-env`. The run's plan must have the same ones.
+    /// The variables of `--inherit-env`. They must be the same as `BatchPlan::inherited`.
     pub inherited: Option<&'a InheritedEnv>,
     /// The setup from `--setup`, which replaces any in `PARAMS`.
     pub setup: Option<&'a SetupSpec>,
@@ -126,7 +127,8 @@ impl CommandBuilder<'_> {
         self.add_need(checkpoint::NEED_PATHS, "too many --needs for a job with a second --checkpoint")?;
         self.expect_object("--checkpoint")?;
         self.spec.checkpoints = paths.to_vec();
-        // Skip the size check: the master enforces and reports a lower limit for jobs with a checkpoint.
+        // Bypass the size check in `write_params`. Jobs with a checkpoint have a stricter size limit, which the master
+        // enforces and reports itself.
         self.submit.params = self.spec.to_params();
         Ok(())
     }
@@ -150,13 +152,14 @@ impl CommandBuilder<'_> {
         let has_own_directory =
             has_files || options.after.is_some() || options.checkpoint.is_some() || spec.setup.is_some();
         if !has_own_directory && !spec.specifies_dir() {
-            // Sending the bundle must not move the job from the worker's directory to a private one.
+            // A job with files normally runs in a private directory. The conda bundle is this job's only file, so
+            // explicitly keep it in the worker's directory.
             spec.dir = Some(".".to_owned());
         }
         spec.set_conda(CondaEnvironment { id: bundle.id.clone() });
         spec.datasets.push(BUNDLE.to_owned());
 
-        // Drop the needs that conda support implies, because a job can have only a few.
+        // A job may list only a few named needs, so drop those that every worker with conda support meets anyway.
         let implied = [setup::NEED, setup::NEED_ONCE, datasets::NEED];
         let named = options.needs.named().iter().filter(|(name, _)| !implied.contains(&name.as_str()));
         let named = named.map(|(name, count)| count.map_or(name.to_string(), |count| format!("{name}={count}")));

@@ -14,13 +14,13 @@ use crate::connection::{Connection, ConnectionError, LIVENESS_INTERVAL};
 use crate::failover::MasterLiveness;
 use crate::masters::KnownMasters;
 
-/// The longest time that one poll waits for long-polled answers. The wait is shorter right after an answer, because
-/// that often lets the next job start.
+/// The maximum time for which one call to `poll` blocks when answers may take hours. It blocks for less right after an
+/// answer, because a finished job often lets the next one start.
 const MAX_POLL_TIME: Duration = Duration::from_millis(50);
 const MIN_POLL_TIME: Duration = Duration::from_millis(1);
 
-/// With this many requests in flight, answers that trickle in are batched for a moment. Waking for each one would take
-/// CPU time from a worker on the same machine.
+/// With at least this many requests in flight and answers arriving slowly, reads are delayed by `GATHER_DELAY` to
+/// collect several answers at once. Waking for each answer would take CPU time from a worker on the same machine.
 const MANY_IN_FLIGHT: usize = 256;
 const GATHER_DELAY: Duration = Duration::from_millis(10);
 
@@ -77,13 +77,15 @@ impl PipelinedRequests {
     pub fn long_polling(master: &Connection, show: EventHandler) -> PipelinedRequests {
         let mut exchange =
             PipelinedRequests { timeout: None, has_connected: true, ..PipelinedRequests::new(0, master, show) };
-        // Close with a reset, so that the master drops the requests immediately after a switch to another master.
+        // Close with a TCP reset, so that when this client switches masters, the old master drops its pending requests
+        // immediately.
         let client = Connection::with_reset_on_close(master.address().clone(), master.timeout);
         exchange.client = client.with_credentials(master.credentials.clone()).with_masters(master.masters());
-        // Always use the full window, so that jobs that finish early are not stuck behind others.
+        // Never shrink the send window after a backoff. Otherwise queries about slow jobs could fill it, and delay the
+        // results of jobs that have already finished.
         exchange.jobs.small_window = WINDOW;
-        // Reserve one place in the window for the liveness probe, because the master stops reading when the window is
-        // full.
+        // The master stops reading once a full window of requests is unanswered, so keep one place free for the
+        // liveness probe.
         exchange.jobs.reserved = 1;
         exchange
     }
@@ -188,7 +190,7 @@ impl PipelinedRequests {
             let reply = decode(self.address(), line)?;
             let cause = reply.cause_codes().cause();
             match (reply.message.id.as_ref().and_then(find), reply.message.body) {
-                // All further requests would get the same answer.
+                // The token was refused, so every other request would be refused too.
                 (_, Body::Error(error)) if error.code == ErrorCode::Unauthorized && answers.is_empty() => {
                     return Err(AskError::Refused(self.address().clone(), *error));
                 }

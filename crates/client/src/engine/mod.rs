@@ -84,7 +84,8 @@ pub enum EngineEvent<'a> {
     MarkOpenFailed(AskError),
     /// All jobs were submitted, but the batch's open mark cannot be removed.
     CloseFailed(AskError),
-    /// This master is unavailable, and may have a job with the user's key.
+    /// The user gave the job a key, but this master is unavailable, so it is unknown whether it already has a job with
+    /// that key.
     KeyUnchecked(Address),
     /// The update is waiting for dependencies, whose outputs decide which jobs are kept.
     AwaitsDependencies,
@@ -174,10 +175,11 @@ pub enum Error {
     /// An update cannot mark its batch as open.
     #[error("{0}; the batch is unchanged")]
     MarkOpenFailed(Box<AskError>),
-    /// The master did not report the key of a job that an update keeps.
+    /// An update cannot reuse this existing job, because the master did not return its record or key.
     #[error("cannot read the existing job {0}; run the command again")]
     KeptJobUnreadable(JobId),
-    /// The command reads a file that two runs of this dependency write.
+    /// The command reads this file from this dependency batch, but two separate submissions to that batch both write
+    /// it.
     #[error(
         "two runs of batch `{0}` both write {1:?}, so the job would find that file only in \
          {DIRECTORY}/{0}/NUMBER/; to keep \

@@ -32,8 +32,8 @@ fn uses_input_variable(words: &[String]) -> bool {
     shell::may_use_variable(words, "INPUT")
 }
 
-/// Decides where the inputs of a single job arrive. A command that names `runs/a.csv` gets it under that path, unless it
-/// also expects that input as `a.csv` or `$INPUT`.
+/// Decides whether a single job's inputs keep their relative paths or are placed at the top of its directory.
+/// `runs/a.csv` keeps its path if the command mentions that path, unless the command also uses `a.csv` or `$INPUT`.
 pub(super) fn choose_naming(inputs: &[PathBuf], params: &Json) -> InputNaming {
     let words = words(params);
     let named = paths_in(&words);
@@ -46,9 +46,9 @@ pub(super) fn choose_naming(inputs: &[PathBuf], params: &Json) -> InputNaming {
     }
 }
 
-/// Selects the [`nested_inputs`] that the command names, which it gets under their full paths as well as at the top
-/// level. There is no second copy if the command creates that directory itself or reads `$INPUT`, because the copy
-/// would make it fail.
+/// Selects the [`nested_inputs`] that the job gets under their full paths, in addition to the copy at the top of its
+/// directory: those whose full path the command mentions. An input is left out if the command creates its directory or
+/// reads `$INPUT`, because the second copy would make the command fail.
 pub(super) fn named_inputs(nested: &[TreePath], params: &Json) -> Vec<TreePath> {
     if nested.is_empty() {
         return Vec::new();

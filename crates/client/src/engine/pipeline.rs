@@ -195,7 +195,7 @@ impl SendWindow {
         self.to_resend.extend(jobs);
     }
 
-    /// Whether all jobs that have no outcome are held.
+    /// Whether nothing is in flight or waiting to be sent. Jobs paused with `hold` do not count.
     pub fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.to_resend.is_empty() && self.next == self.total
     }
@@ -301,7 +301,7 @@ mod tests {
                 prop_assert!(jobs.in_flight.len() <= WINDOW);
                 prop_assert!(!sent.is_empty() || jobs.is_waiting() || jobs.paused);
                 for job in sent {
-                    // After the end of the script the node accepts everything.
+                    // Once the generated `answers` run out, the node accepts every job.
                     match answers.next().unwrap_or(7) {
                         0 => jobs.on_answer(job, SubmitOutcome::RetryLater("full".to_owned())),
                         1 => { jobs.on_connection_lost("gone".to_owned()); }

@@ -1,8 +1,8 @@
 //! The plan of a *run*, which is one submission of jobs: its settings, and which interrupted run it resumes. Nothing
 //! here changes anything on a master.
 //!
-//! Two runs are the same if they have the same first master and the same `work`, a description that the caller
-//! supplies.
+//! A run resumes an interrupted one if both were addressed to the same master and have the same `work`: bytes with
+//! which the caller identifies the jobs, such as the digest of a job file.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use crate::waiting::status_query;
 pub enum BatchMode {
     /// The existing jobs stay alongside the new ones.
     Add,
-    /// The jobs of the interrupted run are compared with the new ones.
+    /// Resumes an interrupted run. Only that run's jobs are compared with the new ones, and kept if they match.
     Continue(KeepPolicy),
     /// All existing jobs are compared, and those that are not kept are removed.
     Update(KeepPolicy),
@@ -43,14 +43,15 @@ pub struct BatchPlan {
     pub batches: Vec<BatchName>,
     /// The number of jobs, if it is known.
     pub total: Option<usize>,
-    /// The newest option that any job uses, which the master must support.
+    /// The name of the most recently introduced job option that any job uses. Masters too old to support it are not
+    /// used.
     pub newer_option: Option<&'static str>,
     /// The inputs shared by all jobs. If this is set, each job runs in a private directory.
     pub shared: Option<InputFiles>,
     /// The digest of the shared inputs.
     pub content: String,
-    /// The original paths of shared inputs that arrive at the top level. A job that refers to such a path gets the
-    /// input there too.
+    /// The original paths of shared inputs that are placed at the top of a job's directory, such as `runs/a.csv` placed
+    /// as `a.csv`. A job whose command mentions the original path gets the input there too.
     pub flattened: Vec<PathBuf>,
     /// How long to wait for results: `None` for not at all, and `Some(None)` for no time limit.
     pub wait: Option<Option<Duration>>,
@@ -60,7 +61,8 @@ pub struct BatchPlan {
     pub again: bool,
     /// Whether a user is watching, and can interrupt an update that warns about cancelling work.
     pub is_interactive: bool,
-    /// Whether each job runs in a private directory. With a named batch, such a run can be resumed at any age.
+    /// Whether each job runs in a private directory. If so, and if the user named the batch, an interrupted run stays
+    /// resumable for `LONG_RESUME_WINDOW` instead of 20 hours.
     pub is_private: bool,
     /// Whether the run is an update that has no input files to compare, and so cannot detect edits.
     pub misses_edits: bool,
@@ -142,7 +144,8 @@ impl BatchPlan {
         self.is_submitted = self.total.is_some_and(|total| self.record.count >= total);
     }
 
-    /// Resumes an interrupted run with this `work`, keeping each job that has the same position and mark (key suffix).
+    /// Resumes an interrupted run with this `work`. A job is not submitted again if that run had one at the same
+    /// position and with the same key suffix.
     pub fn resume_by_position(&mut self, work: &[u8]) {
         self.resume(work, &mut |_| true);
     }
@@ -177,8 +180,9 @@ impl BatchPlan {
         }
     }
 
-    /// Opens or creates the run's record. A run whose last job was cancelled starts afresh. If no master knows that job
-    /// any more, all jobs are resent with their old keys.
+    /// Opens or creates the run's progress record, and checks the last job that an interrupted run submitted. If the
+    /// user cancelled that job, the run starts afresh. If no master knows it any more, all jobs are resent with their
+    /// old keys.
     fn open_record(
         &self,
         work: &[u8],
@@ -209,7 +213,7 @@ impl BatchPlan {
         Ok(record)
     }
 
-    /// Whether this run can be resumed after more than 20 hours.
+    /// Whether this run, if interrupted, stays resumable for `LONG_RESUME_WINDOW` rather than the usual 20 hours.
     pub fn is_long_lived(&self) -> bool {
         self.is_private && self.options.batch.is_some() && self.named_batches().next().is_some()
     }

@@ -28,12 +28,13 @@ use ring::digest::{SHA256, digest};
 use super::new_key;
 use super::spill_map::SpillMap;
 
-/// An interrupted run can be continued for this long. The limit lets a file that is submitted every day run completely.
-/// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).
+/// How long an interrupted run can be resumed. It is less than a day, so that a job file that is submitted daily runs
+/// in full instead of resuming yesterday's run. It is also shorter than the default time for which a master keeps
+/// finished jobs and their keys (24 h).
 pub(crate) const RESUME_WINDOW: Duration = Duration::from_secs(20 * 3600);
 
-/// How long a run can be resumed if it is long-lived, meaning that its results depend only on the files that it has
-/// sent. A lab keeps batches for this long.
+/// Replaces `RESUME_WINDOW` for *long-lived* runs, whose results depend only on the files that they uploaded. A lab
+/// keeps batches for this long.
 pub(crate) const LONG_RESUME_WINDOW: Duration = Duration::from_secs(300 * 24 * 3600);
 
 /// Maximum number of simultaneous runs of the same file that have records.
@@ -200,7 +201,8 @@ impl SubmissionRecord {
         self.forget_jobs()
     }
 
-    /// Discards the accepted jobs but not their keys, so that a job that a master still knows is not submitted twice.
+    /// Forgets which jobs were accepted, but keeps the run's id. The jobs are then resent with the same keys, so a
+    /// master that still has one creates no duplicate.
     pub fn forget_jobs(&mut self) -> io::Result<()> {
         self.accepted = SpillMap::default();
         self.count = 0;
@@ -219,7 +221,8 @@ impl SubmissionRecord {
         self.file.as_ref().map(|(path, _)| path.as_path())
     }
 
-    /// The id of the job with this number in the interrupted run, if that had the same mark.
+    /// The id of job `number` of the interrupted run. `None` if there is no such job, or if its key suffix differs from
+    /// `mark`.
     pub(crate) fn find(&mut self, number: u64, mark: &str) -> io::Result<Option<JobId>> {
         Ok(self.accepted.take(number)?.filter(|(known, _)| known == mark).and_then(|(_, id)| JobId::new(id)))
     }
@@ -233,8 +236,8 @@ impl SubmissionRecord {
         }
     }
 
-    /// Starts recording inputs, and forgets the positions of earlier jobs. The caller fetches those jobs from their
-    /// master instead.
+    /// Switches from matching the interrupted run's jobs by position to matching them by input. This starts recording
+    /// input digests, and discards the recorded jobs, which the caller fetches from the master instead.
     pub(super) fn match_by_input(&mut self) {
         self.records_inputs = true;
         self.accepted = SpillMap::default();

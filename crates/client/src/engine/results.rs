@@ -1,5 +1,5 @@
-//! Waits for accepted jobs, and reports their outcomes in completion order. If the current master does not know some of
-//! them, the connection cycles through the other masters.
+//! Waits for accepted jobs, and reports their outcomes in completion order. Jobs that the current master does not know
+//! are looked up on each of the other masters in turn.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,10 +30,12 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 /// The delay before asking the next master about jobs that have not been found.
 const SWITCH_DELAY: Duration = Duration::from_millis(200);
 
-/// More jobs are requested only once the window has space for this many, so that their requests share one write.
+/// New jobs are taken from the source only once the send window has room for this many, so that their status requests
+/// go out in one write.
 const REFILL_THRESHOLD: usize = 64;
 
-/// The maximum number of jobs set aside for another master while more are requested from the current one.
+/// Jobs that the current master does not know wait to be looked up on another. Up to this many of them do not count
+/// against the send window.
 const MAX_HELD: usize = 16 * WINDOW;
 
 /// Number of jobs by outcome.
@@ -232,8 +234,8 @@ pub fn collect_results<T>(
         let delay = exchange.jobs.take_backoff();
         if delay.is_some() {
             late_failures += usize::from(timed_out);
-            // Each master gets two tries: one to detect that it is unavailable, and one to answer for the remaining
-            // jobs.
+            // The deadline has passed, so give up after two failures per other master. One try may only reveal that a
+            // master is unavailable, and a second is needed to ask about the remaining jobs.
             if late_failures > 2 * others.len() {
                 return Err(ResultsError::Lost(exchange.jobs.last_error));
             }

@@ -38,8 +38,8 @@ pub struct JobDraft {
     pub content: String,
     /// Keeps the job's file set on the master, if it was inherited with a checkpoint.
     pub inheritance: Option<Arc<CheckpointInheritance>>,
-    /// An earlier job that is kept instead regardless of any changes, because its edits are already in the user's
-    /// files.
+    /// An earlier job whose in-place edits have already been applied to the user's files. If set, that job is kept and
+    /// this one is not submitted, whatever has changed.
     pub done_by: Option<JobId>,
 }
 
@@ -49,8 +49,8 @@ impl JobDraft {
         JobDraft { submit, options, input: None, files: None, content: String::new(), inheritance: None, done_by: None }
     }
 
-    /// The job's parsed command. For other services it is empty, unless the parameters have members that affect the
-    /// identity.
+    /// The job's parameters parsed as a command. For a service other than `shell`, it is empty unless the parameters
+    /// may name datasets or a conda environment, which count towards the job's identity.
     fn spec(&self) -> CommandSpec {
         let Submit { service, method, params, .. } = &self.submit;
         if is_shell(service, method) || may_have_datasets(params) || may_have_conda(params) {
@@ -77,7 +77,8 @@ impl JobDraft {
         self.submit.params = spec.to_params();
     }
 
-    /// Lets the master keep all output of a command in a batch, because that output is collected later.
+    /// Gives a shell job in a batch a file set if it has none, so that the master stores its full output for later
+    /// collection.
     pub(super) fn keep_output(&mut self) {
         if self.options.batch.is_some() && is_shell(&self.submit.service, &self.submit.method) {
             self.options.files.get_or_insert_with(long_output_set);
@@ -98,7 +99,8 @@ pub fn new_key() -> String {
 /// A started batch run, ready to submit jobs.
 pub struct BatchRun {
     pub plan: BatchPlan,
-    /// The marks that keep the run's batches open. A caller that exits early should stop them.
+    /// The marks that flag the run's batches as still receiving jobs. A caller that exits early should call `stop` on
+    /// them.
     pub marks: OpenBatches,
     pub(super) master: Connection,
     pub(super) update: Option<BatchUpdate>,
@@ -106,7 +108,7 @@ pub struct BatchRun {
     pub(super) inheritance: Option<Arc<CheckpointInheritance>>,
     /// The file set that holds the inherited variables, once they are uploaded.
     pub(super) variables: Option<(ServiceName, Option<FileSetHold>)>,
-    /// Whether the master stores `IDENTITY`.
+    /// Whether the master supports the BATCH request, and so stores each job's `IDENTITY` digest for later updates.
     supports_batch: bool,
     changes: InputChanges,
     output_matcher: super::changed_outputs::OutputChangeMatcher,
@@ -164,8 +166,8 @@ impl BatchRun {
         Ok((ids, self.close(0)?))
     }
 
-    /// Looks up the batch and creates the run. An update switches to the master that has the batch, unless its jobs
-    /// must be with their dependencies.
+    /// Looks up the batch and creates the run. An update switches to the master that already has the batch, unless the
+    /// new jobs must go to the master that has their dependencies.
     pub(super) fn find_batch(mut master: Connection, plan: BatchPlan) -> Result<BatchRun, Error> {
         if plan.misses_edits {
             (plan.show)(EngineEvent::NoInputsToCompare);
@@ -234,7 +236,8 @@ impl BatchRun {
     pub(super) fn mark_open(&mut self) -> Result<(), Error> {
         let BatchPlan { batches, record, mode, total, show, .. } = &self.plan;
         let mut values = Client::from_connection(self.master.duplicate());
-        // A run started by an older release must clear that release's open mark, which has no run id.
+        // Older releases marked a batch as open without a run id in the key. When resuming such a run, reuse that key,
+        // so that closing the batch removes the old mark.
         let has_plain_mark = |batch| {
             let mark = values.entry(&format!("{OPEN_PREFIX}{batch}"));
             mark.ok().flatten().is_some_and(|mark| mark.key.matches(':').count() == 1)
@@ -299,7 +302,8 @@ impl BatchRun {
             if self.variables.is_none() {
                 let set = inherited.upload(&mut self.master)?;
                 let holder = remote(&self.master, format!("/files/{set}"));
-                // Hold the set, or it would be deleted if the first jobs expired before the last one is submitted.
+                // Stop the master from deleting the variables' file set. That would happen if the first jobs expired
+                // before the last one is submitted.
                 let hold = (self.plan.total != Some(1))
                     .then(|| holder.hold(true).and_then(|()| FileSetHold::renewing(holder)));
                 self.variables = Some((set, hold.transpose()?));
@@ -362,7 +366,8 @@ impl BatchRun {
         }
     }
 
-    /// Marks the batch as complete, apart from `unsent` jobs. See [`BatchUpdate::finish`].
+    /// Marks the batch as complete. `unsent` is the number of jobs that the caller will submit only afterwards. See
+    /// [`BatchUpdate::finish`].
     pub(super) fn close(&mut self, unsent: usize) -> Result<UpdateReport, Error> {
         let mut report = UpdateReport::default();
         if let (Some(update), Some(batch)) = (&mut self.update, &self.plan.options.batch) {

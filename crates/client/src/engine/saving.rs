@@ -28,7 +28,8 @@ pub struct JobDescription {
     /// The job's command, or else its parameters.
     pub text: String,
     pub is_shell: bool,
-    /// Whether the job may have written files, which a master's records do not say.
+    /// Whether the job may have written output files. The caller supplies this, because a master's job records do not
+    /// include it.
     pub has_files: bool,
     /// The destinations of the files that `--output` names.
     pub outputs: Vec<PathBuf>,
@@ -45,7 +46,8 @@ impl FileLinkPools {
     }
 }
 
-/// Writes one stream of a command. Any other result counts as standard output, and is a line of JSON.
+/// Writes a shell job's standard output or standard error to `out`. For other jobs, standard output is the result as
+/// one line of JSON, and standard error is empty.
 pub fn write(
     job: &CollectedJob<'_, JobDescription>,
     outputs: &JobOutputs,

@@ -14,7 +14,8 @@ use mutirao_wire::{Json, shell};
 use super::naming::{choose_naming, named_inputs, nested_inputs, paths_in, words};
 use crate::files::inputs::InputNaming;
 
-/// Words which suggest that a script finds a top-level input without naming it, or creates its directory.
+/// Words which suggest that a script relies on its inputs being at the top of the job's directory, because it searches
+/// for them there or creates their original subdirectory itself.
 const SEARCH_HINTS: [&str; 10] =
     [".", "INPUT", "FILES", "basename", ".name", "listdir", "iterdir", "scandir", "list.files", "os.mkdir"];
 
@@ -36,8 +37,8 @@ impl InputPlacement {
         InputPlacement::by_scripts(inputs, &nested, words(params))
     }
 
-    /// Places the inputs of a `submit --file` job, which always gets them at the top level. Returns the inputs that the
-    /// job also gets under their full paths, and any input that is [misplaced](InputPlacement::misplaced).
+    /// Places the inputs of a `submit --file` job. They always appear at the top of the job's directory. Returns those
+    /// that also need a copy under their full path, and any input that is [misplaced](InputPlacement::misplaced).
     pub fn copies(inputs: &[PathBuf], params: &Json) -> (Vec<TreePath>, Option<TreePath>) {
         let mut others = nested_inputs(inputs);
         let mut copies = named_inputs(&others, params);
@@ -45,7 +46,8 @@ impl InputPlacement {
         if others.is_empty() {
             return (copies, None);
         }
-        // A command that names `runs/a.csv` is not looking for the other inputs in `runs`.
+        // Strip the directory from paths that already get a copy. Otherwise `runs/a.csv` in the command would be taken
+        // as a sign that it also expects other inputs in `runs`.
         let without_directory = |word: String| match TreePath::from_path(Path::new(&word)) {
             Some(name) if copies.iter().any(|copy| name == *copy || name.is_below(copy)) => name.last().to_string(),
             _ => word,

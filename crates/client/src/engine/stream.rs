@@ -28,7 +28,7 @@ pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The next item from a [`JobSource`].
 pub enum NextJob<T> {
-    /// A job, the mark that identifies it in the submission record, and the source's own data about it.
+    /// A job, its key suffix (which identifies it in the submission record), and the source's own data about it.
     Job(Box<JobDraft>, String, T),
     /// No job is available, either for now or because the source ended early. [`JobSource::wait`] tells which.
     Nothing,
@@ -38,7 +38,7 @@ pub enum NextJob<T> {
 
 /// The source of a run's jobs. Only a source that reacts to results needs to override the default methods.
 pub trait JobSource {
-    /// The source's data about a job, which is handed back with its verdict and its result.
+    /// The source's data about a job. It is handed back with the outcome of the submission, and with the job's result.
     type JobInfo: Serialize + DeserializeOwned + Send;
 
     /// Returns the next job without blocking. An error ends the run.
@@ -47,7 +47,8 @@ pub trait JobSource {
     /// Reports that the latest job cannot be sent, so the batch stays incomplete.
     fn on_rejected(&mut self, error: Error);
 
-    /// Receives the verdicts of some submitted jobs. `master` is the master that answered last.
+    /// Receives the submission outcomes (accepted, refused or in doubt) of some jobs. `master` is the master that
+    /// answered last.
     fn on_verdicts(&mut self, verdicts: &[(Self::JobInfo, SubmitVerdict)], master: &Connection);
 
     /// Waits until another job may be available. Returns false if none ever will be.
@@ -79,8 +80,8 @@ pub struct SubmitSummary<T> {
     pub is_mixed: bool,
     /// How long submission took.
     pub elapsed: Duration,
-    /// Holds the job counts and the submission record. Finish the record unless repeating the command should resume the
-    /// run.
+    /// Holds the job counts and the on-disk progress record. Call `finish` on the record to delete it, unless repeating
+    /// the command should resume this run.
     pub submitter: JobSubmitter<T>,
 }
 
@@ -106,7 +107,8 @@ impl BatchRun {
             source.on_removed(self.update.as_ref().map_or(&[], |update| &update.removed));
             progress(SubmitProgress { is_waiting: false, ..submitter.progress() });
             accepted.close();
-            // Release the holds: the accepted jobs now keep their inputs alive on the master.
+            // The inputs and variables no longer need protecting from deletion, because the accepted jobs now refer to
+            // them.
             self.sharing = None;
             self.variables = None;
             source.await_results(&mut submitter.record);
@@ -213,8 +215,8 @@ impl BatchRun {
         }
         let is_cut_short = self.sharing.as_ref().is_some_and(|(sharing, _)| sharing.needs_flush());
         self.sharing.as_mut().map_or(Ok(()), |(sharing, _)| sharing.flush())?;
-        // Large inputs are uploaded job by job. Defer cancellations until the remaining jobs are compared, so that any
-        // warning comes first.
+        // With large inputs, each call handles only a few jobs. Do not cancel replaced jobs until the rest have been
+        // compared, so that a warning about lost work comes before any cancellation.
         if is_cut_short && self.update.as_ref().is_some_and(|update| update.warnings.may_pause()) {
             return Ok(());
         }

@@ -60,7 +60,7 @@ impl<T> EncodedJob<T> {
 pub struct SubmitProgress {
     /// The number of accepted jobs, including those of an interrupted run.
     pub accepted: usize,
-    /// Whether jobs wait for their verdict.
+    /// Whether some jobs have been neither accepted nor refused yet.
     pub is_waiting: bool,
     /// Whether the jobs are waiting, without a time limit, for space in the master's queue.
     pub is_full: bool,
@@ -95,7 +95,8 @@ pub struct JobSubmitter<T> {
     pub already_submitted: usize,
     /// Whether the submitter is waiting for space in the master's queue.
     is_full: bool,
-    /// The jobs without a verdict by their index in the pipeline, each with its number in the run.
+    /// The jobs that have no final outcome yet, keyed by their index in the send window. Each is paired with its
+    /// sequence number in the run.
     pending: BTreeMap<usize, (u64, EncodedJob<T>)>,
     marks: HashMap<String, usize>,
     bytes: usize,
@@ -235,7 +236,7 @@ impl<T> JobSubmitter<T> {
                 self.fail_over();
             }
         }
-        // If there is no error yet, answers are still on their way.
+        // Give up only if there has been an error. Without one, the answers are merely slow to arrive.
         let has_reason = !self.exchange.jobs.last_error.is_empty();
         if has_reason && !self.is_full && !self.pending.is_empty() && self.last_progress.elapsed() >= self.give_up_after
         {
@@ -244,7 +245,8 @@ impl<T> JobSubmitter<T> {
         Ok(())
     }
 
-    /// Switches back to a master that was unavailable, if the only jobs left are those held for it.
+    /// Switches back to a master that was unavailable, if the only jobs left are those that it may already have
+    /// received (`held`).
     fn return_to_held(&mut self) {
         if self.exchange.jobs.is_idle()
             && let Some(master) = self.held.values().next().cloned()

@@ -37,8 +37,8 @@ impl UnsentFileCheck {
     /// The local files that a job names but does not receive. Empty if such files were already reported for an earlier
     /// job. `shared` has the inputs of all jobs.
     ///
-    /// A job can read absolute paths and its working directory in place, so these matter only to an update, which
-    /// would miss their changes.
+    /// Files that a job can read without a transfer (by absolute path, or in its working directory) are reported only
+    /// if `is_update`, because an update would not notice changes to them.
     pub(super) fn find(
         &mut self,
         draft: &JobDraft,
@@ -126,8 +126,8 @@ fn user_file(path: &Path, may_be_directory: bool) -> Option<PathBuf> {
     (has_data && !path.starts_with("/dev") && (is_in_project || !is_installed)).then_some(real)
 }
 
-/// Whether the job writes this path, or may get it from its setup or its dependencies. If the file then turns out to be
-/// missing, the job fails.
+/// Whether the job writes this path, or may get it from its setup or its dependencies. A wrong guess causes no silent
+/// error, because the job then fails on the missing file.
 fn is_created_on_worker(name: &TreePath, JobDraft { options, .. }: &JobDraft, spec: &CommandSpec) -> bool {
     let outputs = spec.outputs.iter().filter_map(|path| listing::unescape(path));
     let mut written = outputs.chain(options.checkpoint.iter().chain(&spec.checkpoints).filter_map(TreePath::parse));

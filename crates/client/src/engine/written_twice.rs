@@ -20,13 +20,14 @@ use crate::files::outputs::JobOutputs;
 /// The maximum number of jobs per batch whose outputs are examined.
 const MAX_JOBS: usize = 200;
 
-/// The output paths that two runs of a dependency have written or will write, each with its batch.
+/// The output paths that two separate submissions to a dependency batch both write, each with the name of that batch.
 #[derive(Default)]
 pub struct WrittenTwice(BTreeMap<TreePath, BatchName>);
 
 impl WrittenTwice {
-    /// Examines the dependencies on the master `to`. `own` lists the inputs and outputs of the new jobs. A file that
-    /// cannot be checked counts as written once.
+    /// Finds the conflicting output paths of the dependencies in `options`, by querying the master `to`. Paths in
+    /// `own`, the new jobs' own inputs and outputs, are excluded. A file that cannot be checked is assumed not to
+    /// conflict.
     pub fn find(to: &Connection, options: &JobOptions, own: &[PathBuf]) -> WrittenTwice {
         let mut twice = WrittenTwice::default();
         for batch in options.after.iter().flat_map(|after| &after.names) {

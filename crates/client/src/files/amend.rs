@@ -15,8 +15,9 @@ use super::upload::{FileSetHold, SharedInputs};
 use super::{has_only_plain_files, note, open_link, transfer_error};
 use crate::connection::Connection;
 
-/// Uploads these files and directories, and sets each job's new inputs in its retry request. All jobs must be on
-/// `master`. Keep the returned hold until the requests are answered. No job is modified.
+/// Uploads replacement input files and directories, and puts each job's new file set into its retry request. The jobs
+/// themselves are not modified yet. All of them must be on `master`. The result keeps the upload on the master, so do
+/// not drop it until the requests are answered.
 pub fn amend<'a>(
     master: &mut Connection,
     paths: &[PathBuf],
@@ -72,7 +73,8 @@ pub(crate) fn has_checkpoint(master: &Connection, job: &JobId) -> io::Result<boo
     }
 }
 
-/// Creates the file sets for jobs that inherit checkpoints, and keeps them on the master until it is dropped.
+/// Creates file sets for replacement jobs that inherit the checkpoints of the jobs they replace. The master keeps the
+/// sets until this value is dropped.
 pub struct CheckpointInheritance {
     parent: String,
     _hold: FileSetHold,

@@ -43,8 +43,8 @@ impl AppArchive {
         Ok(AppArchive { set: format!("{APP_SET_PREFIX}{}", &hash[..40]), file })
     }
 
-    /// Uploads the archive to this master, which must succeed, and to the other members of its group. Keep the result
-    /// until the app is stored.
+    /// Uploads the archive to this master, which must succeed, and to the other members of its group. The result stops
+    /// the masters from deleting the archive, so do not drop it until the app is stored.
     pub fn send(&self, master: &mut Connection) -> io::Result<Vec<FileSetHold>> {
         // A master that has just started has no group yet.
         let group = question::<MembersAnswer>(master, Body::MembersQuestion, CONSENSUS_TIMEOUT).map(|(_, group)| group);

@@ -38,7 +38,7 @@ impl fmt::Debug for SoftwareBundle {
     }
 }
 
-/// The installer's path among a job's inputs. Its version does not affect any result.
+/// The path of the conda installer among a job's inputs. The installer's version does not affect the job's result.
 pub(super) fn installer() -> TreePath {
     TreePath::default().child(BUNDLE.as_ref()).child(INSTALLER.as_ref())
 }

@@ -19,12 +19,13 @@ use super::is_dash;
 pub struct JobDatasets {
     sent: Vec<String>,
     in_place: BTreeMap<String, String>,
-    /// The datasets, sent or in place, that all jobs of the run share. A setup gets only these.
+    /// The datasets that all jobs of a submission share, whether uploaded or used in place. A setup command gets only
+    /// these.
     shared: Vec<String>,
 }
 
 impl JobDatasets {
-    /// The datasets of all jobs of a run. It fails like [`JobDatasets::with`].
+    /// Resolves the datasets that all jobs of a submission share. Fails in the same cases as [`JobDatasets::with`].
     pub fn shared(paths: &[PathBuf]) -> io::Result<JobDatasets> {
         let found = JobDatasets::default().with(paths)?;
         Ok(JobDatasets { shared: found.sent.iter().chain(found.in_place.keys()).cloned().collect(), ..found })

@@ -1,6 +1,7 @@
-//! Handles files that are in an input directory without being meant as inputs. The batch's unchanged outputs are
-//! neither sent nor compared. Tool caches are sent, but not compared. A file that an option or the command names always
-//! counts as an input.
+//! Handles files that are in an input directory without being meant as inputs.
+//!
+//! Unchanged outputs of the same batch are not uploaded. Tool caches are uploaded. `--update` ignores both when it
+//! checks whether the inputs have changed. A file that an option or the command names always counts as an input.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -19,7 +20,7 @@ use crate::user_files::canonical;
 const CACHES: [&str; 6] =
     ["__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".ipynb_checkpoints", ".DS_Store"];
 
-/// The cache files inside `.git`. Its other files count as inputs, because a job may ask for the commit.
+/// The cache files inside `.git`. The other files there count as inputs, because a job may read the current commit.
 const GIT_CACHES: [&str; 2] = ["index", "FETCH_HEAD"];
 
 /// Files that are not treated as inputs unless a command names them, each with its canonical path.
@@ -27,7 +28,8 @@ const GIT_CACHES: [&str; 2] = ["index", "FETCH_HEAD"];
 pub struct IncidentalFiles(HashMap<TreePath, PathBuf>);
 
 impl InputFiles {
-    /// The innermost named input that contains this entry, and the entry's path relative to it.
+    /// Finds the innermost input path given by the user that contains this entry. Returns its local path, and the
+    /// entry's path relative to it.
     pub(super) fn source_of(&self, name: &TreePath) -> Option<(&Path, PathBuf)> {
         let mut top = name.clone();
         while !top.is_empty() && !self.named.contains_key(&top) {
@@ -36,7 +38,7 @@ impl InputFiles {
         Some((self.named.get(&top)?, name.relative_to(&top).to_path().ok()?))
     }
 
-    /// The entries that an update compares.
+    /// The input entries that `--update` checks for changes.
     pub(super) fn compared(&self) -> Tree {
         let mut tree = self.scan.tree.clone();
         tree.remove(&super::bundle::installer());
@@ -50,7 +52,8 @@ impl InputFiles {
         tree
     }
 
-    /// Removes the batch's own unchanged outputs from the inputs, and reports the remaining files to `saved`.
+    /// Removes the batch's own unchanged outputs from the inputs, and records the real inputs in `saved`. Returns the
+    /// removed files and any tool caches.
     pub fn exclude_saved_outputs(&mut self, saved: &SavedOutputs) -> IncidentalFiles {
         let mut incidental = IncidentalFiles::default();
         if !saved.may_overlap_inputs() {
@@ -108,8 +111,8 @@ impl InputFiles {
 }
 
 impl IncidentalFiles {
-    /// The incidental files that a job's parameters name. An update must give the same results as a run from scratch,
-    /// so in an update the job does not get earlier versions of its own `outputs`.
+    /// The incidental files that a job's parameters refer to. With `--update`, earlier versions of the job's own
+    /// `outputs` are left out, so that the results are the same as in a run from scratch.
     pub fn named(&self, params: &Json, outputs: &[TreePath], saved: &SavedOutputs) -> Vec<(TreePath, PathBuf)> {
         if self.0.is_empty() {
             return Vec::new();

@@ -37,13 +37,14 @@ pub enum InputNaming {
 #[derive(Default)]
 pub struct InputFiles {
     pub(super) scan: InputScan,
-    /// The cached root object. It is reset whenever something is added.
+    /// The cached hash and size of the top-level listing of the inputs. It is cleared whenever an input is added.
     pub(super) root: Option<Object>,
     /// The files and directories that the user named, with their local paths.
     pub(super) named: HashMap<TreePath, PathBuf>,
-    /// The digest from before the run merged its own changes into these files.
+    /// The digest that these inputs had before `--output .` merged the jobs' own changes into them.
     pub(super) original_digest: Option<String>,
-    /// Whether the job may go to a worker of version 0.1, which drops the executable bit.
+    /// Whether the job can do without the files' executable bits, and so may run on a worker of version 0.1, which
+    /// drops them.
     pub is_mode_optional: bool,
 }
 
@@ -94,7 +95,8 @@ impl InputFiles {
             }
             named.insert(name_of(typed, path, naming)?, path.clone());
         }
-        // Drop the parameter marker, which may be left over in the output directory of an earlier release's job.
+        // Drop the marker file that makes `params.json` replace the job's parameters. It may be left over in the output
+        // directory of a job from an earlier release.
         scan.tree.remove(&name(PARAMS_MARK));
         Ok(InputFiles { scan, named, ..InputFiles::default() })
     }
@@ -142,7 +144,7 @@ impl InputFiles {
         self.use_params_file()
     }
 
-    /// Lets the input `params.json` take the place of `PARAMS`, if there is one.
+    /// If `params.json` is among the inputs, marks it as the replacement for the job's `PARAMS` field.
     pub fn use_params_file(&mut self) -> io::Result<()> {
         match self.scan.tree.file(PARAMS_FILE) {
             Some(_) => self.add_empty(PARAMS_MARK),
@@ -225,7 +227,7 @@ impl InputFiles {
         }
     }
 
-    /// The path and a fingerprint of each file that an update compares.
+    /// The path and a fingerprint of each file that `--update` checks for changes.
     pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (String, u64)> {
         let mut compared = self.compared();
         compared.remove(&bundle::installer().parent().child(bundle::ORDER_FILE.as_ref()));

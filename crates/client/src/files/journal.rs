@@ -23,7 +23,8 @@ pub(super) enum FileSource {
     Written,
     /// The file already existed, and was equal to the output.
     Found,
-    /// The file began as an input. It stays the user's, however often a job rewrites it.
+    /// The file was originally one of the user's inputs. It is never treated as a disposable output, however often a
+    /// job rewrites it.
     Input,
 }
 
@@ -38,7 +39,7 @@ pub(super) struct JournalEntry {
     /// The digest of the path of the entry's output directory.
     #[serde(rename = "place")]
     pub output_dir_digest: u64,
-    /// The digest of the command that merged this file.
+    /// The digest of the command that saved this file, if that command used `--output .`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<u64>,
 }

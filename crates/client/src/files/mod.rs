@@ -127,7 +127,8 @@ fn authorization(master: &Connection) -> impl Fn() -> String + Send + Sync + use
     move || login.iter().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose())).collect()
 }
 
-/// A folder of plain files on this master, such as `/files/SET`, with the credentials of the connection.
+/// A handle for a folder on this master, such as `/files/SET`, whose files are transferred by name instead of by hash.
+/// It uses the connection's credentials.
 pub fn remote(master: &Connection, path: String) -> RemoteFolder {
     let certificates = master.credentials.certificates.clone();
     let mut remote = RemoteFolder::new(master.address().clone(), certificates, path, authorization(master));
@@ -144,7 +145,8 @@ pub(crate) fn open_link(master: &Connection) -> io::Result<TransferLink> {
     )
 }
 
-/// Whether the master is an older release that supports only plain files. False if it is unreachable.
+/// Whether the master is an older release that transfers files only by name, not by content hash. False if it is
+/// unreachable.
 pub fn has_only_plain_files(master: &Connection) -> bool {
     open_link(master)
         .and_then(|mut link| link.await_upgrade())

@@ -1,5 +1,5 @@
-//! Lists and fetches the outputs of a finished job. The master is queried lazily, and tiny outputs come from the
-//! result. If the master is lost, one with a replica takes its place.
+//! Lists and fetches the outputs of a finished job. The master is queried lazily, and tiny outputs are embedded in the
+//! job's result. If the master is lost, the outputs are fetched from one that has a replica.
 //!
 //! Unless the job has succeeded, its outputs include its newest checkpoint, even before it has finished.
 
@@ -264,8 +264,8 @@ impl JobOutputs {
         }
     }
 
-    /// Saves all but `skipped` in the directory `within` of `dir`, which is created if there are any. Nothing is written
-    /// outside `dir`.
+    /// Saves all outputs except `skipped` in the subdirectory `within` of `dir`. The subdirectory is created only if
+    /// there is something to save. Nothing is written outside `dir`.
     pub fn save_all(
         &self,
         dir: &Path,
@@ -301,8 +301,8 @@ impl JobOutputs {
     ) -> io::Result<()> {
         let mut outcome = Ok(());
         let mut in_lower_case = HashSet::new();
-        // Save names that differ from an earlier one only in case last, when it is possible to see whether the disk
-        // distinguishes them.
+        // If two names differ only in case, save the second one last. The first file then exists, and shows whether the
+        // disk is case-insensitive.
         let (first, last): (Vec<_>, Vec<_>) =
             entries.partition(|(name, _)| in_lower_case.insert(name.to_string().to_lowercase()));
         for (round, may_clash) in [(first, false)].into_iter().chain(last.into_iter().map(|entry| (vec![entry], true)))
@@ -353,7 +353,8 @@ pub(super) fn has_case_clash(dir: &Path, name: &TreePath) -> bool {
     dir.join(&relative).is_file() && !relative.ancestors().take(name.depth()).all(is_listed)
 }
 
-/// Whether a name leads into a `.git` in `dir` that is not a saved output.
+/// Whether an output's name points into the user's own `.git` directory in `dir`, as opposed to one that was saved as
+/// an output.
 fn is_in_users_repository(dir: &Path, name: &TreePath, saved: &SavedOutputs) -> bool {
     let is_in_a_git = |name: &TreePath| name.to_path().is_ok_and(|path| is_in_git(&path));
     let git = is_in_a_git(name).then(|| outermost(name, is_in_a_git)?.to_path().ok()).flatten();

@@ -44,15 +44,15 @@ pub struct SavedOutputs {
     /// The canonical paths of the command's output directories.
     output_dirs: Arc<[PathBuf]>,
     pub(super) is_update: bool,
-    /// The digest of the command, if it uses `--output .`. The jobs of such a command, unless it is an update, see
-    /// earlier outputs, as they would in a local loop.
+    /// The digest of the command, if it uses `--output .`. Except with `--update`, its jobs then receive earlier
+    /// outputs as inputs, as they would if they ran locally.
     pub merging_command: Option<u64>,
     /// The command's start time, in Unix nanoseconds.
     started_at: i64,
     state: Arc<Mutex<SavedOutputsState>>,
 }
 
-/// A file that an earlier command has saved, and that has never been the user's own.
+/// An output file that an earlier command saved, and that did not start out as one of the user's own files.
 #[derive(Clone, Copy)]
 pub(super) struct EarlierOutput {
     pub is_edited: bool,
@@ -68,14 +68,14 @@ struct SavedOutputsState {
     journal: SaveJournal,
     /// The content of each input, and whether `--input` names that file itself.
     inputs: BTreeMap<PathBuf, (Object, bool)>,
-    /// The outputs of this update.
+    /// The paths that this command has saved or found up to date. `--update` does not remove them as obsolete.
     current: HashSet<PathBuf>,
-    /// Paths that, with their contents, are never removed as leftovers.
+    /// Paths that `--update` must not remove as obsolete outputs, including everything below them.
     protected: HashSet<PathBuf>,
     set_aside: Vec<String>,
     /// The files and links that an update has removed.
     removed: BTreeSet<PathBuf>,
-    /// The outputs that were replaced by older ones.
+    /// The output files that this command overwrote with an older result.
     reverted: BTreeSet<PathBuf>,
 }
 
@@ -155,8 +155,9 @@ impl SavedOutputs {
         self.is_update || !self.output_dirs.is_empty()
     }
 
-    /// Whether the batch saved this content at this canonical path. A command that adds to a batch may be a later
-    /// pipeline step, which reads the earlier steps' outputs, so only files in its own output directories count.
+    /// Whether the file at this canonical path is an unchanged output of this batch. Except with `--update`, only files
+    /// in this command's own output directories count: the command may be a later pipeline step, which needs the
+    /// earlier steps' outputs as inputs.
     pub(super) fn is_batch_output(&self, path: &Path, content: Option<Object>) -> bool {
         self.batch.is_some()
             && self.entry(path).is_some_and(|entry| {
@@ -166,7 +167,7 @@ impl SavedOutputs {
             })
     }
 
-    /// Whether this is an update of a batch that has created this file.
+    /// Whether this command uses `--update`, and the file is an earlier output of the batch being updated.
     pub fn is_updating(&self, path: &Path) -> bool {
         self.is_update && self.entry(&canonical(path)).is_some_and(|entry| self.belongs_to_batch(&entry))
     }
@@ -182,8 +183,9 @@ impl SavedOutputs {
         self.state().inputs.insert(path, (content, is_named));
     }
 
-    /// Records the inputs that this output may replace, so that later edits are detected and no update deletes them.
-    /// `is_in_place` means that the job is meant to rewrite their current versions, so no earlier edit is lost.
+    /// Marks the input files at or below `output` as the user's own in the journal, so that later edits are detected
+    /// and `--update` never deletes them. `is_in_place` means that the job is meant to rewrite these files as they are
+    /// now, so overwriting them loses none of the user's edits.
     pub fn expect_output(&self, output: &Path, is_in_place: bool) {
         let inputs = at_or_below(&self.state().inputs, &canonical(output));
         for (path, (content, is_named)) in inputs {
@@ -320,8 +322,9 @@ impl SavedOutputs {
         let entry = self.entry(path);
         let is_edited = match &entry {
             Some(entry) => entry.content != old.content(),
-            // A file that the journal does not know may still be an output, saved from another directory or by an
-            // earlier release. Except in an update, it counts as edited only if it is newer.
+            // A file that is not in the journal may still be an output, saved from another directory or by an earlier
+            // release. It counts as edited only if it was modified after this command started or the job wrote the
+            // output. With `--update`, it always counts as edited.
             None => self.is_update || is_newer(self.started_at.min(written.unwrap_or(i64::MAX))),
         };
         let source = entry.as_ref().map(|entry| entry.source);
@@ -460,8 +463,8 @@ impl SavedOutputs {
         self.remove(&canonical(folder), &|entry| entry.source == FileSource::Written)
     }
 
-    /// Removes the selected leftover outputs below `top`. Their journal entries stay until the next update, so that an
-    /// undo makes them outputs again.
+    /// Removes the obsolete outputs below `top` for which `is_selected` is true. Their journal entries stay until the
+    /// next `--update`, so that files restored by an undo are still recognised as outputs.
     fn remove(&self, top: &Path, is_selected: &dyn Fn(&JournalEntry) -> bool) -> io::Result<()> {
         let SavedOutputsState { journal, inputs, current, protected, removed, .. } = &mut *self.state();
         for (path, mut entry) in at_or_below(&journal.state().entries, top).into_iter().rev() {

@@ -13,8 +13,8 @@ use mutirao_files::{FileEntry, LARGE_BYTES, Object, ObjectHasher, for_each_chunk
 use super::saved::SavedOutputs;
 use crate::user_files::{Destination, PartialFile, UserFiles};
 
-/// Lets `write` fill a hidden file, which is then renamed to `path`. `source` distinguishes it from other commands'
-/// hidden files.
+/// Replaces the file at `path`: `write` fills a hidden temporary file, which is then renamed. `source` is a tag that
+/// keeps the temporary name distinct from those of other commands.
 pub fn replace(
     path: &Path,
     source: &str,

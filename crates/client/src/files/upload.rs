@@ -36,8 +36,8 @@ const DISK_FULL_DELAY: Duration = Duration::from_secs(1);
 /// trip.
 const EAGER_UPLOAD_BYTES: u64 = 16 << 10;
 
-/// The length of the name of a set that many jobs share. Together with [`JOB_SET_SUFFIX_LEN`] and a user name, it fills
-/// the maximum name length.
+/// The length of the name of a file set that many jobs share. Adding [`JOB_SET_SUFFIX_LEN`] characters and a user name
+/// gives the longest name that a set may have.
 const SHARED_SET_NAME_LEN: usize = 18;
 
 /// Keeps a set on its master even while no job uses it, until this is dropped. If the command is killed, the master
@@ -116,7 +116,8 @@ pub struct SharedInputs {
     pub(crate) shared: InputFiles,
     /// The per-job inputs that have not been uploaded yet, each with its set name.
     unsent: Vec<(String, InputFiles)>,
-    /// For a master of an earlier release, whether it accepts directories. Otherwise `None`.
+    /// Whether the master accepts directories, if it is an earlier release that receives files by name. `None` for a
+    /// current master.
     legacy_takes_dirs: Option<bool>,
     /// The sets that [`SharedInputs::add_paths`] has made, by their paths.
     with_paths: HashMap<Vec<TreePath>, Option<ServiceName>>,
@@ -176,8 +177,8 @@ impl SharedInputs {
         Ok(())
     }
 
-    /// Like [`SharedInputs::add`], for a job that also needs some shared inputs under these nested paths. A path that
-    /// conflicts with a top-level input is skipped.
+    /// Like [`SharedInputs::add`], for a job that needs copies of top-level shared inputs at nested paths, such as
+    /// `a.csv` at `data/a.csv`. A path that conflicts with a shared input is skipped.
     pub(crate) fn add_paths(&mut self, mut paths: Vec<TreePath>, options: &mut JobOptions) -> io::Result<()> {
         let shared = &self.shared.scan.tree;
         paths.retain(|path| {
@@ -208,8 +209,7 @@ impl SharedInputs {
         self.unsent.len() >= 256 || self.unsent.iter().map(|(_, own)| own.bytes()).sum::<u64>() >= PROGRESS_THRESHOLD
     }
 
-    /// Uploads the inputs that were added. It waits while the master's storage is full, as a batch does at a full
-    /// queue.
+    /// Uploads the per-job inputs added since the last flush. If the master's storage is full, this waits and retries.
     pub fn flush(&mut self) -> io::Result<()> {
         let mut unsent = std::mem::take(&mut self.unsent);
         let mut has_reported = false;
@@ -360,7 +360,8 @@ fn new_set() -> String {
     format!("{}{SINGLE_USE_SUFFIX}", &nonce()[SINGLE_USE_SUFFIX.len()..])
 }
 
-/// Stores the set name of a plain-file upload until it completes, so that repeating the command resumes it.
+/// A local file that remembers the name of the file set being uploaded to an older master, so that repeating the
+/// command resumes the upload. It is kept until the upload completes.
 struct PlainUploadRecord {
     path: PathBuf,
     set: String,

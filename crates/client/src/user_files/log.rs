@@ -18,7 +18,8 @@ use crate::json_lines::{self, StoredPath};
 /// The kind of command that wrote a log.
 #[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
 pub(super) enum LoggedAction {
-    /// The command submits jobs. All commands of an interrupted run have the same id.
+    /// The command submits jobs. A command that resumes an interrupted submission has the same `id` as the one that
+    /// started it.
     Run {
         id: String,
         is_shared: bool,
@@ -26,7 +27,8 @@ pub(super) enum LoggedAction {
     /// The command saves the files of jobs that were submitted earlier.
     #[default]
     Save,
-    /// The command reverts the changes of its batch, or else of this job.
+    /// The command is an undo. It reverts the changes of the batch in the log's header or, if there is none, those of
+    /// `job`.
     Undo {
         job: Option<String>,
     },

@@ -40,7 +40,8 @@ use crate::json_lines;
 /// Free disk space is checked each time that this many bytes have been moved to the trash.
 const EVICT_AFTER_BYTES: u64 = 8 << 20;
 
-/// Held for reading during every change to files, and taken for writing before the process exits.
+/// A read-write lock that keeps the process from exiting in the middle of a file change. Each change holds a read lock,
+/// and the write lock is taken before exiting.
 static CHANGING: RwLock<()> = RwLock::new(());
 
 /// Waits for changes in progress to complete, and blocks any further ones. Call this before the process exits.
@@ -61,7 +62,8 @@ pub enum OldVersionPolicy {
     Output,
     /// Keep it in the trash for the full [lifetime](trash::LIFETIME).
     Trash,
-    /// Permanently, next to the original as `.NAME.LABEL-N`. The name is hidden, so that `*` does not match it.
+    /// Keep it permanently, next to the original, as `.NAME.LABEL-N`, where `LABEL` is this string. The name is hidden,
+    /// so that `*` does not match it.
     Beside(&'static str),
 }
 
@@ -78,17 +80,17 @@ pub struct UserFiles {
 struct UndoRecorder {
     id: String,
     header: UndoLogHeader,
-    /// The undo log, which is created for the first line.
+    /// The undo log file. `None` until the first line is written.
     log: Option<File>,
     has_warned: bool,
-    /// The number of the last file that was moved to a trash.
+    /// A counter that gives each file moved to a trash a unique name.
     count: usize,
     /// For each device number, the trash that received the last file.
     trashes: HashMap<u64, PathBuf>,
     /// The trash subdirectories that are known to exist.
     prepared: HashSet<PathBuf>,
-    /// The paths in `outputs` that this command has filled. They hold the versions from before the command, and must
-    /// not be overwritten.
+    /// The paths in a trash's `outputs` directory to which this command has moved files. They hold the versions from
+    /// before the command, and must not be overwritten.
     filled: HashSet<PathBuf>,
     /// The directories in which this command has started downloads.
     download_dirs: HashSet<PathBuf>,
@@ -494,7 +496,8 @@ fn check_outside_trash(path: &Path) -> io::Result<()> {
 
 /// Puts the file `hidden` at `path`, and the file that was there at `kept`.
 fn swap(hidden: &Path, path: &Path, kept: &Path) -> io::Result<()> {
-    // In this order the old version is never under a name that a later download may overwrite.
+    // Move the new file to `kept` first, and exchange it from there. The old version then never has the name `hidden`,
+    // which a later download could overwrite.
     fs::rename(hidden, kept)?;
     let Err(error) = exchange(kept, path) else { return Ok(()) };
     fs::rename(kept, hidden)?;

@@ -23,12 +23,14 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// The file that `> path` would write. `source` distinguishes the hidden file from those of other commands.
+    /// Resolves `path` to the file that `> path` would write in a shell. `source` is a tag that keeps the name of the
+    /// hidden temporary file distinct from those of other commands.
     pub fn of(path: &Path, source: &str) -> Destination {
         let stream = || Destination { path: path.to_owned(), hidden: None };
         let real = match path.symlink_metadata() {
             _ if crate::files::is_dash(path) => return stream(),
-            // Links such as /dev/stdout stand for an open file.
+            // Do not resolve links in `/dev` or `/proc`, such as `/dev/stdout`. They refer to an open file, and are
+            // written as streams.
             Ok(found) if found.is_symlink() && !path.starts_with("/dev") && !path.starts_with("/proc") => {
                 match fs::canonicalize(path) {
                     Ok(real) if real.is_file() => real,

@@ -93,8 +93,8 @@ pub(super) fn prepare(trash: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The trashes that may have logs of this working directory. A trash that other users can access is ignored, because it
-/// may have come with the project.
+/// The trashes that may contain undo logs for this working directory. The directory's own trash is used only if it is
+/// private to this user. Otherwise it may have been copied with the project, and its logs cannot be trusted.
 pub(super) fn log_trashes(directory: &Path) -> Vec<PathBuf> {
     let own = trash_in(directory);
     let found = own.symlink_metadata().map(|found| FileStamp::of(&found));
@@ -230,7 +230,8 @@ fn discard(log: &UndoLog) -> io::Result<()> {
                 dirs.extend(
                     kept.parent().filter(|dir| dir.ends_with(Path::new(RUNS).join(log.id()))).map(Path::to_owned),
                 );
-                // A later command may have put a newer version in its place.
+                // Delete the old output only if its modification time matches, because a later command may have put a
+                // newer version at the same path in the trash.
                 let found = kept.symlink_metadata().map(|found| FileStamp::of(&found).modified_nanoseconds());
                 if is_old_output(&kept) && found.ok() == change.modified {
                     remove_all(&kept)?;
@@ -243,9 +244,11 @@ fn discard(log: &UndoLog) -> io::Result<()> {
     fs::remove_file(&log.path)
 }
 
-/// Deletes old versions of our own outputs from the disk of `dir`, oldest first, while space is short. With `is_full`,
-/// a write has failed and all are deleted, because a quota does not show as used space. Returns whether any was
-/// deleted.
+/// Frees space on the disk of `dir` by deleting old versions of saved outputs, oldest first, while space is low.
+/// Returns whether anything was deleted.
+///
+/// `is_full` means that a write has failed. All old outputs are then deleted, because an exceeded quota does not show
+/// in the free space.
 pub(super) fn evict(dir: &Path, is_full: bool) -> bool {
     let is_short = || is_full || disk_space(dir).is_some_and(|(free, size)| free < RESERVE.min(size / 20));
     if !is_short() {

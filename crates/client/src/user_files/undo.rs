@@ -102,7 +102,7 @@ pub fn undo(target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoErr
     for log in &chosen {
         changes.extend(changes_to_revert(log, if is_redo { None } else { job.as_deref() })?);
     }
-    // An earlier undo may have moved a version that is wanted now.
+    // Also collect the changes made by earlier undos, which may have moved a needed file version to the trash.
     let mut moved = Vec::new();
     for log in reversals {
         moved.extend(log.changes()?);
@@ -206,7 +206,8 @@ struct PathReversal<'a> {
 struct VersionSources {
     /// The paths at which old versions were kept. These files can be moved.
     kept: HashMap<FileVersion, Vec<PathBuf>>,
-    /// Files in use, which can be copied.
+    /// Files at their normal paths, outside the trash. A version that is restored from one of these is copied, not
+    /// moved.
     in_use: HashMap<FileVersion, PathBuf>,
 }
 
@@ -227,7 +228,8 @@ impl VersionSources {
     }
 }
 
-/// Reverts `changes`. `moved` lists further changes that may have kept a version that is needed.
+/// Reverts `changes`. The changes in `moved` are not reverted, but the old versions that they kept may be used to
+/// restore files.
 fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> UndoReport {
     let mut report = UndoReport::default();
     let mut sources = VersionSources::default();
@@ -305,7 +307,8 @@ fn plan<'a>(
         let mut version = found;
         let mut earliest = None;
         for change in history.iter().rev() {
-            // Restoring a missing file loses nothing, and a killed command may have moved it away.
+            // If the file is missing, restore it even though the log says otherwise. Nothing is overwritten, and the
+            // command may have been killed just after moving the file to the trash.
             if change.new.matches(version) || (version == FileVersion::Absent && change.old != FileVersion::Absent) {
                 version = change.old;
                 earliest = Some(*change);

@@ -26,14 +26,15 @@ impl GroupHandler<'_> {
                 }
             }
             Body::FleetSync(report) if self.farm.native_on(link) == Some(&report.worker) => {
-                // A worker borrowed from another group would lose its instances when it is returned.
+                // Report a worker borrowed from another group as drained, so that it gets no app instances. It would
+                // lose them when it is returned.
                 let loan =
                     self.loans.iter().flat_map(|loans| loans.borrowed_workers()).find(|(id, _)| **id == report.worker);
                 let is_from_other_group =
                     loan.zip(self.group.as_ref()).is_some_and(|((_, owner), group)| !group.has_member(owner));
                 report.drained = is_from_other_group || self.farm.is_drained(&report.worker);
-                // Anyone who can reach an unauthenticated member could join the group and become its leader, so mark
-                // the report as open.
+                // Set `open`, which means that anyone can reach the group. Without authentication, whoever can reach a
+                // member could join the group and become its leader.
                 report.open |=
                     !self.own.protected && self.group.as_ref().is_some_and(|group| group.has_remote_member());
                 let elsewhere = self.group.as_ref().map(|group| group.majority_elsewhere(now)).unwrap_or_default();
@@ -64,7 +65,7 @@ impl WorkerSide<'_> {
     ) -> Option<Body> {
         let orders = match body {
             Body::FleetOrders(orders) => orders,
-            // Ignore a failed report, since the next one is due soon.
+            // Ignore an error in answer to this worker's instance report, since the next report is due soon.
             Body::Error(_) if id.is_some_and(is_report) => return None,
             Body::WorkerWelcome(welcome) => {
                 let is_home = |it: &WorkerMachine| it.native_link() == Some(link) && it.away_from_home().is_none();

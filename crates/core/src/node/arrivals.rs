@@ -18,11 +18,12 @@ use mutirao_wire::{
 
 use super::subjects::Arrivals;
 
-/// The maximum age of a worker's registration when it is handled, because its session buffers it briefly. The
-/// registration is stale if the worker has sent a message on another link within this time.
+/// An upper bound on how long a worker's registration is buffered by its session before it is handled. If the worker
+/// has sent a message on another link within this time, the registration is stale.
 const MAX_REGISTRATION_AGE: Duration = REGISTER_WAIT.saturating_mul(4);
 
-/// A worker that is waiting for its answer. The loans state machine knows of it, but the farm may not yet.
+/// A worker whose message has not been answered yet. It has been reported to the loans state machine, but may not be in
+/// the farm yet.
 pub(super) struct WorkerArrival {
     reply: Reply,
     host: IpAddr,
@@ -101,8 +102,9 @@ impl Arrivals<'_> {
         }
     }
 
-    /// Whether a third-party worker belongs to this master although it names another owner, because it stayed here
-    /// after this master released it. A worker that names its owner by address always counts as borrowed.
+    /// Whether a third-party worker counts as this master's own although it names another owner. That happens if this
+    /// master told it to go back to its lender, but it stayed. A worker that names its owner by address always counts
+    /// as borrowed.
     fn has_stayed_after_release(&self, worker: &ServerId, owner: &str, now: Time) -> bool {
         let is_own = self.farm.is_borrowed(worker) == Some(false);
         self.loans.as_ref().is_some_and(|loans| loans.is_actually_local(worker, is_own, now))
@@ -119,8 +121,9 @@ impl Arrivals<'_> {
         })
     }
 
-    /// Whether a native worker without an epoch was lent by a third-party master, whose loans have no id. `lender` is
-    /// its owner, if that is a known master. A worker whose owner is alive is not an orphan.
+    /// Whether a native worker that reports no loan was lent by a third-party master, whose loans have no id or epoch.
+    /// `lender` is the worker's owner, if that is a known master. If the owner is a live third-party master, the worker
+    /// counts as lent rather than orphaned.
     fn is_lent_by_third_party(&self, worker: &ServerId, lender: Option<&LoanParty>, now: Time) -> bool {
         let Some(loans) = self.loans.as_ref() else { return false };
         let is_alive = |lender: &LoanParty| {
@@ -206,7 +209,8 @@ impl Arrivals<'_> {
         ArrivalStatus { terms, is_borrowed: false, waits_for_loans }
     }
 
-    /// Answers an arriving worker. `home` is its new epoch if it is returning from a loan.
+    /// Answers an arriving worker. If it is returning from a loan, `home` is its new epoch (the version number of its
+    /// assignment to a master).
     pub(super) fn welcome(
         &mut self,
         WorkerArrival { reply, host, alive, expected, status }: WorkerArrival,
@@ -229,7 +233,7 @@ impl Arrivals<'_> {
         }
     }
 
-    /// Completes a borrowed worker's terms from its loan.
+    /// Fills in the owner, epoch and other loan details that a borrowed worker is sent, from the record of its loan.
     fn loan_terms(&self, worker: &ServerId, terms: Terms, now: Time) -> Terms {
         let Some(lent) = self.loans.as_ref().and_then(|loans| loans.terms(worker, now)) else { return terms };
         // The registry may know the owner's address if the loan does not.
@@ -583,8 +587,8 @@ mod tests {
                     _ => None,
                 })
             };
-            // This borrowed worker was not announced, so it may work for a while first. Its move command is then
-            // pushed, because it is waiting.
+            // No lender announced this borrowed worker, so the master keeps it for a while before returning it. The
+            // worker is waiting for a job, so its move command is sent without a further request.
             fixture.advance(12_000);
             let early = moved(&mut fixture);
             assert_eq!(early.is_none(), hint.older, "COMMAND_RELEASE comes first, and waits for its answer");

@@ -26,7 +26,7 @@ pub(super) struct BatchSyncState {
     waiting: VecDeque<(Ticket, Reply, BatchAnswer)>,
     /// The sequence number of the last processed change to the shared values.
     last_read: u64,
-    /// The batches whose changed marks have not been passed to the queue yet.
+    /// The batches whose entries in the shared key-value store have changed, but have not been passed to the queue yet.
     pub(super) unread: SortedSet<BatchName>,
     /// Whether this master has had any peer since startup.
     has_peers: bool,
@@ -55,7 +55,8 @@ impl BatchHandler<'_> {
             answer.not_raised = self.limit_sender().raise(&jobs, now);
         }
         if let Some(values) = self.values.as_mut().filter(|_| !matches!(change, BatchChange::Edit { .. })) {
-            // Delete all the batch's marks. Any master that still has jobs of the batch will republish its own.
+            // Delete all shared values that describe the batch. Any master that still has jobs of the batch will
+            // republish its own.
             for key in mark_keys(values.table(), change.name()) {
                 let deleted = self.value_clients.write_internal(values, &key, None, None, now);
                 deleted.map_err(|(code, detail)| ErrorAnswer::new("BATCH", code, detail))?;
@@ -64,8 +65,8 @@ impl BatchHandler<'_> {
         Ok(answer)
     }
 
-    /// Synchronises batch marks with the queue, and answers the changes that are durable. Must be called after each
-    /// input.
+    /// Synchronises the queue's batch records with the shared key-value store, and answers the BATCH changes that are
+    /// now on disk. Must be called after each input.
     #[inline]
     pub(super) fn sync(&mut self, now: Time) {
         self.read_marks();

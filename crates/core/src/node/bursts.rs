@@ -21,8 +21,8 @@ impl Node {
             Input::Request { link, turn, message: Message { id, body: Body::Load } }
                 if now == self.own.now && !link.is_outbound() && !self.own.stopped =>
             {
-                // A LOAD request that arrives at the same time as the previous input changes nothing, so it leaves no
-                // follow-up work.
+                // If the clock has not advanced since the previous input, a LOAD request changes no state. Finish any
+                // deferred work and answer it directly.
                 self.settle(now);
                 return self
                     .outbox

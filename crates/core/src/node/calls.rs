@@ -15,8 +15,8 @@ use mutirao_wire::{
 use super::loopback::loopback_only_hint;
 use super::subjects::CallHandler;
 
-/// A node under high CPU load redirects clients only to a peer whose score is lower by this much, in thousandths. Below
-/// that, the extra hop costs more than it saves.
+/// A node under high CPU load redirects clients only to a peer whose load score is lower by at least this many
+/// thousandths of a point. For a smaller difference, the extra hop costs more than it saves.
 const MIN_SCORE_ADVANTAGE: u64 = 10_000;
 
 const NOT_FORWARDED_REASON: &str =
@@ -254,8 +254,8 @@ impl CallHandler<'_> {
                 }
             }
             CallRoute::Peer(_) | CallRoute::Distant(_) => {
-                // This node knows all masters, so one that is known only through gossip need not forward the call
-                // further.
+                // If the target is a master known only through gossip, use up the hop count so that it does not forward
+                // the call. This node already knows all the masters that it could try.
                 let hops = if matches!(at, CallRoute::Peer(_)) { hops + 1 } else { MAX_HOPS };
                 let request = Call { service, method, params, timeout, hops, ignored: None };
                 self.forward_to(at, call, self.forwarded_request(call, request), now);

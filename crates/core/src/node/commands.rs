@@ -93,7 +93,8 @@ impl MasterDirectory<'_> {
         call.service.as_str() == SHELL && self.would_expose(link)
     }
 
-    /// Whether this call must not be forwarded to a master without a link, whose address might refer to this machine.
+    /// Whether this call must not be forwarded to a master to which this node has no link. That master might be on this
+    /// machine and listen only on loopback, so an exposed, unauthenticated node sends it no `shell` calls.
     pub(super) fn must_not_forward_to_distant(&self, call: &Call) -> bool {
         call.service.as_str() == SHELL && self.own.config.is_exposed() && !self.own.protected
     }

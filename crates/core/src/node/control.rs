@@ -35,12 +35,14 @@ pub(super) struct ShutdownCheck {
     address: Option<Address>,
 }
 
-/// The result or the reason for refusal, worded to follow the node's name.
+/// The outcome of a CONTROL request, or the reason for refusing it. The text completes a sentence that starts with the
+/// node's name, such as "is drained".
 type ControlOutcome = Result<&'static str, &'static str>;
 
 impl ControlHandler<'_> {
-    /// Handles CONTROL. A query whether this master itself can be switched off is returned to the caller unanswered,
-    /// because the handover must advance first; pass it to [`ControlHandler::answer_check`] afterwards.
+    /// Handles CONTROL. If the request asks whether this master itself can be switched off, it is returned unanswered.
+    /// The caller must first advance the handover of workers and leadership, and then pass it to
+    /// [`ControlHandler::answer_check`].
     pub(super) fn control(&mut self, reply: &Reply, control: &Control, now: Time) -> Option<ShutdownCheck> {
         if control.action == ControlAction::Resume
             && let Some(answer) =
@@ -134,7 +136,7 @@ impl ControlHandler<'_> {
         self.outbox.answer_control(reply, Box::new(answer), None);
     }
 
-    /// A worker's existing drain mark, or the one that it would get.
+    /// The record that marks this worker as drained: the stored one, or else a new one that is not stored yet.
     fn worker_drain_mark(&self, worker: &ServerId) -> DrainMark {
         self.drains.stored(worker).filter(|mark| !mark.master).cloned().unwrap_or_else(|| {
             let is_native = self.farm.is_native(worker) || self.loans.iter().any(|it| it.has_lent_native(worker));
@@ -143,7 +145,8 @@ impl ControlHandler<'_> {
         })
     }
 
-    /// Whether this worker is borrowed from a lender that would not see a drain mark, and so could never remove it.
+    /// Whether this worker is borrowed from a lender that would not learn that it was drained here, and so could never
+    /// resume it.
     fn has_unaware_lender(&self, worker: &ServerId) -> bool {
         let owner = self.farm.owners().find(|(id, _)| *id == worker).map(|(_, owner)| ServerId::new(owner));
         let knows = |owner: ServerId| self.shares_marks(&owner) || self.drains.has_master(&owner);
@@ -157,7 +160,8 @@ impl ControlHandler<'_> {
         }
         let why = "an administrator drained the worker";
         let is_returning = match mark.at {
-            // The worker's borrower does not honour this drain mark, so recall the worker.
+            // The drain applies only at this master, as for any third-party worker. A borrower would not honour it, so
+            // recall the worker if it is lent.
             Some(_) => {
                 self.loans.as_mut().and_then(|loans| loans.recall_for_operator(id, why, now)).map(|it| it.is_ok())
             }

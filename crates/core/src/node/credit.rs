@@ -15,7 +15,7 @@ use super::subjects::CreditAccounting;
 /// The delay before a change to the credit account is persisted. A crash loses about this much accounting.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 
-/// The pending recounts and writes of the lending credit account.
+/// Tracks when the lending credit (the slot time lent to and borrowed from each master) must be updated and saved.
 #[derive(Debug, Default)]
 pub(super) struct CreditStorage {
     /// Whether the event loop persists the credit account.

@@ -30,10 +30,9 @@ const MAX_EXTRA_TICKS: usize = 8;
 /// The state for detecting suspensions and stuck state machines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TickMonitor {
-    /// Wake up at this time even if nothing else is due, so that a suspension of the process is noticed within an
-    /// interval.
+    /// When the node next wakes up even if nothing else is due. Waking up late reveals that the process was suspended.
     next_wakeup: Time,
-    /// Delays up to this time have already been compensated for as a suspension.
+    /// The end of the last detected process suspension. Lateness before this time is not counted a second time.
     compensated_until: Time,
     /// The state machines that are being throttled, by name.
     stuck: SortedMap<&'static str, StuckMachine>,
@@ -99,7 +98,8 @@ impl Node {
     /// The latest time at which [`Input::Tick`] must be passed. `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Time> {
         debug_assert!(!self.has_deferred_work, "unsettled work may have a deadline");
-        // A node without peers cannot time one out by mistake, so it needs no regular wake-up.
+        // The regular wake-up detects process suspensions, which could cause false peer timeouts. A node without peers
+        // does not need it.
         let next_wakeup = self.registry.deadline().filter(|_| !self.own.stopped).map(|_| self.progress.next_wakeup);
         self.deadlines().iter().map(|(machine, due)| self.progress.deadline(machine, *due)).fold(next_wakeup, earlier)
     }

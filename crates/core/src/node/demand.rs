@@ -166,7 +166,7 @@ mod tests {
         Time::ZERO + Duration::from_millis(ms)
     }
 
-    /// A master A that becomes saturated with more than two jobs after `hold` ms.
+    /// Creates the master "A", which counts as saturated once it has had more than two jobs for `hold` ms.
     fn master(hold: u64) -> Node {
         let load = LoadConfig { capacity: 2, release: 1, hold: Duration::from_millis(hold), ..LoadConfig::default() };
         let queue = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
@@ -280,7 +280,7 @@ mod tests {
         assert!(answer.asks.contains("6 jobs waiting"), "{}", answer.asks);
     }
 
-    /// Makes B promise the worker `w` to A under this loan, at time zero.
+    /// Simulates master B granting the worker `w` to the node under test (A), with this loan id, at time zero.
     fn promise_worker(node: &mut Node, loan: &LoanId) {
         let loans = node.loans.as_mut().unwrap();
         let needs = vec![ServiceDemand { service: service("query"), waiting: 3, has_local_worker: true }];

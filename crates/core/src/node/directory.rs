@@ -34,7 +34,8 @@ impl MasterDirectory<'_> {
         self.group.as_deref().is_some_and(|group| group.has_member(master))
     }
 
-    /// Whether `master` is a member of the consensus group, and this node has announced its own membership.
+    /// Whether `master` is a member of this node's consensus group. False until this node's own heartbeats carry the
+    /// group's id.
     pub(super) fn is_fellow_member(&self, master: &ServerId) -> bool {
         self.group.as_deref().is_some_and(|group| group.presence().group_id.is_some()) && self.is_member(master)
     }
@@ -60,8 +61,8 @@ impl MasterDirectory<'_> {
         link.map_or(bound, |link| self.address_on(link))
     }
 
-    /// The address that others are told to connect to: the advertised one, or else the bound one. For a wildcard, this
-    /// end of the link.
+    /// The address that this node gives to the peer on `link`: the advertised address, or else the bound one. A
+    /// wildcard host is replaced by the link's local IP address.
     pub(super) fn address_on(&self, link: LinkId) -> Address {
         if let Some(advertise) = &self.own.config.advertise {
             return advertise.clone();
@@ -134,8 +135,9 @@ impl MasterDirectory<'_> {
         self.is_on_host(&known, from).then_some(known.address)
     }
 
-    /// Identifies the neighbour behind a loan request from the host `from`, and returns the trusted addresses to which
-    /// workers may be sent. `sender` is set if the sender has proved its id on the link.
+    /// Identifies the master that sent a loan request from the host `from`. Also returns the addresses to which workers
+    /// may be sent: those of configured peers and group members. `sender` is set if the sender has proved its id on the
+    /// link.
     pub(super) fn identify_borrower(
         &self,
         request: &LoanRequest,
@@ -151,8 +153,8 @@ impl MasterDirectory<'_> {
         // A claimed id counts only if the link comes from that master's host.
         let known = named.and_then(|id| all.iter().find(|one| one.peer == id));
         let known = known.filter(|one| proved || self.is_on_host(one, from));
-        // Many requests carry no id, or a different one from their heartbeats. Fall back to the single peer on that
-        // host whose port matches the one given for borrowed workers.
+        // Many requests carry no master id, or one that differs from the id in the sender's heartbeats. In that case,
+        // look for the only peer on the sender's host that uses the port to which the request asks workers to connect.
         let known = known.or_else(|| {
             let port = borrower_address(request, from, None, &trusted, self.own_address().port)?.port;
             let is_match = |one: &&LoanPeer| {
@@ -164,7 +166,7 @@ impl MasterDirectory<'_> {
         (known.cloned(), trusted)
     }
 
-    /// Whether a master with this address uses this port, either for masters or for workers.
+    /// Whether `port` is the port of the peer address `called`, or that peer's separately configured port for workers.
     fn has_port(&self, called: &Address, port: u16) -> bool {
         let hinted = self.own.config.hints.get(called).and_then(|hint| hint.workers);
         called.port == port || hinted == Some(port)
@@ -188,8 +190,8 @@ impl MasterDirectory<'_> {
         Address { port: hint.and_then(|hint| hint.workers).unwrap_or(called.port), ..called }
     }
 
-    /// Whether `claimed` identifies this master: by id, by name, by its address on this link, or by its bare host if no
-    /// other master is known there.
+    /// Whether `claimed` refers to this master. It may be the master's id, name or address, or an IP address without a
+    /// port. A name or IP address counts only if no other known master shares it.
     pub(super) fn refers_to_self(&self, claimed: &str, link: LinkId) -> bool {
         if claimed == self.own.identity.server_id.as_str() {
             return true;

@@ -16,7 +16,7 @@ use super::slots::{has_lender_for, masters_offering};
 use super::subjects::JobHandler;
 use super::waiters::Waiters;
 
-/// Outstanding work between the queue and the farm.
+/// Tracks whether jobs need assigning, and which results still have to be acknowledged to workers.
 #[derive(Debug, Default)]
 pub(super) struct DispatchState {
     /// Whether a job may have become ready since jobs were last assigned.
@@ -25,7 +25,7 @@ pub(super) struct DispatchState {
     pub(super) unacknowledged: SortedMap<JobNumber, Vec<Attempt>>,
 }
 
-/// Says whether a client wants a job's output while it runs.
+/// Returns a function that tells whether any client wants a job's output streamed while the job runs.
 fn watch(waiters: &Waiters, readers: &OutputReaders) -> impl Fn(JobNumber) -> Watch {
     |job| if waiters.is_watched(job) || readers.buffers.contains(job) { Watch::Bytes } else { Watch::No }
 }

@@ -15,7 +15,7 @@ use mutirao_wire::{Body, ControlAnswer, DRAIN_PREFIX, DrainMark, MAX_NAME_BYTES,
 use super::outbox::NodeOutbox;
 use super::subjects::ControlHandler;
 
-/// The drain marks that this master honours. Marks on workers take effect in the farm.
+/// The drain marks (stored records that a node is drained) known to this master. The farm enforces those of workers.
 #[derive(Debug, Default)]
 pub(super) struct DrainMarks {
     /// The drain marks as last read from the shared key-value store.
@@ -78,7 +78,7 @@ impl ControlHandler<'_> {
         }
     }
 
-    /// Ends a worker's loan because of a drain mark. Returns whether the worker will return, or `None` if it is not
+    /// Recalls a lent worker that has been drained. Returns whether the worker will come back, or `None` if it is not
     /// lent.
     pub(super) fn recall_worker(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<bool> {
         let (_, borrower) = self.loans.as_ref()?.lent().find(|(id, _)| *id == worker)?;

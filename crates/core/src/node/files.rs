@@ -21,25 +21,26 @@ pub enum FileEvent {
     Uploading,
     /// The attempt is waiting for disk space on this master.
     AwaitsSpace,
-    /// The worker wants to prefetch the inputs of its next job, which [`super::CoreView::promised_after`] then names.
+    /// The worker wants to prefetch the inputs of its next job. After passing this event, get that job from
+    /// [`super::CoreView::promised_after`].
     WantsPrefetch,
     /// The attempt is waiting for an earlier attempt to save its checkpoint.
     AwaitsCheckpoint,
     /// The attempt has saved a checkpoint with this digest.
     SavedCheckpoint(u32),
-    /// The inputs arrived late, and the worker asks whether to start the attempt. [`super::CoreView::is_running`] then
-    /// has the answer.
+    /// The inputs arrived late, so the worker asks whether it should still start the attempt. After passing this event,
+    /// get the answer from [`super::CoreView::is_running`].
     RequestsStart,
     /// The worker asks which files the attempt gets from its dependencies.
     RequestsInputs,
-    /// A user asks which outputs of its dependencies the job ran with. [`super::CoreView::inspected`] then has the
-    /// answer.
+    /// A user asks whether the job ran with the current outputs of its dependencies. After passing this event, get the
+    /// answer from [`super::CoreView::inspected`].
     Inspected,
     /// The job succeeded, but its outputs are no longer stored.
     Lost,
     /// The job has finished, and a client has downloaded its outputs.
     Fetched,
-    /// The job is [evictable](super::CoreView::evictable), and the disk needs the space.
+    /// The job's [evictable](super::CoreView::evictable) result is being deleted to free disk space.
     Evicted,
     /// The worker has downloaded or uploaded this many bytes in one large transfer.
     Transferred { is_upload: bool, bytes: u64, took: Duration },
@@ -60,7 +61,8 @@ pub(super) fn supports_files(service: &ServiceName) -> bool {
     !matches!(service.as_str(), "query" | SUM_RANGE)
 }
 
-/// Refuses files for the services of third-party workers, which would run the job without them.
+/// The error for a job that has files but may run on third-party workers, which would ignore them. `None` for any other
+/// job.
 pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnswer> {
     options.files.as_ref().filter(|set| !is_optional(set.as_str()) && !supports_files(&submit.service))?;
     Some(ErrorAnswer::new(
@@ -97,7 +99,8 @@ impl JobHandler<'_> {
             }
             FileEvent::AwaitsSpace => self.files.full_until = now + DISK_FULL_TTL,
             FileEvent::AwaitsCheckpoint => {
-                // Keep other workers from taking the job over, because they would have to wait for the checkpoint too.
+                // Mark the files as fetched, so that the job is not reassigned to another worker, which would have to
+                // wait for the checkpoint too.
                 self.queue.on_fetched(attempt);
                 return self.queue.on_assignment_sent(attempt, now);
             }

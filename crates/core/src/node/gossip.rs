@@ -55,8 +55,8 @@ impl Peers<'_> {
         self.outbox.reply(reply, answer);
     }
 
-    /// Updates this master's gossip profile. A node bound to a wildcard address takes its address from `link`, until it
-    /// has one that other machines can reach.
+    /// Updates the services, load and address that this master announces through gossip. If the announced address is a
+    /// wildcard or loopback address, this node's address on `link` may replace it.
     pub(super) fn update_profile(&mut self, link: Option<LinkId>, now: Time) {
         let address = link.map(|link| self.directory().address_on(link));
         let services = self.own.known_services(self.farm).into_iter().map(|offer| offer.name).collect();

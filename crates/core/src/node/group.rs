@@ -37,8 +37,9 @@ impl GroupHandler<'_> {
         }
     }
 
-    /// Whether this master's group is a disposable exercise group: it has never had a secret or user data. Jobs do not
-    /// count as user data, because they survive a change of group.
+    /// Whether this master's consensus group counts as a classroom exercise, which may be abandoned to join another
+    /// group. It must never have had a secret or user data. Jobs are not user data here, because they survive a change
+    /// of group.
     fn is_exercise(&self) -> bool {
         let mut values = self.values.iter().flat_map(|values| values.table().all());
         self.group.as_ref().is_some_and(|group| group.is_exercise())

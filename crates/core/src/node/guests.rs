@@ -17,7 +17,7 @@ const MAX_LIST_BYTES: usize = MAX_LINE_BYTES - 2048;
 /// The part of `MAX_LIST_BYTES` that the list of neighbours may use. The rest has space for several guests.
 const MAX_NEIGHBOUR_BYTES: usize = MAX_LIST_BYTES * 3 / 4;
 
-/// The maximum number of disconnected inbound neighbours in an answer.
+/// The maximum number of disconnected neighbours listed in an answer, among those that used to connect to this master.
 const MAX_DISCONNECTED: usize = 24;
 
 impl Explainer<'_> {
@@ -54,7 +54,7 @@ impl Explainer<'_> {
     }
 }
 
-/// Adds guests to an answer until it is full. Each comes with its cursor position.
+/// Adds guest jobs to an answer until it reaches its size limit. Each guest's number is used for the pagination cursor.
 fn fill(answer: &mut GuestsAnswer, guests: impl Iterator<Item = (u64, GuestView)>) {
     let mut bytes: usize = answer.neighbours.iter().map(|it| it.to_text().len() + 1).sum();
     for (number, guest) in guests {

@@ -40,7 +40,8 @@ impl HistoryHandler<'_> {
         self.history.add_event(event.kind, node, loan, &event.detail, Some(facts), self.own.now);
     }
 
-    /// Logs and records an incident of an app, and sends it to the event streams.
+    /// Logs an incident that affects an app, adds it to the history, and sends it to the clients that subscribe to
+    /// events.
     pub(super) fn publish_incident(&mut self, mut incident: Incident) {
         incident.seq = self.outbox.events.next_seq();
         let level = if incident.kind == IncidentKind::Moved { LogLevel::Info } else { LogLevel::Warn };

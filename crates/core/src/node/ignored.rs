@@ -23,8 +23,8 @@ pub(super) struct IgnoredLineLimiter {
 }
 
 impl IgnoredLineLimiter {
-    /// Decides whether to log a link's `nth` ignored line: only the 1st, 10th, 100th and so on qualify. If so, returns
-    /// how many were suppressed since the last message.
+    /// Decides whether to log a link's `nth` ignored line: only the 1st, 10th, 100th and so on qualify. Returns the
+    /// number of lines suppressed since the last log message, or `None` to suppress this one too.
     fn should_log(&mut self, nth: u32, now: Time) -> Option<u64> {
         let counts = nth > 0 && 10_u32.pow(nth.ilog10()) == nth;
         if !counts || now < self.next {
@@ -37,7 +37,8 @@ impl IgnoredLineLimiter {
 }
 
 impl NodeOutbox {
-    /// Drops a request. Only the first on its link gets the error, because a third-party program may retry immediately.
+    /// Rejects a request, but sends `error` only if it is the first ignored request on its link. A third-party program
+    /// might otherwise retry after each error, in a tight loop.
     pub(super) fn refuse_once(&mut self, reply: &Reply, error: ErrorAnswer) {
         match self.links.count_ignored(reply.link) {
             Some((1, _)) => self.reply_error(reply, error),

@@ -58,7 +58,8 @@ impl Node {
         call.map_or(0, CallKey::depth)
     }
 
-    /// The attempt, assigned by this worker's master, that a run serves either directly or through inner calls.
+    /// On a worker, the job attempt that `run` belongs to: the attempt that it executes, or the one whose nested calls
+    /// led to it.
     fn origin_of(&self, run: RunId) -> Option<&Attempt> {
         match CallKey::from_run_id(run) {
             Some(call) => self.calls.origin(call),

@@ -33,14 +33,14 @@ impl Node {
         self.with_gossip(now, |gossip, now| gossip.on_datagram(packet, now)).unwrap_or(false)
     }
 
-    /// Like [`Node::handle`]: adds a peer at this address, as if it had been configured.
+    /// Adds a peer at this address, as if it had been configured. Counts as an input, like [`Node::handle`].
     pub(super) fn add_peer(&mut self, address: &Address, now: Time) {
         let now = self.begin_input(now);
         self.registry.invite(address, now);
         self.settle(now);
     }
 
-    /// Like [`Node::handle`]: sends a request to a master to which this node has no link.
+    /// Sends a request to a master to which this node has no link. Counts as an input, like [`Node::handle`].
     pub(super) fn ask_distant(&mut self, address: Address, question: Message, now: Time) {
         let now = self.begin_input(now);
         self.requests.send_idempotent(address, question.body, RequestPurpose::EventLoop(question.id), now);
@@ -52,7 +52,8 @@ impl Node {
         self.packets.as_mut()?.pop_front()
     }
 
-    /// Like [`Node::handle`]: tells the cluster which healthy web servers have registered here.
+    /// Announces through gossip the healthy web servers that are registered with this node. Counts as an input, like
+    /// [`Node::handle`].
     pub(super) fn announce_servers(&mut self, servers: Vec<WebServer>, now: Time) {
         self.with_gossip(now, |gossip, now| gossip.update_profile(|profile| profile.servers = servers, now));
     }
@@ -105,8 +106,8 @@ impl Node {
         self.settle(now);
     }
 
-    /// Records which input files an attempt's worker has cached. Lenders' workers are ignored, because this master does
-    /// not choose among them.
+    /// Records which input files an attempt's worker has cached. Ignores attempts on borrowed slots, because this
+    /// master does not choose which of the lender's workers runs a job.
     pub(super) fn on_cached(&mut self, attempt: &mutirao_wire::Attempt, contents: &[super::InputContent]) {
         if let Some((.., worker)) = self.queue.job_running(attempt)
             && self.farm.is_native(worker)
@@ -138,7 +139,7 @@ impl Node {
         self.values.as_mut()?.poll_batch()
     }
 
-    /// Like [`Node::handle`]: reports whether a batch of shared values was persisted.
+    /// Handles the result of persisting a batch of shared values. Counts as an input, like [`Node::handle`].
     pub(super) fn on_values_stored(&mut self, result: &Result<(), String>, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
@@ -146,12 +147,13 @@ impl Node {
         self.settle(now);
     }
 
-    /// The state of generation 2026/2, if it must be persisted now. Call [`Node::on_course_state_stored`] afterwards.
+    /// The state of the course protocol (generation 2026/2), if it must be persisted now. Call
+    /// [`Node::on_course_state_stored`] afterwards.
     pub(super) fn poll_course_state(&mut self) -> Option<CourseState> {
         self.course.poll_unsaved_state(self.own.now)
     }
 
-    /// Like [`Node::handle`]: reports whether the state of generation 2026/2 was persisted.
+    /// Handles the result of persisting the course protocol's state. Counts as an input, like [`Node::handle`].
     pub(super) fn on_course_state_stored(&mut self, result: Result<(), String>, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
@@ -159,7 +161,8 @@ impl Node {
         self.settle(now);
     }
 
-    /// Like [`Node::handle`]: reports whether the archive of the group was persisted.
+    /// Handles the result of making a backup copy of the consensus group's state. Counts as an input, like
+    /// [`Node::handle`].
     pub(super) fn on_group_archived(&mut self, result: Result<(), String>, now: Time) {
         let now = self.begin_input(now);
         if let Some(group) = &mut self.group {

@@ -55,7 +55,8 @@ impl JobIntake<'_> {
         // workers.
         let has_inputs = options.and_then(|it| it.files.as_ref()).is_some_and(|set| !is_optional(set.as_str()));
         let is_pinned = has_inputs || options.is_some_and(|it| it.batch.is_some() || it.local);
-        // Nor redirect a job with a newer option, which a master of an earlier release would ignore.
+        // Do not redirect a job that uses options added after version 0.1 either, because the target master may be too
+        // old to honour them.
         let is_pinned = is_pinned || submit.follow && is_newer();
         if self.availability().is_retiring() {
             return self.refuse_while_retiring(link, submit, is_pinned);

@@ -29,7 +29,7 @@ use super::view::CoreView;
 /// An input to a node.
 #[derive(Clone, Debug)]
 pub enum CoreInput {
-    /// An input from the published library's set: links, jobs, the group and timers.
+    /// One of the inputs that the public library API defines, which cover links, jobs, the consensus group and timers.
     Basic(Input),
     /// Signals that no further input is waiting. The core now does its deferred work: it assigns jobs, and requests the
     /// writes and transfers that it has collected. Pass it before [`Core::deadline`]. Extra ones do no harm.
@@ -47,29 +47,31 @@ pub enum CoreInput {
     WebServers(Vec<WebServer>),
     /// The result of [`CoreOutput::StoreValues`].
     ValuesStored(Result<(), String>),
-    /// This link from [`CoreView::watchers_behind`] can take one more line. No output follows if there is nothing to
-    /// send.
+    /// The link of a `WATCH` client, listed by [`CoreView::watchers_behind`], is writable. The core sends that client
+    /// its next change, if there is one.
     WatcherWritable(LinkId),
     /// The result of [`CoreOutput::StoreCourseState`].
     CourseStateStored(Result<(), String>),
     /// The result of [`CoreOutput::ArchiveGroup`].
     GroupArchived(Result<(), String>),
-    /// This node connects to a peer on this loopback port. `is_closed`: the peer is known not to listen for other
-    /// machines.
+    /// Reports how the peer on this loopback port listens. `is_closed` is true if it is known to accept no connections
+    /// from other machines.
     LocalPeer { port: u16, is_closed: bool },
-    /// An unauthorised request of generation 2026/2 has arrived. The core only formats the refusal.
+    /// An unauthorised request in the course protocol (generation 2026/2) has arrived. The caller has already decided
+    /// to refuse it, and the core only formats the refusal.
     Forbidden(Box<ForbiddenRequest>),
     /// A master from another cluster has authenticated on this inbound link. Pass this before its first message.
     Neighbour(LinkId, Box<NeighbourGrant>),
     /// An additional master for this worker to try while it is disconnected.
     AddMaster(Box<mutirao_wire::Address>),
-    /// Connect to a neighbour at this address with this grant from now on, or stop connecting if it is `None`.
+    /// From now on, keep connecting to the neighbour at this address, and give it these permissions. `None` means stop
+    /// connecting to it.
     ConnectNeighbour(Box<(mutirao_wire::Address, Option<NeighbourGrant>)>),
     /// A login node announces that it can start workers for this master.
     Announce(Box<super::LoginAnnouncement>),
     /// The token on this link is revoked. Pass it before the link is closed.
     Revoked(LinkId),
-    /// The neighbour with this name is revoked.
+    /// The access of the neighbour with this name has been revoked.
     NeighbourRevoked(String),
     /// An event from the app instance process with this number.
     Process(u64, ProcessEvent),
@@ -84,7 +86,8 @@ pub enum CoreInput {
     /// The users whose jobs are exempt from the machine's lending policy. With `None`, the policy applies only to other
     /// masters' jobs.
     Owners(Option<Vec<String>>),
-    /// The owner's programs leave this many cores free for sandboxed guests; `None` means all.
+    /// The number of cores that the machine's owner is not using, and that sandboxed guest jobs may use. `None` means
+    /// all.
     FreeCores(Option<u32>),
     /// The owner of this machine changes its worker's settings.
     Adjust(Box<mutirao_worker::WorkerAdjustment>),
@@ -96,10 +99,10 @@ pub enum CoreInput {
     FilesPushed(Box<FilePush>, Result<(), String>),
     /// An event concerning the files of one of this master's attempts.
     Files(Box<mutirao_wire::Attempt>, super::FileEvent),
-    /// The worker of a running attempt has these contents in its cache.
+    /// The worker that is running this attempt has these input files in its cache.
     Cached(Box<(mutirao_wire::Attempt, Vec<super::InputContent>)>),
-    /// The large inputs of the jobs in [`CoreOutput::LookUpInputs`], in order. It may cover only the first few, but at
-    /// least one.
+    /// The answer to [`CoreOutput::LookUpInputs`]: the large input files of each job, in the order requested. It may
+    /// stop early, but must cover at least the first job.
     InputsFound(Vec<Vec<super::InputContent>>),
 }
 
@@ -113,7 +116,8 @@ impl From<Input> for CoreInput {
 /// An action that the event loop must perform for the node.
 #[derive(Debug)]
 pub enum CoreOutput {
-    /// An output from the published library's set: links, jobs, the group and the log.
+    /// One of the outputs that the public library API defines, which cover links, jobs, the consensus group and the
+    /// log.
     Basic(Output),
     /// Send this gossip datagram, on a best-effort basis. Emitted only if UDP is enabled.
     Packet(SocketAddr, Box<Packet>),
@@ -122,7 +126,7 @@ pub enum CoreOutput {
     /// The client watching shared values on this link has fallen too far behind, and has been sent an error. Close the
     /// link, then pass [`Input::LinkClosed`].
     DropWatcher(LinkId),
-    /// Persist the state of generation 2026/2, then pass [`CoreInput::CourseStateStored`].
+    /// Persist the state of the course protocol (generation 2026/2), then pass [`CoreInput::CourseStateStored`].
     StoreCourseState(Box<CourseState>),
     /// Save the lending credit in the background; nothing waits for it. Never used without [`Startup::credit`].
     StoreCredit(Vec<CreditTotals>),

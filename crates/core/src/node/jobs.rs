@@ -142,7 +142,7 @@ impl JobHandler<'_> {
         Some(ErrorAnswer::new(task.as_str(), ErrorCode::StoreFailed, detail))
     }
 
-    /// The error for a job whose write takes longer than the client can wait.
+    /// The error for a request that timed out before the job's state was persisted.
     fn store_slow_error(&self, number: JobNumber, task: JobTask, now: Time) -> ErrorAnswer {
         let id = self.queue.id(number);
         let problem = self.queue.disk().problem(now);
@@ -170,7 +170,8 @@ impl JobHandler<'_> {
         error
     }
 
-    /// After a failed write, sends errors to the clients that are waiting for it.
+    /// After a disk write has failed, sends an error to each client that is waiting for a job whose state could not be
+    /// persisted.
     pub(super) fn fail_unstored_waiters(&mut self) {
         for number in self.waiters.jobs() {
             if self.queue.report().why_unstored(number).is_none() {
@@ -213,7 +214,7 @@ impl JobHandler<'_> {
         if job.status == JobStatus::Queued {
             self.scheduler.sync(self.queue);
             if !asked {
-                // A client that has just submitted the job does not need the reason.
+                // Omit the reason why the job is queued, because this client has only submitted or changed the job.
                 job.reason = None;
             } else if let Some((wait_codes, reason)) = self.waits().why_queued(number) {
                 codes = Some(wait_codes);

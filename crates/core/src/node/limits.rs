@@ -13,8 +13,8 @@ use super::subjects::LimitSender;
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
 impl LimitSender<'_> {
-    /// Sends the new limits of each listed job whose limits were raised. Returns the number of jobs whose limits cannot
-    /// be raised at the moment.
+    /// Sends the raised limits of these jobs to their workers or lenders, skipping jobs whose limits are unchanged.
+    /// Returns the number of jobs whose limits cannot be raised at the moment.
     pub(super) fn raise(&mut self, jobs: &[JobNumber], now: Time) -> u64 {
         let mut not_raised = 0;
         for (worker, limits) in jobs.iter().filter_map(|number| self.queue.raised_limits(*number)) {

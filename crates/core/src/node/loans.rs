@@ -30,8 +30,8 @@ use crate::load::LoadMonitor;
 /// may confirm an entry before this member has applied it.
 pub(super) const LEDGER_CHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// Describes which masters this one asks for slots and workers, or why it asks none, worded to follow the master's
-/// name.
+/// Describes which masters this one asks for slots and workers, or why it asks none. The text has no subject, because
+/// the caller puts this master's name before it.
 pub(super) fn explain_borrowing(loans: &WorkerLoans, slots: Option<&SlotLoans>, now: Time) -> String {
     match slots.filter(|slots| slots.policy().rule == LendingRule::Slots) {
         Some(slots) if loans.is_asking() => {
@@ -78,9 +78,8 @@ impl Lending<'_> {
             return self.refuse_loan_request(&reply, &body);
         }
         let sender = self.directory().verified_sender(reply.link);
-        // Refuse a new group member that has not proved its identity yet; it does so shortly after its admission, and
-        // then asks again. Until then it would get the loan terms for unknown masters, under which neither side can end
-        // the loan cleanly.
+        // Refuse a request from a new group member that has not authenticated yet. It would be treated as an unknown
+        // master, and neither side could then end the loan cleanly. It will authenticate shortly and ask again.
         if let Body::LoanRequest(request) = &body
             && request.native.is_some()
             && sender.is_none()
@@ -112,8 +111,8 @@ impl Lending<'_> {
                 let worker = returned.loan_id.is_some().then(|| returned.worker.clone());
                 let Some(loans) = &mut self.loans else { return };
                 loans.on_worker_returned(sender.as_ref(), from, *returned, reply.id.as_ref(), now);
-                // Only native masters send a loan id. The protocol defines no answer for the others, but a sender that
-                // sets a request ID may be expecting one.
+                // Acknowledge the return to a native master, which is recognised by its loan id. Third-party protocols
+                // define no answer, but a sender that sets a request ID may be expecting one.
                 match worker.is_some() || reply.id.is_some() {
                     true => self.outbox.reply(&reply, Body::StatusAck(Box::new(StatusAck { worker, attempt: None }))),
                     false => self.outbox.skip_answer(&reply),
@@ -175,8 +174,8 @@ impl Lending<'_> {
         let mut all: Vec<LendCandidate> = self.farm.lending_candidates(&self.outbox.links).collect();
         let Some(slots) = self.slots.as_deref() else { return all };
         let gets_slots = borrower.is_some_and(|borrower| slots.lends_slots_to(borrower));
-        // A worker that is running guests does not count towards the minimum number of workers that the lender keeps
-        // for itself.
+        // Remove the workers whose slots are lent or offered, so that they do not count towards the minimum number of
+        // workers that the lender keeps for itself.
         all.retain(|candidate| !slots.is_shared(&candidate.worker));
         for it in all.iter_mut() {
             it.idle &= self.farm.why_not_lendable(&it.worker).is_none()
@@ -258,8 +257,8 @@ impl Lending<'_> {
     pub(super) fn check_ledger(&mut self, (): (), now: Time) {
         let (Some(loans), Some(group)) = (&mut self.loans, &self.group) else { return };
         let own = group.loans_of(&self.own.identity.server_id);
-        // Borrowers outside the group do not renew leases, so the ledger cannot show whether a worker lent to one is
-        // still away.
+        // Report a worker lent outside the group as being at home, so that its leftover ledger entry is ended at once.
+        // Such borrowers do not renew leases, so the ledger cannot show whether the worker is still away.
         let of_member: SortedSet<&ServerId> =
             own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
         let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
@@ -459,7 +458,7 @@ mod tests {
         );
     }
 
-    /// B lends the worker `w` to A, which then no longer needs it.
+    /// Simulates master B granting the worker `w` to the node under test (A), after which A no longer needs it.
     fn promise_unneeded_worker(node: &mut Node, loan: &LoanId) {
         let loans = node.loans.as_mut().unwrap();
         let saturated = saturate(loans);

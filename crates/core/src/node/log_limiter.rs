@@ -42,7 +42,7 @@ enum LogCategory {
     Lines(String),
     /// LOAN_REFUSED events that concern this peer.
     Refusals(ServerId),
-    /// All categories beyond the limit, combined.
+    /// One shared category for everything that arrives once `MAX_CATEGORIES` categories are in use.
     Other,
 }
 

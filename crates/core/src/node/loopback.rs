@@ -60,8 +60,9 @@ impl LoopbackTranslator {
                 *address = external;
             }
         };
-        // A borrowed worker may have supplied its home address itself. A loopback address then refers to the worker's
-        // own machine, so only the addresses of this node's peers are rewritten.
+        // A borrowed worker may have supplied its home master's address itself. A loopback address then refers to the
+        // worker's machine rather than this one, so rewrite it only if its port is that of one of this node's local
+        // peers.
         let is_peer = |home: &&mut Address| self.peers.contains_key(&home.port);
         match body {
             Body::Redirect(redirect) => replace(&mut redirect.target),

@@ -29,7 +29,8 @@ macro_rules! node {
             $($(#[$doc])* $field: $type,)+
         }
 
-        /// Maps each node field's name to its type, so that subjects can be declared by field name alone.
+        /// Maps each node field's name to its type, so that the `subjects!` macro needs only the names of the fields
+        /// that a handler borrows.
         #[allow(non_camel_case_types, dead_code)]
         trait Parts {
             $(type $name;)+

@@ -31,8 +31,9 @@ const STOP_STEP_INTERVAL: Duration = Duration::from_millis(20);
 /// a second.
 const LEADER_HANDOVER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A handed-over worker that returns is sent to the next master after this delay, at most [`MAX_HANDOVER_TRIES`] times.
-/// It may be unable to reach the other masters, or they may be too old to know of the drain.
+/// If a worker comes back after being handed over, it is sent to the next master after this delay, at most
+/// [`MAX_HANDOVER_TRIES`] times. It may come back because it cannot reach the other master, or because that master runs
+/// a version that does not know about drains.
 const HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_HANDOVER_TRIES: usize = 3;
 
@@ -105,8 +106,8 @@ impl ControlHandler<'_> {
             return RetirementStep::Continue;
         }
         if has_grace && is_done {
-            // Hand the workers over only now: a stopping master has no drain mark, so their new hosts would send them
-            // back while it is alive.
+            // Hand the workers over only at the last moment. A stopping master is not marked as drained, so the other
+            // masters would send its workers back for as long as it is alive.
             self.hand_over_workers(now);
             return RetirementStep::StopAfterMoves;
         }
@@ -218,8 +219,8 @@ impl RemainingDuties<'_> {
         waiting.map(|(_, jobs)| jobs).sum::<u64>() + retrying + limited
     }
 
-    /// The conditions that must still be met before this master can be switched off, each worded to follow "it waits
-    /// for".
+    /// Lists what must still happen before this master can be switched off. Each item completes the phrase "it waits
+    /// for ...".
     fn list_duties(&self) -> Vec<String> {
         let running = self.queue.running();
         let runnable = self.runnable_jobs();
@@ -266,8 +267,8 @@ impl RemainingDuties<'_> {
         (counts.queued + counts.delayed - self.queue.report().parked_count()).saturating_sub(self.runnable_jobs())
     }
 
-    /// If the group would lose its majority without this master, the names of the voters that are down. The list is
-    /// empty in a group of two.
+    /// If the consensus group would lose its majority without this master, returns the names of the voters that are
+    /// down (none, in a group of two). Otherwise `None`.
     fn absent_voters(&self) -> Option<Vec<&str>> {
         let others = self.group.as_ref()?.other_voters();
         let is_present = |id| {
@@ -279,7 +280,7 @@ impl RemainingDuties<'_> {
         (voters > 1 && present == voters / 2 + 1).then_some(absent)
     }
 
-    /// Whether this drained master can be switched off, with an explanation worded to follow its name.
+    /// Whether this drained master can be switched off, and an explanation to print after the master's name.
     pub(super) fn shutdown_verdict(&self) -> (bool, String) {
         let duties = self.list_duties();
         if !duties.is_empty() {

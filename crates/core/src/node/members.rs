@@ -3,8 +3,9 @@
 //!
 //! Here, a *member* is a master that takes part in gossip, whether or not it is in this master's consensus group.
 //!
-//! With up to [`FULL_MESH_LIMIT`], heartbeats determine a peer's status, and gossip only adds the masters that get
-//! none. In larger clusters gossip determines it, and members get no regular heartbeats.
+//! In clusters no larger than [`FULL_MESH_LIMIT`], heartbeats determine a peer's status, and gossip only adds the
+//! masters to which this node sends no heartbeats. In larger clusters, gossip determines the status, and members get no
+//! regular heartbeats.
 
 use mutirao_peers::gossip::GossipMember;
 use mutirao_peers::peer::GossipStatus;
@@ -29,8 +30,8 @@ pub(super) struct MembershipState {
     /// Each member's status as last published in an event.
     published: SortedMap<ServerId, Status>,
     next_heartbeat: Time,
-    /// The last announced state that only heartbeats carry, and gossip does not: whether this node leads, and the
-    /// methods of its services.
+    /// Whether this node is the leader, and its services with their methods, as last sent in heartbeats. Gossip does
+    /// not carry these.
     announced: (bool, Vec<ServiceOffer>),
 }
 
@@ -61,9 +62,8 @@ impl<'a> ClusterMembers<'a> {
                 entry.reason = self.reason_for(member, now);
             }
         }
-        // A peer from the registry is listed once its first connection attempt has an outcome, unless the attempt
-        // failed and gossip says that the node is gone. If several nodes have used one address, only the latest is
-        // shown.
+        // List a registry peer only once its first connection attempt has succeeded or failed. Omit it if the attempt
+        // failed and gossip says that the node is gone. If several nodes have used one address, show only the latest.
         let is_gone = |address: &Address| {
             self.other_members().filter(|it| it.profile.address == *address).map(|it| it.state.is_live()).max()
                 == Some(false)
@@ -246,7 +246,8 @@ impl Peers<'_> {
         }
     }
 
-    /// Records a registry event about a peer. Returns whether gossip has not already published the same change.
+    /// Records a peer's status change as seen by the registry. Returns whether to publish an event for it, which is
+    /// false if the same change was already published because of gossip.
     pub(super) fn is_unpublished(&mut self, kind: EventKind, peer: &ServerId) -> bool {
         let Some(published) = self.cluster.published.get_mut(peer) else { return true };
         match EVENTS.into_iter().find(|(_, of)| *of == kind) {
@@ -288,7 +289,8 @@ impl Peers<'_> {
         if self.cluster.next_heartbeat <= now {
             self.cluster.next_heartbeat = now + self.own.config.interval;
             self.registry.send_keepalive(now);
-            // Partners in loans between groups still need heartbeats, because those renew the loans.
+            // Keep sending heartbeats to the masters with which this one has worker loans, because heartbeats renew the
+            // loans between groups.
             let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.borrowed_workers()));
             for partner in partners.map(|(_, master)| master).collect::<SortedSet<_>>() {
                 self.registry.heartbeat_now(partner, None, now);
@@ -296,7 +298,8 @@ impl Peers<'_> {
         }
     }
 
-    /// Records the stages of a suspicion for `WHY`, because the member's record drops a suspicion once it is refuted.
+    /// Adds a decision log entry, for `WHY`, when gossip suspects that a member is down, or confirms or refutes that.
+    /// The gossip state itself keeps no trace of a refuted suspicion.
     fn record_suspicion(&mut self, before: Option<&GossipMember>, member: &GossipMember, now: Time) {
         let name = &member.profile.name;
         let by = self.members().accuser_of(member);

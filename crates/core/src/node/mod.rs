@@ -156,7 +156,7 @@ machines::node! {
         /// `None` on a worker.
         values: Option<Box<SharedValues>> = None => on_values,
         course: CourseProtocol = CourseProtocol::new(Default::default(), Default::default(), seed.rotate_left(8)) => on_course,
-        /// `None` until a worker of version 1.0 registers.
+        /// The workers that use the classroom dialect "version 1.0". `None` until the first one registers.
         version1: Option<Box<small_dialects::Version1Workers>> = None => on_offline in dialects,
         requests: RequestTracker<gossip::RequestPurpose> = RequestTracker::new(RequestPolicy::SHARED) => on_outcome,
         load_polls: RequestTracker<Address> = RequestTracker::new(third_parties::LOAD_POLICY) => on_load_polled in peers,
@@ -172,7 +172,8 @@ machines::node! {
         raise_timer: Timer = Timer::default() => resend_limits in limit_sender,
         /// Wakes the node while a job is blocked on a client reading its output, or such a client is catching up.
         reader_timer: Timer = Timer::default() => no_handler,
-        /// Wakes the node when a free slot stops waiting for a job whose inputs its worker has cached.
+        /// Wakes the node when a slot's locality delay ends. Until then, the slot is kept free for a job whose inputs
+        /// its worker has cached.
         locality_timer: Timer = Timer::default() => no_handler,
         /// The schedule of status reports to the course's supervisor, if one is configured.
         reports: Option<Box<ReportSchedule>> = config.supervisor.as_ref().map(|_| ReportSchedule::new(now).into()) => no_handler,
@@ -201,7 +202,7 @@ machines::node! {
         assignments: dispatch::DispatchState,
         readers: readers::OutputReaders,
         files: files::FileState,
-        /// When the candidate backups for replication were last listed.
+        /// When the list of masters that could store job replicas was last refreshed.
         backups_listed_at: Option<Time>,
         outgoing: RequestTracker<outgoing::AnswerRecipient> = RequestTracker::new(outgoing::POLICY),
         /// The load that was last reported to the loans state machine.

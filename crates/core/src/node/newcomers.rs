@@ -44,8 +44,8 @@ impl ClusterMembers<'_> {
 }
 
 impl Peers<'_> {
-    /// Starts checking the sender of a heartbeat answer, if necessary. If this returns true, the answer must be
-    /// dropped.
+    /// If an unknown master has answered a heartbeat at a known peer's address, starts checking whether it belongs to
+    /// this cluster. Returns true if the check is pending, in which case the caller must drop the answer.
     pub(super) fn start_newcomer_check(&mut self, link: LinkId, presence: &Presence, now: Time) -> bool {
         let Some(row) = self.registry.row_on(link).filter(|row| row.is_masked) else { return false };
         let Some(expected) = &row.occupant else { return false };
@@ -121,9 +121,9 @@ impl Peers<'_> {
         if *group != newcomer.expected_group {
             return NewcomerVerdict::Refuse(format!("its --group is `{group}`, not `{}`", newcomer.expected_group));
         }
-        // A fresh master may have no way into the cluster other than a `--peer` that names it. So at an address
-        // configured with `--peer`, it is accepted even if its own peers are down, or a client has already published a
-        // value on it.
+        // Accept a newly started master at an address configured with `--peer`, because that may be its only way into
+        // the cluster. Skip the remaining checks, which would refuse it if its own peers are down or a client has
+        // already published a value on it.
         if newcomer.is_configured && has_group && group_presence.term <= FIRST_TERM {
             return NewcomerVerdict::Accept;
         }

@@ -1,6 +1,6 @@
-//! Passes on *notices*, the notifications that a state machine sends to the rest of the node. This file handles those
-//! that involve several groups of handlers (see `subjects`). The table of state machines in `mod.rs` names the handlers
-//! of all other notices.
+//! Dispatches *notices*, the notifications that a state machine sends to the rest of the node. This file handles the
+//! notices that involve several groups of handlers (see `subjects`). The table of state machines in `mod.rs` names the
+//! handlers of all other notices.
 //!
 //! A *welcome* is a native master's answer to a native worker's ALIVE.
 
@@ -117,8 +117,8 @@ impl Node {
             }
             FarmNotice::AssignmentSent { attempt } => self.queue.on_assignment_sent(&attempt, now),
             FarmNotice::Reconnected { worker, process } => self.on_worker_returned(&worker, process, now),
-            // A third-party worker cannot report whether it was restarted, so assume that it was not. The lost attempt
-            // then does not count against its job.
+            // A third-party worker cannot report whether it was restarted, so assume that it only reconnected. An
+            // attempt lost in the disconnection then does not count towards the job's attempt limit.
             FarmNotice::ThirdPartyJoined { worker } => {
                 self.on_worker_returned(&worker, WorkerProcessHistory::Same, now)
             }
@@ -142,8 +142,8 @@ impl Node {
         }
     }
 
-    /// Starts a grace period for an attempt whose worker has timed out, and returns whether it did. A worker that is
-    /// still in the farm has not timed out.
+    /// If an attempt was lost because its worker timed out, gives the worker a grace period to come back. Returns
+    /// whether one was started. A worker that is still in the farm has not timed out, so it gets none.
     fn wait_if_unresponsive(&mut self, attempt: &Attempt, worker: &ServerId, loss: AttemptLoss, now: Time) -> bool {
         if !matches!(loss, AttemptLoss::WorkerDiedShared | AttemptLoss::WorkerDiedAlone)
             || self.farm.is_borrowed(worker).is_some()
@@ -160,12 +160,12 @@ impl Node {
             && self.farm.is_borrowed(worker) == Some(false)
         {
             let tag = resources.tag.clone().unwrap_or_default();
-            // A worker's permanent departure is never announced, so publish its tag (a display label) with a TTL to
-            // have it expire.
+            // Publish the worker's tag (a display label) with a TTL. Nothing announces that a worker has left for good,
+            // so the tag has to expire by itself.
             self.value_requests().publish_tag(worker, &tag, Some(mutirao_wire::shared::MAX_TTL), now);
         }
-        // A borrowed worker that began with a registration message reports its slots only now, so the credit must be
-        // recounted.
+        // Recount the lending credit, because a borrowed worker that first sent a registration message has only now
+        // reported how many slots it has.
         self.credit_storage.needs_recount |= self.farm.has_borrowed();
         self.assignments.may_assign |= self.queue.on_worker_returned(worker, process, now);
         if let Some(slots) = &mut self.slots {
@@ -299,8 +299,8 @@ impl Node {
                 }
                 (None, None) => {}
             },
-            // This notice only supplies the epoch for a native worker's welcome, and `carry_out_before_welcome` handles
-            // that.
+            // This notice matters only while a returning worker's ALIVE is being answered, and
+            // `carry_out_before_welcome` handles it then.
             LoanNotice::AtHome { .. } => {}
         }
     }
@@ -329,7 +329,7 @@ impl Node {
                 );
                 self.outbox.log(LogLevel::Warn, text);
             }
-            // The registry itself checks the addresses that it connects to.
+            // Nothing to do: the registry has its own check for unknown nodes at the addresses that it connects to.
             GossipNotice::UnknownNode { .. } => {}
             GossipNotice::RefreshProfile => {
                 self.peers().update_profile(None, now);

@@ -39,7 +39,8 @@ pub(super) struct NodeOutbox {
     pub(super) has_causes: bool,
     /// Requests in the course's 2026/2 protocol that are waiting for the farm or the queue to answer.
     suspended: SortedMap<(LinkId, RequestId), PendingCourseRequest>,
-    /// The sequence number and facts of a worker's latest `WORKER_JOINED`, because a worker keeps no history.
+    /// On a worker, the sequence number and structured details of its latest `WORKER_JOINED` event. They are kept here
+    /// because a worker has no history.
     pub(super) last_join: Option<(u64, Box<Facts>)>,
 }
 
@@ -207,7 +208,7 @@ impl NodeOutbox {
     }
 }
 
-/// Only the rate limiting of log lines needs timers.
+/// The outbox is a state machine only because its log rate limiter needs timers.
 impl StateMachine for NodeOutbox {
     type Notice = ();
     const RUNS_WHILE_STOPPING: bool = true;

@@ -13,7 +13,8 @@ use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, Work
 
 use super::subjects::Lending;
 
-/// These requests have no timeout, because the loans state machine and the farm apply their own.
+/// The policy for outgoing loan requests. It sets no timeout, because the loans state machine and the farm apply their
+/// own.
 pub(super) const POLICY: RequestPolicy =
     RequestPolicy { owner: LinkOwner::Worker, shares_connections: false, timeout: None };
 
@@ -38,8 +39,8 @@ impl Lending<'_> {
         if !answers || self.loans.is_none() {
             return false;
         }
-        // On a dedicated connection, a loan answer can only belong to that request. Ignore its ID, because some
-        // programs give each message a new one.
+        // A dedicated connection carries only one request, so any loan answer on it belongs to that request. Ignore the
+        // answer's ID, because some programs generate a new ID instead of echoing the request's.
         let ignores_id = matches!(body, Body::LoanAnswer(_)) && self.outgoing.owns_link(link);
         if let Some(remote) = self.outbox.links.get(link).map(|link| link.remote).filter(|_| ignores_id) {
             self.registry.record_activity(&Address::of(remote), "answers requests for workers");
@@ -201,7 +202,8 @@ impl Lending<'_> {
             Some(address) if self.registry.is_refused(&address) => {
                 Err("the address now belongs to a master of another cluster")
             }
-            // A loan request does not name its recipient, so whichever master now has this address could grant it.
+            // Do not send a loan request until a connection confirms which master is at this address. The request does
+            // not name its recipient, so a different master there could grant it.
             Some(address) if matches!(message.body, Body::LoanRequest(_)) && self.registry.is_unconfirmed(&address) => {
                 Err("the connection to that master was lost")
             }

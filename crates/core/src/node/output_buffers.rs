@@ -13,7 +13,7 @@ use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobOutput, MAX_OUTPUT_BYTES};
 
-/// The size limits for one job and for all jobs together. The first allows for 32 MiB of output.
+/// The buffer size limits for one job and for all jobs together. The per-job limit is 32 MiB of output plus overhead.
 const MAX_BYTES_PER_JOB: usize = 34 << 20;
 const MAX_TOTAL_BYTES: usize = 256 << 20;
 
@@ -94,7 +94,8 @@ impl OutputBuffers {
         self.jobs.get(&job)?.readers.values().find(|reader| reader.link == link)
     }
 
-    /// Applies a cursor received on this link. Returns the reader's previous link, if it has switched.
+    /// Records how much of a job's output the client on this link has read. Returns the client's previous link, if it
+    /// has moved to this one.
     pub(super) fn update_cursor(
         &mut self,
         job: JobNumber,
@@ -115,7 +116,8 @@ impl OutputBuffers {
         }
         let reader = buffer.readers.get_mut(&cursor.reader)?;
         reader.last_seen = now;
-        // The last chunk that was read may still grow, so it is sent again.
+        // Resume at the last chunk that the client has read, not after it, because more output may be appended to that
+        // chunk.
         let is_last_read = |chunk: &JobOutput| {
             chunk.attempt == cursor.attempt && chunk.at < Some(cursor.through) && chunk.end() >= Some(cursor.through)
         };
@@ -125,8 +127,8 @@ impl OutputBuffers {
         (cursor.is_here && reader.link != link).then(|| std::mem::replace(&mut reader.link, link))
     }
 
-    /// Appends output. It extends the last chunk, unless a reader starts reading exactly here. `is_start` says that a
-    /// reader without a cursor starts here.
+    /// Appends output to a job's buffer. Contiguous output is merged into the last chunk, unless a reader's position is
+    /// exactly at this boundary. `is_start` says that a reader without a cursor starts at this output.
     pub(super) fn push(&mut self, job: JobNumber, output: &JobOutput, is_start: bool) {
         let buffer = self.jobs.entry(job).or_default();
         let is_start = is_start || buffer.readers.values().any(|reader| reader.next == buffer.end());
@@ -150,7 +152,8 @@ impl OutputBuffers {
         while buffer.bytes > MAX_BYTES_PER_JOB {
             self.bytes -= buffer.pop();
         }
-        // Readers without a cursor may not notice a gap, so their output is dropped last.
+        // Drop output from the largest buffer, preferring those whose readers have cursors. Readers without a cursor
+        // might not notice the gap.
         let rank = |buffer: &&mut OutputBuffer| (buffer.bytes > 0 && !buffer.readers.is_empty(), buffer.bytes);
         while self.bytes > MAX_TOTAL_BYTES
             && let Some(largest) = self.jobs.values_mut().max_by_key(rank)
@@ -167,7 +170,8 @@ impl OutputBuffers {
         Some(chunk)
     }
 
-    /// Drops the chunks that precede all cursors and the first `unsent` chunk.
+    /// Drops the chunks that no reader needs any more. `unsent` is the first chunk that is still to be sent to a
+    /// lagging client, if any.
     pub(super) fn trim(&mut self, job: JobNumber, unsent: Option<u64>) {
         let Some(buffer) = self.jobs.get_mut(&job) else { return };
         let needed = buffer.readers.values().map(|reader| reader.next).chain(unsent).min();
@@ -179,7 +183,8 @@ impl OutputBuffers {
         }
     }
 
-    /// Drops the buffers whose readers have not returned. `has_ended` returns `None` for a job that no longer exists.
+    /// Drops the buffers of finished jobs once they are empty or `RETENTION` has passed. Also drops those of deleted
+    /// jobs, for which `has_ended` returns `None`.
     pub(super) fn expire(&mut self, has_ended: impl Fn(JobNumber) -> Option<bool>, now: Time) {
         self.jobs.retain(|job, buffer| {
             let Some(has_ended) = has_ended(*job) else { return false };

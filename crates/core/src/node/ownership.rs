@@ -19,8 +19,8 @@ use super::subjects::Ownership;
 /// The retry delay after the group has refused an adoption.
 const ADOPTION_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The request number of an adoption proposal to the group; only one is pending at a time. Higher request numbers
-/// identify loan proposals.
+/// The tag that identifies the group's answer to a proposal to adopt orphaned workers. One tag is enough, because only
+/// one such proposal is pending at a time. Loan proposals use higher tags.
 pub(super) const ADOPTION_REQUEST: u64 = 1;
 
 impl Ownership<'_> {
@@ -100,7 +100,8 @@ impl Ownership<'_> {
         }
     }
 
-    /// Ends the loans of borrowed workers that are drained, or whose lender is. They finish their jobs first.
+    /// Returns each borrowed worker to its lender if the worker or the lender is drained. The worker finishes its jobs
+    /// first.
     fn return_drained(&mut self, now: Time) {
         let Some(loans) = &mut self.loans else { return };
         let leaving = loans.borrowed_workers().filter_map(|(worker, owner)| match self.drains.has_master(owner) {

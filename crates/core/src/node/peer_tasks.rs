@@ -9,7 +9,8 @@ use mutirao_wire::{Body, Json, Message, Piggyback, WorkerStatus};
 
 use super::subjects::WorkerSide;
 
-/// The maximum total number of such tasks, because a peer may answer every result with another task.
+/// The maximum total number of tasks that this master runs for peers. A peer may answer every result with another task,
+/// which would never end.
 const MAX_PEER_TASKS: usize = 1024;
 
 /// The message format in which the peer expects the result.

@@ -42,7 +42,8 @@ pub struct PendingWorker {
     /// Whether a real worker has confirmed these values. Until then, the pending worker is assumed to have any
     /// software.
     pub is_known: bool,
-    /// The ids of the latest workers of this kind. No further one is started for a workload that failed on them.
+    /// The ids of the most recent real workers of this kind. If a workload has failed on them, no more such workers are
+    /// started for it.
     #[serde(rename = "predecessors")]
     pub recent_workers: Vec<String>,
 }
@@ -54,7 +55,7 @@ pub struct LoginAnnouncement {
     pub member: String,
     /// One entry per kind of allocation. Each job is counted towards the first kind that fits it.
     pub pending_workers: Vec<PendingWorker>,
-    /// The login node's status, worded to follow its name.
+    /// The login node's status, as a phrase to print after its name.
     pub status_text: String,
 }
 
@@ -66,7 +67,7 @@ pub struct AllocationBacklog {
     #[serde(flatten)]
     pub first: BacklogShare,
     pub further: Vec<BacklogShare>,
-    /// The requested workers that are connected, by name.
+    /// Those of the workers named in the login node's request that are connected to this master, by name.
     pub workers: SortedMap<String, ConnectedWorker>,
 }
 
@@ -74,7 +75,8 @@ pub struct AllocationBacklog {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BacklogShare {
-    /// The number of jobs that could start on such workers, and the number of workers that they would fill.
+    /// `jobs` is the number of waiting jobs that could start on workers of this kind. `wanted` is the number of workers
+    /// needed to run them.
     pub jobs: u64,
     pub wanted: usize,
     /// If some suitable jobs were not counted because they keep failing on such workers, the reason.
@@ -97,7 +99,8 @@ impl PendingWorker {
         all.map(|(name, count)| count.map_or_else(|| name.to_string(), |count| format!("{name}={count}"))).collect()
     }
 
-    /// Replaces estimates with the values that a real worker has reported. If compute nodes differ, the largest wins.
+    /// Replaces the estimated resources with those that a real worker has reported. If workers of this kind report
+    /// different resources, those of the largest are kept.
     pub fn update_from(&mut self, ConnectedWorker { id, offers: reported, .. }: &ConnectedWorker) {
         if !self.recent_workers.contains(id) {
             self.recent_workers.insert(0, id.clone());
@@ -201,8 +204,8 @@ impl CoreView<'_> {
                     named: PendingWorker::names_in(&resources),
                     services: Some(view.services.iter().map(ToString::to_string).collect()),
                     seconds: resources.time.map(|time| time.whole.as_secs()),
-                    // A worker that is shutting down reports no slots, and a new one reports its named resources only
-                    // after its first message.
+                    // Trust the values only if they are complete. A worker that is shutting down reports no slots, and
+                    // one that has just connected has not reported its named resources yet.
                     is_known: view.slots > 0 && !resources.named.all().is_empty(),
                     recent_workers: Vec::new(),
                 };

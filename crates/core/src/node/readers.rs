@@ -41,11 +41,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval for detecting stalled clients and expiring buffers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The number of buffered bytes sent to a lagging client per round. The job may print only half as much per round, so
-/// the client catches up.
+/// The number of buffered bytes sent to a lagging client at a time. The job may produce only half as much new output in
+/// the meantime, so the client catches up.
 const REPLAY_BYTES: usize = 512 * 1024;
 
-/// The pause between two replays, during which the event loop reports whether the client is keeping up.
+/// The pause between two sends of buffered output to a lagging client. It lets the event loop report whether the client
+/// is keeping up.
 const REPLAY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A client that is catching up from the output buffer.
@@ -138,7 +139,8 @@ impl JobHandler<'_> {
         }
     }
 
-    /// Sends output to one client. `needs_warning`: a text-only client has not yet been told that bytes are replaced.
+    /// Sends output to one client. `needs_warning` is true if text-only clients have not yet been warned that invalid
+    /// UTF-8 is replaced.
     fn send_output(&mut self, number: JobNumber, waiter: &Waiter, output: JobOutput, needs_warning: bool) {
         let output = if waiter.output == Watch::Bytes { output } else { output.as_text() };
         let message = |output| Message { id: waiter.reply.id.clone(), body: Body::JobOutput(Box::new(output)) };
@@ -234,7 +236,8 @@ impl JobHandler<'_> {
             if let Some((class, ..)) =
                 self.queue.number(&progress.attempt.job_id).and_then(|job| self.queue.class_of(job))
             {
-                // Never suggest that a job ask for more slots than the worker has, or the jobs could never start.
+                // Cap the suggested number of slots per job at the worker's total, because a job that asked for more
+                // could never start.
                 self.scheduler.suggest_slots(self.queue, class, cores.min(self.farm.slots_of(worker).unwrap_or(0)));
             }
             return;

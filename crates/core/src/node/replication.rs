@@ -10,7 +10,7 @@ use mutirao_wire::{Body, CopyRequest, ErrorAnswer, ErrorCode, JobRef, ServerId, 
 use super::subjects::ReplicationHandler;
 
 impl ReplicationHandler<'_> {
-    /// Creates the replicator if necessary, and updates its list of candidate backups.
+    /// Creates the replicator if necessary, and updates its list of the masters that could store replicas.
     pub(super) fn refresh_backups(&mut self, now: Time) {
         let own = self.directory().own_address();
         let own_id = &self.own.identity.server_id;
@@ -42,7 +42,8 @@ impl ReplicationHandler<'_> {
             self.refresh_backups(now);
         }
         let why = self.replicator.as_ref()?.next_backup(has_newer_options).err()?;
-        // Do not refuse a known key: a client that repeats its SUBMIT after a restart or a failover must find its job.
+        // Accept a job whose idempotency key is already stored: a client that repeats its SUBMIT after a restart or a
+        // failover must find its job.
         if submit.key.clone().is_some_and(|key| self.queue.find(&JobRef::Key(key)).is_some()) {
             return None;
         }

@@ -10,7 +10,7 @@ use mutirao_wire::{
 use super::subjects::StatusReporter;
 use crate::report::{REPORT_INTERVAL, ReachabilityChange};
 
-/// A threshold that is never reached.
+/// A threshold value so high that it is never reached, which disables the threshold.
 const NEVER: Permille = Permille::MAX;
 
 /// The maximum length of a failed report's error message. It is generous because certificate errors are long.

@@ -51,8 +51,8 @@ impl JobHandler<'_> {
                 false => self.on_worker_unfit(&attempt, &ack.worker, cause, detail, now),
             }
             self.bury_if_too_long(&attempt, loss, now);
-            // Delay the ACK until the loss is persisted, because a restart could otherwise count the attempt towards
-            // the job's limit.
+            // Delay the ACK until the lost attempt is recorded on disk. Otherwise, after a restart, it could count
+            // towards the job's attempt limit.
             changed = self.queue.number(&attempt.job_id);
         }
         let raced = self.queue.on_speculation_ended(&attempt, &ack.worker, matches!(outcome, Outcome::Ok(_)), now);
@@ -184,8 +184,8 @@ impl JobHandler<'_> {
         }
     }
 
-    /// Buries a job that was interrupted by its worker's time limit, if no worker will have enough time for it. Call it
-    /// after the queue has recorded the lost attempt.
+    /// Gives up on a job (status `BURIED`) that was interrupted by its worker's time limit, if no worker will have
+    /// enough time for it. Call it after the queue has recorded the lost attempt.
     pub(super) fn bury_if_too_long(&mut self, attempt: &Attempt, loss: AttemptLoss, now: Time) {
         if matches!(loss, AttemptLoss::TimeUp { .. }) {
             self.scheduler.sync(self.queue);

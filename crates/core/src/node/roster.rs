@@ -51,7 +51,8 @@ impl WorkerRoster<'_> {
     /// epoch.
     pub(super) fn orphans(&self) -> Vec<(ServerId, ServerId, Epoch)> {
         let loan = |worker: &ServerId| self.loans.as_deref()?.terms(worker, self.own.now)?.loan_id;
-        // Loans from third-party lenders have no id, so also check whether the worker is borrowed.
+        // A worker borrowed from a third-party lender has no loan id, but is not an orphan, so check for that
+        // separately.
         let is_guest = |worker: &ServerId| self.loans.as_deref().is_some_and(|loans| loans.is_borrowed(worker));
         self.farm.active_borrowed().filter(|(worker, ..)| loan(worker).is_none() && !is_guest(worker)).collect()
     }
@@ -83,8 +84,8 @@ impl WorkerRoster<'_> {
         self.loans.as_deref().into_iter().flat_map(WorkerLoans::lent).chain(shared)
     }
 
-    /// Borrowed workers that are not in the farm, each with its lender: those of which only slots are borrowed, and
-    /// those that have registered but not yet asked for work.
+    /// Borrowed workers that are not in the farm, each with its lender. Either this master borrows only their slots, or
+    /// they have registered but not yet asked for work.
     fn arriving(&self) -> impl Iterator<Item = (&ServerId, &str)> {
         let shared = self.slots.iter().flat_map(|slots| slots.workers(LoanSide::Borrower));
         let borrowed = self

@@ -129,7 +129,8 @@ impl Node {
                 self.lending().log_late_answer(link, id.as_ref(), &body, now)
             }
             Body::Move(order) if link.is_outbound() => self.worker_side().on_heartbeat_link_move(link, *order, now),
-            // Only a third-party peer of an unprotected node may send its own requests on this node's heartbeat link.
+            // Ignore loan requests that arrive on an outbound link, unless the peer is a third-party program and this
+            // node does not require authentication.
             Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_)
                 if link.is_outbound()
                     && (self.own.protected || !self.registry.row_on(link).is_some_and(|row| row.has_no_presence())) => {
@@ -167,12 +168,12 @@ impl Node {
         self.worker.as_ref().is_some_and(|worker| worker.is_session(link))
     }
 
-    /// Asks the native worker on this link to report its app instances, if there are apps, including stopped apps whose
-    /// logs the worker may have.
+    /// Asks the native worker on this link to report its app instances, unless the group has no apps. Stopped apps
+    /// count too, because the worker may still have their logs.
     pub(super) fn request_app_reports(&mut self, link: LinkId, now: Time) {
         let has_apps = self.group.as_ref().is_some_and(|group| group.apps().knows_any());
         if has_apps && self.farm.native_on(link).is_some() {
-            // Flush the farm's effects first, so that the worker gets its welcome before this request.
+            // Flush the farm's effects first, so that the worker gets the answer to its ALIVE before this request.
             self.carry_out_farm(now);
             self.outbox.send(link, Message::plain(Body::FleetOrders(Box::default())));
         }
@@ -277,7 +278,8 @@ impl Node {
             }
             // Ignore unexpected answers, and commands from nodes that are not allowed to send them.
             node_message!() | job_listing!() | plain_answer!() => self.outbox.skip_answer(&reply),
-            // `route_message` handles these requests, or they are not accepted on an outbound link.
+            // `route_message` normally handles these requests. Those that get here, because they arrived on an outbound
+            // link, are ignored.
             Body::Hello
             | Body::Login(_)
             | Body::AuthQuestion
@@ -340,8 +342,8 @@ impl Node {
         }
     }
 
-    /// Carries out the loan effects caused by a worker's arrival. If it is returning from a loan, returns the epoch for
-    /// its welcome.
+    /// Carries out the effects of the loans state machine caused by a worker's arrival. If the worker is returning from
+    /// a loan, returns the epoch (ownership version) to send in the answer to its ALIVE.
     fn carry_out_before_welcome(&mut self, arrived: &ServerId, now: Time) -> Option<Epoch> {
         let mut home = None;
         while let Some(effect) = self.loans.poll_effect() {

@@ -52,8 +52,8 @@ impl JobHandler<'_> {
             SlotNotice::Claim { lender, worker, name, attempt } => {
                 let job = self.queue.number(&attempt.job_id).and_then(|number| self.queue.job(number));
                 let ready_queue = job.map(|job| queue_info_of(self.queue, job.class()));
-                // Reject the lender's claim to the attempt if the worker is connected to this master, because the
-                // worker then claims its attempts directly.
+                // The lender reports that this attempt is still running on its slot. Reject the report if the worker is
+                // now connected to this master, because the worker then reports its attempts itself.
                 let may_continue = |ready_queue: &ReadyQueueInfo| {
                     slots.may_run_at(&lender, ready_queue) && self.farm.is_borrowed(&worker).is_none()
                 };

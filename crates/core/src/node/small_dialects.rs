@@ -18,8 +18,8 @@ const MAX_TRACKED: usize = 4096;
 /// The minimum interval between checks for timed-out workers.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The registered workers of the classroom dialect "version 1.0". Each notice is the link of a worker that has gone
-/// offline.
+/// The registered workers of the classroom dialect "version 1.0". When one times out, this state machine emits its link
+/// as a notice.
 #[derive(Debug, Default)]
 pub(super) struct Version1Workers {
     /// Each registered worker, and the time at which it times out.

@@ -101,12 +101,12 @@ impl Startup {
         self.jobs = jobs;
     }
 
-    /// Sets the store's history of restores, which shows what the stored state may be missing.
+    /// Sets whether the stored state was restored from a backup, in which case it may be missing recent changes.
     pub fn restore_history(&mut self, restore_history: RestoreHistory) {
         self.restore_history = restore_history;
     }
 
-    /// Restores the history of the previous run.
+    /// Restores the history of finished jobs and events from before the restart.
     pub fn history(&mut self, history: History) {
         self.history = Some(history);
     }
@@ -127,15 +127,16 @@ impl Startup {
         self.default_copies = copies;
     }
 
-    /// Declares whether the event loop passes on only authorised messages. If so, other machines may reach this node
-    /// without gaining access to `shell`. The event loop marks a master's welcome as open (unauthenticated) unless that
-    /// master has proved that it knows the secret. Default `false`.
+    /// Declares whether the event loop passes on only authorised messages. If so, this node can be reachable from other
+    /// machines without exposing the `shell` service. The event loop must then flag a master's answer to ALIVE as
+    /// `open` (unauthenticated) unless that master has proved that it knows the secret. Default `false`.
     pub fn protected(&mut self, is_protected: bool) {
         self.is_protected = is_protected;
     }
 
-    /// Declares that no earlier run had a secret, and that the caller carries out [`super::CoreOutput::ArchiveGroup`].
-    /// Without this call, a master never archives its group to join another.
+    /// Allows this master's consensus group to count as a classroom exercise, which it may archive and leave to join
+    /// another group. Call it only if no earlier run had a secret, and if the caller carries out
+    /// [`super::CoreOutput::ArchiveGroup`].
     pub fn may_be_exercise(&mut self) {
         self.may_be_exercise = true;
     }
@@ -151,8 +152,8 @@ impl Startup {
         self.instance_session = Some(session);
     }
 
-    /// Sets the resources that a worker reports in addition to its slots. Without this call it gets no jobs with
-    /// options that version 0.1 would ignore.
+    /// Sets the resources that a worker reports in addition to its slots. Without this call, the worker is treated like
+    /// one of version 0.1, and gets no jobs that use newer options.
     pub fn resources(&mut self, resources: WorkerResources) {
         self.resources = Some(resources);
     }
@@ -190,8 +191,8 @@ impl Startup {
         self.snapshot_every = Some(entries);
     }
 
-    /// Enables lending and borrowing whole workers. `boot` is the boot count passed to [`Startup::new`], which keeps
-    /// epochs unique.
+    /// Enables lending and borrowing whole workers. `boot` is the boot count passed to [`Startup::new`]. It keeps the
+    /// workers' epochs (ownership versions) unique across restarts.
     pub fn loans(&mut self, settings: LoanConfig, boot: u32, seed: u64) {
         self.loans = Some((settings, boot, seed));
     }
@@ -201,8 +202,8 @@ impl Startup {
         self.slots = Some(settings);
     }
 
-    /// Restores these guest jobs, and makes the master leave guests running at shutdown, when the caller must persist
-    /// `CoreView::guests_to_persist`. Requires [`Startup::slots`].
+    /// Restores these guest jobs, and makes the master leave its guests running when it shuts down. After the shutdown,
+    /// the caller must persist `CoreView::guests_to_persist`. Requires [`Startup::slots`].
     pub fn guests(&mut self, stored: Vec<StoredGuest>) {
         self.guests = Some(stored);
     }
@@ -217,8 +218,8 @@ impl Startup {
         self.expected_masters = stored;
     }
 
-    /// Sets the identities for generation 2026/2, and restores its stored state. If `state` is `None`, nothing is
-    /// persisted.
+    /// Sets the identities used in the course protocol (generation 2026/2), and restores that protocol's stored state.
+    /// If `state` is `None`, nothing is persisted.
     pub fn course(&mut self, settings: course::CourseSettings, state: Option<CourseState>, seed: u64) {
         self.course = Some((settings, state, seed));
     }
@@ -232,8 +233,8 @@ impl Startup {
         node.queue.set_grace_policy(grace_policy);
         node.restore_jobs(self.jobs, now);
         node.registry.restore_occupants(self.expected_masters);
-        // Dependencies are checked before the shared values are loaded, so until then treat every batch that has a mark
-        // (a shared value about it) as still being submitted.
+        // Job dependencies are checked before the shared values are loaded. Until then, treat every batch that has a
+        // stored shared value as still being submitted, so that it is not mistaken for complete.
         for name in self.values.iter().flatten().filter_map(|(_, entry)| marked_batch(&entry.key)) {
             let mut marks = Gaps::default();
             marks.open.push(OpenMark::default());
@@ -425,9 +426,9 @@ impl Node {
         self.value_requests().check_value_sources();
     }
 
-    /// Restores the state of generation 2026/2, and starts probing for its masters. Call it once, after [`Node::lend`]
-    /// and before the first input. If `state` is given, call [`Node::poll_course_state`] after each input. `wall` is
-    /// the time since 1970.
+    /// Restores the state of the course protocol (generation 2026/2), and starts probing for masters that speak it.
+    /// Call it once, after [`Node::lend`] and before the first input. If `state` is given, call
+    /// [`Node::poll_course_state`] after each input. `wall` is the time since 1970.
     pub(super) fn start_course(
         &mut self,
         settings: CourseSettings,

@@ -6,8 +6,8 @@
 
 use super::{Node, Parts};
 
-/// Declares each row as a struct of references, with a method on [`Node`] that constructs it. `uses` gives a subject
-/// the constructor of another subject, whose fields must be a subset of its own.
+/// Generates a subject from each row: a struct that borrows the listed node fields, and a method on [`Node`] that
+/// constructs it. `uses` lets a subject construct another subject, whose fields must be a subset of its own.
 macro_rules! subjects {
     (
         only_read { $(

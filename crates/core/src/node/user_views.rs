@@ -23,12 +23,14 @@ impl<'a> CoreView<'a> {
         self.node().queue.batches().owners_of(name)
     }
 
-    /// The full names of the other batches with the same short name as this one.
+    /// The other batches that their owners submitted under the same name as this one. Returns their stored names, which
+    /// may have the form `OWNER__NAME`.
     pub fn same_named_batches(self, name: &BatchName) -> Vec<BatchName> {
         self.node().queue.batches().same_named_batches(name)
     }
 
-    /// The other user whose job already has this submission's key, unless both jobs are known to do the same work.
+    /// If another user's job already has this submission's idempotency key, returns that user. `None` if both jobs are
+    /// known to do the same work.
     pub fn conflicting_key_owner(self, job: &mutirao_wire::SubmitWith) -> Option<String> {
         self.node().queue.conflicting_key_owner(&job.submit, &job.options).map(str::to_owned)
     }

@@ -28,8 +28,8 @@ const KEYS_PAGE: usize = 500;
 const MAX_WATCHERS: usize = 1024;
 const MAX_UPLOADS: usize = 128;
 
-/// A master adds no marks or tags once there are this many shared values, so that half of the capacity is left to
-/// users.
+/// Once the store has this many shared values, a master adds no more of its own (drain marks, batch marks and node
+/// tags). This leaves half of the capacity to users.
 pub(super) const INTERNAL_WRITE_LIMIT: usize = 25_000;
 
 /// The maximum number of requests, over all links, that may wait for an earlier write on their link.
@@ -41,7 +41,8 @@ const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The per-link state of clients that use shared values.
 #[derive(Debug, Default)]
 pub(super) struct ValueClients {
-    /// The client waiting for each pending write, in order. The write of a drain mark carries its prepared answer.
+    /// The client waiting for each pending write, in order, or `None` for the node's own writes. If the write records a
+    /// drain, the second element is the answer to send afterwards.
     writers: VecDeque<(Option<Reply>, Option<Box<ControlAnswer>>)>,
     /// The keys of the pending writes that this node has made itself.
     pub(super) internal_writes: SortedSet<String>,
@@ -59,15 +60,16 @@ pub(super) struct ValueClients {
 #[derive(Debug)]
 struct ValueWatcher {
     prefix: String,
-    /// The latest change when the watch started. Removals up to that change are not sent.
+    /// The sequence number of the latest change when the watch started. Deletions up to that change are not sent.
     start_sequence: u64,
     sent: u64,
-    /// Whether `CURRENT` has been sent to this watcher.
+    /// Whether this watcher has been sent `CURRENT`, which tells it that it has caught up.
     is_current: bool,
 }
 
 impl ValueRequests<'_> {
-    /// Stops waiting for values from peers if all of them are down, third-party or too old for gossip.
+    /// Stops waiting for the initial copy of the shared values if no peer can supply it, because each is down,
+    /// third-party or too old for gossip.
     pub(super) fn check_value_sources(&mut self) {
         if let Some(values) = self.values.as_mut().filter(|values| !values.is_ready())
             && self.gossip.as_ref().is_none_or(|gossip| gossip.members().iter().len() == 1 && !gossip.is_pulling())
@@ -200,7 +202,8 @@ impl ValueClients {
         Ok(Some(match request {
             Body::Publish(publish) => return self.publish(values, is_lease, reply, *publish, now),
             Body::Read(mut read) => {
-                // Reading `mutirao.open:NAME` falls back to the mark of any client that is still submitting that batch.
+                // Each client that is still submitting a batch has a key that starts with `mutirao.open:NAME:`. If
+                // `mutirao.open:NAME` itself does not exist, read one of those keys instead.
                 if read.key.starts_with(OPEN_PREFIX)
                     && !values.table().live().contains_key(read.key.as_str())
                     && let Some(mark) = keys_below(values.table(), &read.key).pop()
@@ -272,7 +275,8 @@ impl ValueClients {
             }
             value = Some(bytes.into());
         }
-        // Deleting `mutirao.open:NAME` also deletes the marks of all clients that are submitting that batch.
+        // Deleting `mutirao.open:NAME` also deletes the keys below it, one for each client that is still submitting
+        // that batch.
         if value.is_none() && key.starts_with(OPEN_PREFIX) {
             for mark in keys_below(values.table(), &key) {
                 self.write_internal(values, &mark, None, None, now)?;

@@ -97,7 +97,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// Whether this node is reachable without authentication, while the peer on this link may be listening only on
-    /// loopback.
+    /// loopback. This node could then give other machines indirect access to that peer.
     pub fn would_expose(self, link: LinkId) -> bool {
         self.node().directory().would_expose(link)
     }
@@ -383,8 +383,8 @@ impl<'a> CoreView<'a> {
         queue.class_of(queue.find(job)?).map(|(_, service, method)| (service, method))
     }
 
-    /// The job classes that need only a free slot: their service, whether they are local, and when the oldest job
-    /// started waiting.
+    /// The job classes that are waiting only for a free slot. Each item is the class's service, whether it must run on
+    /// this master's own workers, and when its oldest job started waiting.
     pub fn waiting_classes(self) -> impl Iterator<Item = (&'a ServiceName, bool, Time)> {
         let queue = &self.node().queue;
         let classes = queue.classes();
@@ -488,20 +488,20 @@ impl<'a> CoreView<'a> {
         self.node().slots.as_deref()
     }
 
-    /// The jobs whose outputs must be included in the push of this file set to the master at `to`.
+    /// The jobs whose outputs must be included when this file set is replicated to the master at `to`.
     pub fn jobs_to_push(self, set: &SetName, to: &Address, now: Time) -> Vec<JobView> {
         let numbers = self.node().replicator.iter().flat_map(|replicator| replicator.jobs_to_push(set, to));
         numbers.filter_map(|number| self.node().queue.report().view(number, now, false)).collect()
     }
 
-    /// The file sets with the inherited variables of the jobs being pushed, including jobs that are accepted only after
-    /// the push.
+    /// The file sets that hold the inherited environment variables of the jobs being replicated to `to` along with
+    /// `set`. Includes jobs that will be accepted only once the copy is complete.
     pub fn variables_to_push(self, set: &SetName, to: &Address) -> mutirao_sorted::SortedSet<ServiceName> {
         let numbers = self.node().replicator.iter().flat_map(|replicator| replicator.jobs_to_push(set, to));
         numbers.filter_map(|number| self.node().queue.options_of(number)?.variables.clone()).collect()
     }
 
-    /// A job's dependencies, if it has `AFTER` and a service that takes files.
+    /// A job's dependencies (its `AFTER` option). `None` if it has none, or if its service does not support files.
     pub fn after_of(self, job: &JobId) -> Option<&'a After> {
         let queue = &self.node().queue;
         let number = queue.number(job)?;
@@ -509,13 +509,14 @@ impl<'a> CoreView<'a> {
         queue.options_of(number)?.after.as_deref().filter(|_| super::files::supports_files(service))
     }
 
-    /// A cache key that is equal for two jobs only if their dependencies are. `None` if the job can no longer run.
+    /// A cache key for a job's dependencies: two jobs get the same key only if they have the same dependencies. `None`
+    /// if the job can no longer run.
     pub fn dependencies_tag(self, job: &JobId) -> Option<String> {
         self.node().queue.batches().dependencies_tag(self.node().queue.number(job)?)
     }
 
-    /// For the job of the last [`super::FileEvent::Inspected`]: the version id of its dependencies' current outputs,
-    /// and whether it ran with those. `None` unless the dependencies are done.
+    /// The answer to the last [`super::FileEvent::Inspected`]: a version id of the current outputs of the job's
+    /// dependencies, and whether the job ran with those outputs. `None` unless the dependencies are done.
     pub fn inspected(self) -> Option<(u64, bool)> {
         self.node().files.inspected
     }

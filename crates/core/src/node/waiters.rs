@@ -15,9 +15,9 @@ pub(super) struct Waiter {
     pub(super) reply: Reply,
     /// The type of the request.
     pub(super) task: JobTask,
-    /// Whether the request was a RETRY, which waits like a KICK.
+    /// Whether the request was a RETRY. Its `task` is then KICK, because both wait in the same way.
     pub(super) is_retry: bool,
-    /// Whether the request was a SUBMIT with a known key.
+    /// Whether the request was a SUBMIT whose idempotency key matched an existing job.
     pub(super) duplicate: bool,
     /// The job state that the client waits for.
     pub(super) until: WaitUntil,
@@ -28,7 +28,7 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    /// Labels an error with the task of this client's request.
+    /// Sets the error's task field to the type of this client's request.
     pub(super) fn refusal(&self, error: ErrorAnswer) -> ErrorAnswer {
         let task = if self.is_retry { "RETRY" } else { self.task.as_str() };
         ErrorAnswer { task: task.to_owned(), ..error }

@@ -269,8 +269,8 @@ impl Explainer<'_> {
         if let Some(why) = slots.why_not_lent() {
             return Some(format!("not lent: {why}"));
         }
-        // Third-party masters borrow whole workers, so explain that separately. Its limits, such as the number of
-        // workers that a lender keeps (`keep`), do not apply to slots.
+        // Explain whole-worker loans separately, because third-party masters borrow only whole workers. The limits on
+        // those loans, such as the number of workers that a lender keeps (`keep`), do not apply to slots.
         let has_third_party = self.registry.loan_peers().into_iter().any(|peer| !peer.native);
         let whole = self.why_whole_loan(worker, now)?;
         let whole = if has_third_party {

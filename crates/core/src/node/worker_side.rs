@@ -16,8 +16,9 @@ use super::peer_tasks::ResultFormat;
 use super::subjects::WorkerSide;
 
 impl WorkerSide<'_> {
-    /// Handles a task that a peer sends in answer to a heartbeat. A worker accepts it if the peer is its master, and
-    /// reports the result on the same link; heartbeats pause until then. A master runs it itself (see `peer_tasks`).
+    /// Handles a task that a third-party peer sends in answer to a heartbeat. If this node is that peer's worker, it
+    /// runs the task and reports the result on the same link, pausing heartbeats until then. If this node is a master,
+    /// `peer_tasks` handles the task.
     pub(super) fn on_heartbeat_link_task(&mut self, link: LinkId, user: &Json, now: Time) {
         let Some(worker) = &mut self.worker else {
             if !self.registry.on_unexpected_task(link) {
@@ -104,7 +105,7 @@ impl WorkerSide<'_> {
         let offer = || MasterOffer { name: self.own.identity.name.clone(), address };
         let answer = match datagram {
             Datagram::Discovery { .. } => Datagram::Reply(offer()),
-            // A worker that looks for this master by id expects the id as its name.
+            // A worker that searches for this master by id expects that id in the `name` field of the answer.
             Datagram::Find { master: Some(id) } if id == self.own.identity.server_id => {
                 Datagram::Found(MasterOffer { name: id.as_str().to_owned(), ..offer() })
             }

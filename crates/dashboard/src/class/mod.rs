@@ -55,7 +55,8 @@ struct ReportingFarm {
 }
 
 impl ClassMonitor {
-    /// Handles a received report, or the reason why it is not JSON. An error is also recorded as an event.
+    /// Handles a received report. `json` is the report, or the error from parsing it. If the report is rejected, the
+    /// error is also recorded as an event.
     pub fn receive(&mut self, ip: IpAddr, json: Result<Value, InvalidInput>, now: u64) -> Result<(), InvalidInput> {
         json.and_then(|json| Ok(self.update(ip, FarmReport::read(&json)?, now)?)).inspect_err(|cause| {
             let sender = format!("report from {ip} refused: ");
@@ -80,7 +81,8 @@ impl ClassMonitor {
         let growth = |old: Option<u64>, new: Option<u64>| Some(new?.checked_sub(old?).unwrap_or(new?));
         let ended = growth(farm.report.completed, report.completed).unwrap_or(0)
             + growth(farm.report.failed, report.failed).unwrap_or(0);
-        // Reports arrive less often than throughput steps, so spread the jobs over the time since the last report.
+        // Reports are further apart than the intervals of the throughput chart, so spread the finished jobs evenly over
+        // the time since the last report.
         let seconds = (now - farm.last_seen).clamp(1, FORGET_AFTER);
         for ago in 0..seconds {
             let step = (now - ago) / THROUGHPUT_STEP * THROUGHPUT_STEP;
@@ -93,7 +95,8 @@ impl ClassMonitor {
         Ok(())
     }
 
-    /// Adds a farm without statistics and returns its index. If the table is full, it replaces a stale farm.
+    /// Adds a farm, with no statistics yet, and returns its index. If the table or this address's quota is full, evicts
+    /// a stale farm, or fails if there is none.
     fn admit(&mut self, ip: IpAddr, report: &FarmReport, now: u64) -> Result<usize, String> {
         let crowded = self.farms.iter().filter(|farm| farm.ip == ip).count() >= MAX_FARMS_PER_ADDRESS;
         if crowded || self.farms.len() >= MAX_FARMS {
@@ -125,7 +128,8 @@ impl ClassMonitor {
         Ok(self.farms.len() - 1)
     }
 
-    /// Derives events from the differences in a new report. The caller prefixes each text with the farm's name.
+    /// Compares a farm's new report with its previous one, and returns the kind and text of an event for each change.
+    /// The caller prefixes each text with the farm's name.
     fn changes(&self, farm: &ReportingFarm, new: &FarmReport, now: u64) -> Vec<(&'static str, String)> {
         let old = &farm.report;
         let mut changes = Vec::new();
@@ -225,10 +229,11 @@ impl ClassMonitor {
         let mut counts = SortedMap::new();
         for loan in &farm.report.loans {
             let other = self.peer(farm, loan, state.now);
-            // Ids tell workers apart only if both sides report them.
+            // Use the worker's id in its key only if the other farm also reports ids. Otherwise the two farms would
+            // compute different keys for the same worker.
             let has_ids = other.is_none_or(|other| other.report.loans.iter().all(|it| !it.worker.is_empty()));
             let peer = match other {
-                // Prefer the side that is still reporting.
+                // This farm is stale and its peer is not, so rely on the peer's report of the loan.
                 Some(peer) if farm.is_stale(state.now) && !peer.is_stale(state.now) => continue,
                 Some(peer) => peer.key.clone(),
                 None if state.masters.len() >= 2 * MAX_FARMS => continue,
@@ -262,8 +267,8 @@ impl ClassMonitor {
 }
 
 impl ReportingFarm {
-    /// Counts this farm's workers that are not listed individually. A borrower may list a worker that the lender still
-    /// reports as local.
+    /// Sets `unlisted` to the number of this farm's workers that have no entry in `state.workers`. A worker that the
+    /// lender still reports as local is not counted if its borrower already lists it.
     fn count_unlisted(&self, state: &mut ClusterState) {
         let listed_lent = state.workers.values().filter(|it| it.home == self.key).count() as u64;
         let listed_guests = state.workers.values().filter(|it| it.at == self.key).count() as u64;
@@ -288,7 +293,7 @@ impl ReportingFarm {
             reason: if self.is_stale(now) { "expected a report every 10 s".into() } else { self.report.problems() },
             stale: self.is_stale(now).then_some(self.last_seen),
             oldest: self.report.oldest.map(|age| self.last_seen.saturating_sub(age)),
-            // Reports do not name services.
+            // Reports have no per-service counts, so show all jobs under one service, `all`.
             services: [("all".into(), jobs)].into(),
             ..MasterOverview { cpu, hot, saturated, waiting, running, capacity, release, ..MasterOverview::default() }
         }

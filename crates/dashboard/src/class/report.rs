@@ -7,7 +7,8 @@ use uuid::Uuid;
 /// The maximum number of loans read from one report. Further borrowed workers are only counted.
 const MAX_LOANS: usize = 64;
 
-/// A master's report about its farm. Its numbers are far too small to overflow, and its texts are short and printable.
+/// A master's report about its farm. Parsing bounds the numbers, so that arithmetic on them cannot overflow, and keeps
+/// the strings short and printable.
 #[derive(Default)]
 pub(super) struct FarmReport {
     pub(super) id: String,
@@ -145,8 +146,8 @@ impl ReportedLoan {
     }
 }
 
-/// The value of the first of `keys` that exists, or `null`. Teams nest their blocks differently, so it may be at any
-/// depth. Lists are not searched: they describe other nodes.
+/// Finds the value of the first of `keys` that exists, or returns `null`. Searches nested objects at any depth, because
+/// student teams structure their reports differently. Skips arrays, because they describe other nodes.
 pub(super) fn find<'a>(json: &'a Value, keys: &[&str]) -> &'a Value {
     fn below<'a>(json: &'a Value, key: &str) -> Option<&'a Value> {
         let fields = json.as_object()?;

@@ -67,7 +67,7 @@ fn a_loan_is_shown_once_and_ends_when_only_a_silent_farm_claims_it() {
 #[test]
 fn a_lent_worker_is_counted_once_and_has_not_left_whoever_reports_first() {
     let report = |id: &str, home: u64, loans: Value| {
-        // Like this program, the report counts a worker as alive while only its slots are lent.
+        // As in a native master's report, `workers_alive` includes a worker that has only lent its slots.
         json!({"server_uuid": id, "node_label": id.to_uppercase(), "workers_alive": 2, "workers_home": home, "borrowed_workers": loans})
     };
     let owner = report("a", 1, json!([{"direction": "out", "peer_uuid": "b", "worker_label": "ana"}]));

@@ -121,7 +121,7 @@ fn stats(id: &str, url: &str) -> Value {
     let ask = |url: String| {
         let address = url.strip_prefix("http://")?.trim_end_matches('/').parse().ok()?;
         let health: Value = Connection::new(address, Duration::from_secs(2)).get("/health").ok()?;
-        // One server may have several names, such as localhost and 127.0.0.1.
+        // Skip duplicates: one server may be listed under several addresses, such as localhost and 127.0.0.1.
         let server = health["run"].as_str().unwrap_or(&url).to_owned();
         (!seen.contains(&server)).then(|| seen.push(server))?;
         Some((url, json!({"connections": health["connections"], "requests": health["requests"]})))

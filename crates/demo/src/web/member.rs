@@ -24,7 +24,8 @@ use crate::{format_seconds, merge::NodeLogLine};
 
 /// The number of consecutive failed health checks after which a process is replaced.
 const MAX_FAILED_CHECKS: u32 = 3;
-/// The backoff before a process is replaced. Its maximum is also the age at which a healthy process counts as stable.
+/// The backoff before a process is replaced. It resets once a healthy process has run for longer than the maximum
+/// delay.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 /// Longer lines of output are split.
 const MAX_LINE_BYTES: u64 = 8192;

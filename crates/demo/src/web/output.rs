@@ -53,8 +53,8 @@ impl MergedOutput {
 
     pub(super) fn print(&self, label: Option<ProcessLabel>, text: String) {
         let line = (Instant::now(), label, text);
-        // Use `try_send` while lines are being dropped. Even a zero timeout would yield the CPU for each line, which
-        // stalls a server on a busy machine.
+        // Once lines are being dropped, use `try_send`. `send_timeout` would yield the CPU for each line even with a
+        // zero timeout, which stalls the server writing those lines on a busy machine.
         let is_lost = match self.dropped.load(Relaxed) {
             0 => self.lines.send_timeout(line, Duration::from_millis(500)).is_err(),
             _ => self.lines.try_send(line).is_err(),

@@ -91,7 +91,8 @@ impl WebCluster<'_> {
         self.output.announce("rolling restart begins");
         let spare = usize::from(self.options.nodes) + 1;
         let mut order: Vec<usize> = (1..spare).collect();
-        // Restart unhealthy servers first, so that retrying a bad release does not take down another healthy server.
+        // Restart unhealthy servers first. If the new version is broken, repeating the restart then stops at a server
+        // that is already down, instead of taking down a healthy one.
         order.order_by_key(|index| self.members[*index].is_healthy());
         for index in order {
             let status = self.status()?;

@@ -39,8 +39,8 @@ pub(super) struct PendingBroadcast {
 }
 
 impl PendingBroadcast {
-    /// Records one node's outcome. If the answer no longer fits into a line, large results are replaced by errors;
-    /// after that, entries are dropped and only counted, successes first.
+    /// Records one node's outcome. While the answer exceeds `MAX_RESULTS_BYTES`, the largest result is replaced by an
+    /// error. Once only small results remain, entries are dropped, successes first, and counted in `omitted`.
     fn add(&mut self, server_id: ServerId, outcome: Result<Json, &str>) {
         let error = outcome.as_ref().err().map(|error| quote(error, MAX_ERROR_CHARS));
         let entry = BroadcastResult { server_id, result: outcome.ok(), error };

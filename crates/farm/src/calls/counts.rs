@@ -19,7 +19,8 @@ pub struct CallStats {
     pub latency: Histogram,
 }
 
-/// The service and method (`None` for all that arrived after the table was full), and where the calls were served.
+/// The key for call statistics: the service and method, and where the calls were served. Methods first seen after the
+/// table was full share one entry, with `None` as the method.
 pub type CallStatsKey = (Option<(ServiceName, ServiceName)>, Place);
 
 /// The call statistics since startup.

@@ -133,7 +133,7 @@ pub enum CallNotice {
 struct PendingCall {
     reply: Reply,
     request: Call,
-    /// For an inner call on a worker, the attempt in which it is nested.
+    /// For a call made by a service on a worker, the job attempt from which it was made.
     origin: Option<Attempt>,
     started: Time,
     deadline: Time,
@@ -192,7 +192,8 @@ impl CallRouter {
         self.out.error(reply, ErrorAnswer { retry: false, ..ErrorAnswer::new("CALL", ErrorCode::Failed, refusal) });
     }
 
-    /// The attempt, assigned by this worker's master, in which an inner call is nested.
+    /// For a call made by a service on this worker, the job attempt from which it was made. That attempt was assigned
+    /// by the worker's master.
     pub fn origin(&self, call: CallKey) -> Option<&Attempt> {
         self.pending.get(&call)?.origin.as_ref()
     }
@@ -374,9 +375,9 @@ impl CallRouter {
         true
     }
 
-    /// Fails a call if its deadline has passed, and returns whether it has. The instance uses the same deadline,
-    /// rounded down to a millisecond, so its failure can arrive before the tick. The caller gets `TIMED_OUT` either
-    /// way.
+    /// Fails a call with `TIMED_OUT` if its deadline has passed, and returns whether it has. The serving node has the
+    /// same deadline, rounded down to a millisecond, so its error can arrive before this node's timer fires. Checking
+    /// here gives the caller `TIMED_OUT` in both cases.
     fn time_out_if_due(&mut self, call: CallKey, now: Time) -> bool {
         let due = now + std::time::Duration::from_millis(1);
         let Some(pending) = self.pending.get(&call).filter(|pending| pending.deadline <= due) else { return false };

@@ -1,7 +1,7 @@
-//! Tells desktops which user submitted each job. A *desktop* is a worker whose lending policy applies to the jobs of
-//! all users except the machine's owners.
+//! Tells desktop workers which user submitted each job. A *desktop* is a worker whose lending policy applies to the
+//! jobs of all users except the machine's owners, so it needs to know each job's user.
 //!
-//! The worker enforces its own policy. The scheduler places no job there that the worker would refuse.
+//! The worker enforces the policy itself, and the scheduler also avoids assigning it jobs that it would refuse.
 
 use mutirao_wire::needs::AttemptNeeds;
 use mutirao_wire::{Attempt, Body, Message};
@@ -11,8 +11,8 @@ use super::worker::FarmWorker;
 use super::{FarmNotice, WorkerKey};
 
 impl FarmWorker {
-    /// The message with an attempt's needs, user and guest status, if the worker requires one in addition to the
-    /// assignment.
+    /// Builds the message that precedes an assignment, with the attempt's needs, user and guest status. `None` if the
+    /// worker does not need this information.
     pub(super) fn needs_message(&self, attempt: &Attempt) -> Option<Message> {
         let needs = self.needs_of(attempt);
         let is_guest = self.needs_guest_flag(attempt);

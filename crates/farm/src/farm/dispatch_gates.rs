@@ -1,6 +1,8 @@
-//! Delays sending an assignment to a native worker until the job may start. Such a *gated* assignment is held back
-//! until the queue has persisted their attempt numbers, or until the worker is running nothing else. The attempt holds
-//! its slot meanwhile, and does not count against the job if the worker is lost.
+//! Delays sending an assignment to a native worker until the job may start. This is called *gating*. The gate opens
+//! once the queue has persisted the attempt number and, if the job must run alone, the worker is running nothing else.
+//!
+//! A gated attempt already holds its slot. If the worker is lost before the gate opens, the attempt does not count
+//! against the job.
 
 use std::sync::Arc;
 
@@ -12,8 +14,9 @@ use super::state_machine::Farm;
 use super::{FarmNotice, WorkerKey};
 
 impl Farm {
-    /// Like [`Farm::assign`], but supports any needs, and the farm sends the assignment once its gate opens. A
-    /// third-party worker gets it immediately, because it runs one job at a time and never sees the attempt number.
+    /// Like [`Farm::assign`], but also allocates the resources in `needs`, and the farm itself sends the assignment
+    /// once the conditions in `gate` are met. A third-party worker gets it immediately, because it runs one job at a
+    /// time and never sees the attempt number.
     pub fn assign_gated(
         &mut self,
         key: WorkerKey,
@@ -53,7 +56,8 @@ impl Farm {
         self.reindex(key);
     }
 
-    /// Records that an attempt's number is durable. Does nothing unless its assignment is being held back.
+    /// Records that the queue has persisted an attempt's number, so that its gated assignment may be sent. Does nothing
+    /// if the assignment is not being held back.
     pub fn on_start_stored(&mut self, worker: &ServerId, attempt: &Attempt, now: Time) {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return };
@@ -107,8 +111,8 @@ impl Farm {
         }
     }
 
-    /// Starts an attempt that needs this worker exclusively once the others have finished, and frees the worker
-    /// afterwards.
+    /// Sends an attempt that must run alone once the worker's other attempts have finished. After that attempt has
+    /// ended, lets the worker take other jobs again.
     #[inline]
     pub(super) fn update_exclusive_attempt(&mut self, key: WorkerKey) {
         let Some(worker) = self.workers.get_mut(&key) else { return };

@@ -51,8 +51,8 @@ impl Farm {
         serving.any(|worker| worker.services.iter().any(|offer| offer.name == *service))
     }
 
-    /// This master's connected native workers that could move elsewhere, and whether each has already been told to
-    /// move.
+    /// This master's own connected native workers that could be sent to another master, each with whether it has
+    /// already been told to move.
     pub fn movable(&self) -> impl Iterator<Item = (&ServerId, bool)> {
         let own = self.workers.values().filter(|it| it.owner.is_none() && it.link.is_some() && it.native().is_some());
         own.filter(|worker| worker.is_leaving() || !(worker.is_draining() || worker.reserved))

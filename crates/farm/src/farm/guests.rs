@@ -16,7 +16,7 @@ use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName
 use super::state_machine::Farm;
 use super::worker::FarmWorker;
 
-/// A job that runs at least this long noticeably delays the jobs behind it.
+/// A job that runs at least this long counts as slow, because it noticeably delays the jobs queued behind it.
 const SLOW_JOB: Duration = Duration::from_millis(50);
 
 /// The service and method that a worker advertises to show that it supports slot lending.
@@ -35,7 +35,8 @@ impl FarmWorker {
         self.resources()?.free_cores
     }
 
-    /// The free cores that are neither used by a job nor offered to a borrower.
+    /// The cores left idle by the machine's owner, minus the slots that are in use or offered to a borrower. `u32::MAX`
+    /// if the worker does not report its free cores.
     fn spare_cores(&self) -> u32 {
         self.free_cores().map_or(u32::MAX, |free| {
             free.saturating_sub(self.total_resources().slots() - self.free_resources().slots())
@@ -66,8 +67,8 @@ impl FarmWorker {
 }
 
 impl Farm {
-    /// The local workers with free slots and their `lendable` resources, least busy first. Call
-    /// [`Farm::reindex_dirty`] first.
+    /// The local workers that have free slots to lend, least busy first. `lendable` returns the resources that a worker
+    /// may lend. Call [`Farm::reindex_dirty`] first.
     pub fn spare_workers(&self, lendable: impl Fn(&FarmWorker) -> FreeResources<'_>) -> Vec<SpareWorker<'_>> {
         let (service, method) = lending_marker();
         let workers = self.index.idle(&service, &method).filter_map(|key| self.workers.get(&key));
@@ -190,7 +191,8 @@ impl Farm {
             return false;
         }
         let order = Arc::new(order);
-        // Gate the assignment, so that it is not sent before the attempt is marked as a guest.
+        // Set `is_unstored` to hold the assignment back until the attempt has been marked as a guest. `on_start_stored`
+        // below releases it.
         self.assign_gated(key, &order, needs, DispatchGate { is_unstored: true, must_run_alone }, now);
         if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(&order.attempt)) {
             running.is_guest = true;
@@ -202,8 +204,8 @@ impl Farm {
         true
     }
 
-    /// Accepts a [`FarmNotice::Claim`](super::FarmNotice::Claim) for a guest attempt, which continues after a restart
-    /// of this master.
+    /// Accepts a worker's [`FarmNotice::Claim`](super::FarmNotice::Claim) to be running a guest attempt, so that the
+    /// guest survives a restart of this master.
     pub fn resume_guest(&mut self, key: super::WorkerKey, attempt: &Attempt, needs: &Needs) {
         self.resolve_claim(key, attempt, true);
         self.allocate(key, attempt, needs);

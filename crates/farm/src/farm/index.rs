@@ -188,7 +188,8 @@ impl ServiceIndex {
         self.entries_of(service, method).flat_map(|entry| &entry.idle).map(|(_, _, worker)| *worker)
     }
 
-    /// The number of workers that explicitly advertise this method.
+    /// The number of workers that list this method by name, excluding those that offer the service without a list of
+    /// methods.
     pub(super) fn advertising_count(&self, service: &ServiceName, method: &ServiceName) -> u64 {
         self.entries_of(service, method).filter(|it| !it.offer.methods.is_empty()).map(|entry| entry.offering).sum()
     }

@@ -106,7 +106,8 @@ type FarmEffect = mutirao_state_machine::Effect<FarmNotice>;
 /// Notifications from [`Farm`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum FarmNotice {
-    /// A third-party worker has joined. It does not list its running jobs, so it cannot claim any.
+    /// A third-party worker has joined. Unlike a native worker, it does not list its running jobs, so no `Claim`
+    /// follows.
     ThirdPartyJoined { worker: ServerId },
     /// A worker has left or is lost.
     WorkerRemoved { worker: ServerId },
@@ -130,12 +131,13 @@ pub enum FarmNotice {
         reason: String,
         loss: AttemptLoss,
     },
-    /// An assignment has been sent at a time that the queue could not predict. The attempt's time limit starts now.
+    /// An assignment has been sent, so the attempt's time limit starts now. Only raised if the queue cannot predict
+    /// that moment, such as for a job that waited to have the worker to itself.
     AssignmentSent { attempt: Attempt },
     /// A desktop worker is running this attempt, and may not know which user submitted it. The node calls
     /// [`Farm::set_attempt_user`].
     UserNeeded { worker: WorkerKey, attempt: Attempt },
-    /// A native worker has reconnected. Its welcome has been sent, and all its running attempts have been claimed.
+    /// A native worker has reconnected. All its `Claim` notices have been raised, and its ALIVE has been answered.
     Reconnected { worker: ServerId, process: WorkerProcessHistory },
     /// A native worker claims to be running an attempt that is not currently assigned to it. The node must call
     /// [`Farm::resolve_claim`] immediately.

@@ -33,8 +33,8 @@ use super::state_machine::{Farm, FinishedAttempt, describe_attempt, describe_out
 use super::worker::{AssignedAttempt, NativeState, PendingWelcome, WorkerKind};
 use super::{FarmEffect, FarmNotice, MAX_CALLS, MAX_WORKERS, WorkerKey};
 
-/// Reconnections of a worker within this window are logged only once. A master that wakes from suspension accepts every
-/// connection that the worker opened in the meantime.
+/// Reconnections of a worker within this window are logged only once. Otherwise a master that wakes from suspension
+/// would log each of the connections that the worker opened in the meantime.
 const RESUME_LOG_WINDOW: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The `ID` that older workers send when reconnecting, instead of the master's id.
@@ -125,8 +125,8 @@ impl Farm {
             native.ends_at = self.now + time.left;
             self.next_countdown = self.now;
         }
-        // Copy the lending policy's fields first, so that they do not count as changed resources below, which would
-        // revoke unsent assignments.
+        // Update the lending policy's fields before the comparison below. Otherwise a policy change would count as a
+        // change of resources, which revokes unsent assignments.
         if let Some((old, new)) = native.resources.as_mut().zip(resources.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
             self.changed |= std::mem::replace(&mut old.lend_slots, new.lend_slots) != new.lend_slots;
@@ -136,8 +136,8 @@ impl Farm {
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
             self.changed |= std::mem::replace(&mut old.time, new.time) != new.time;
         }
-        // The long list of named resources arrives after the first ALIVE. Copy it first too, because assignments that
-        // fitted without it still fit.
+        // A long list of named resources arrives only after the first ALIVE. Its arrival must not count as a change of
+        // resources either, because existing assignments still fit.
         if let Some((old, new)) = native.resources.as_mut().zip(resources.as_ref())
             && old.named == Default::default()
         {
@@ -211,7 +211,8 @@ impl Farm {
         self.reindex(worker);
     }
 
-    /// Sends a worker its welcome once all its claims are resolved, and resends assignments that were lost in transit.
+    /// Answers a worker's ALIVE once every attempt that it claims has been accepted or rejected. Also resends
+    /// assignments that were lost in transit.
     fn try_send_welcome(&mut self, key: WorkerKey) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let id = worker.id.clone();
@@ -223,8 +224,8 @@ impl Farm {
         let mut waiting = Vec::new();
         let ordered = if worker.awaits_disk() { None } else { worker.undelivered_move() };
         let down = worker.loss_if_down();
-        // A worker whose ALIVE has this master's id as its `ID` lists its attempts every time. Other workers need to
-        // list them only on a new link.
+        // A worker that sends this master's id as the `ID` of its ALIVE lists its attempts in every ALIVE. Other
+        // workers are only required to list them on a new link, so a missing attempt means nothing at other times.
         let lists_always = welcome.reply.id.as_ref().is_some_and(|id| id.as_str() == self.server_id.as_str());
         for (attempt, running) in worker.running.iter_mut().filter(|(attempt, _)| !welcome.jobs.contains(attempt)) {
             match (&running.assignment, welcome.resumed) {

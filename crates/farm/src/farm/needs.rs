@@ -110,8 +110,8 @@ impl Farm {
         self.out.send(link, Message::plain(Body::Job(order)));
     }
 
-    /// Revokes a worker's unsent assignments, which may no longer fit because its resources have changed or it was
-    /// downgraded.
+    /// Revokes a worker's unsent assignments, which it may no longer be able to run because its resources have changed
+    /// or it now runs an older version.
     pub(super) fn on_resources_changed(&mut self, key: WorkerKey) {
         self.changed = true;
         let Some(worker) = self.workers.get_mut(&key) else { return };

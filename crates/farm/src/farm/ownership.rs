@@ -22,7 +22,8 @@ use super::state_machine::Farm;
 use super::worker::{FarmWorker, MoveConnection, ThirdPartyStage};
 use super::{FarmNotice, WorkerKey};
 
-/// How long a third-party worker may take to accept a connection, to answer, and to finish what it is doing.
+/// How long a third-party worker has to accept the connection that delivers a move command and to answer it. If it does
+/// not answer, it has this long again to ask for work before it is removed.
 const MOVE_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A move command that the worker may not have received yet.
@@ -46,7 +47,7 @@ impl Farm {
         self.set_pending_move(worker, PendingMove { command, is_leaving: true }, now)
     }
 
-    /// Sends a native worker its owner and a new epoch, without moving it.
+    /// Tells a native worker which master owns it, with a new epoch. The worker stays connected to this master.
     pub fn rebind(&mut self, worker: &ServerId, owner: &ServerId, epoch: Epoch, now: Time) {
         let Some(key) = self.key_of(worker) else { return };
         self.workers.entry(key).and_modify(|worker| worker.bind(&self.server_id, owner, epoch));
@@ -58,10 +59,11 @@ impl Farm {
         );
     }
 
-    /// Sends a native worker that is here without a loan back to its owner at `address`.
+    /// Sends a native worker back to its owner at `address`. Used for another master's worker that is working here
+    /// without a loan.
     pub fn send_to_owner(&mut self, worker: &ServerId, owner: &ServerId, epoch: Epoch, address: Address, now: Time) {
-        // A return takes the worker to the owner that it already knows. After an adoption, it needs a redirect with the
-        // new epoch instead.
+        // `Return` sends the worker to the owner that it already knows. If another master has adopted the worker since,
+        // the epoch is higher, and the worker needs a `Redirect` with that epoch instead.
         let kind = if self.epoch_of(worker) < Some(epoch) { MoveKind::Redirect } else { MoveKind::Return };
         self.out.log(LogLevel::Info, format!("{} is sent to its own master at {address}", self.name_of(worker)));
         self.move_worker(worker, owner_move_command(kind, Some(address), owner, epoch), now);
@@ -86,8 +88,8 @@ impl Farm {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return false };
         let Some(worker) = self.workers.get_mut(&key) else { return false };
-        // A native worker gets the command after its welcome. A third-party worker gets it when it asks for work or is
-        // waiting for a push.
+        // Send the command now only to a native worker whose ALIVE has been answered and whose assignments are not
+        // waiting for a disk write. A third-party worker gets it when it asks for work or is waiting for a push.
         let due = worker.native().is_some_and(|native| native.welcome.is_none()) && !worker.awaits_disk();
         let link = worker.link.filter(|_| due);
         let order = pending.command.clone();
@@ -98,7 +100,8 @@ impl Farm {
         if let Some(third_party) = self.workers.get_mut(&key).and_then(FarmWorker::third_party_mut) {
             third_party.move_connection = MoveConnection::None;
         }
-        // A worker that is already waiting for a push has no timer pending, so send the command now.
+        // Try to deliver the command now, by a new connection or a push. If the worker is already waiting for a push,
+        // no timer would trigger the delivery later.
         if self.connect_for_move(key) || !self.push_move(key) {
             self.reindex(key);
         }
@@ -167,8 +170,8 @@ impl Farm {
         }
     }
 
-    /// Records that a worker did not answer its move command; many just read it and leave. Returns whether the worker
-    /// will be removed unless it soon asks for work.
+    /// Records that a third-party worker did not answer its move command. This is common, as many just read the command
+    /// and leave. Returns true if a timer was started, which removes the worker unless it asks for work first.
     pub fn on_move_unanswered(&mut self, worker: &ServerId, now: Time) -> bool {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return false };
@@ -318,8 +321,8 @@ impl Farm {
                 quarantined: worker.failure_stats.quarantine().is_some(),
                 draining: worker.is_draining(),
                 services: worker.services.iter().map(|offer| offer.name.clone()).collect(),
-                // Some third-party programs read this address, but nothing depends on it. A worker that connects for
-                // each message has no port of its own.
+                // This address is only informational, for third-party programs that read it. The port is 0 if the
+                // worker has no open connection, as when it reconnects for each message.
                 address: Some(Address::of(remote.unwrap_or(SocketAddr::new(worker.host, 0)))),
                 generation: worker.native().map_or(0, |it| it.epoch.generation),
             }
@@ -411,7 +414,7 @@ impl Farm {
 impl FarmWorker {
     /// Sets the worker's owner and epoch. `own_id` is this master's id.
     pub(super) fn bind(&mut self, own_id: &ServerId, owner: &ServerId, epoch: Epoch) {
-        // A borrowed worker that was taken out of use may be used again once it belongs to this master.
+        // `reserved` is also set to stop using a borrowed worker. Clear it if that worker now belongs to this master.
         self.reserved &= self.owner.is_none() || owner != own_id;
         self.owner = (owner != own_id).then(|| owner.as_str().to_owned());
         if let Some(native) = self.native_mut() {
@@ -429,9 +432,10 @@ impl FarmWorker {
             if !pending.is_leaving {
                 return epoch <= seen;
             }
-            // A command to leave is normally kept until the worker leaves. It is dropped early in two cases: the worker
-            // has seen a higher epoch, so it has been elsewhere since; or it has not seen the command and the welcome
-            // has the same or a higher epoch, so it would ignore it.
+            // A command to leave is normally kept until the worker leaves. It is dropped early in three cases: the
+            // worker has seen a higher epoch, so it has been elsewhere since; the welcome carries the same or a higher
+            // epoch than a redirect that the worker has not seen, so it would ignore the redirect; or the command is a
+            // return from a loan that has already ended.
             let outranked = order.kind == MoveKind::Redirect
                 && seen < epoch
                 && welcome.is_some_and(|welcome_epoch| epoch <= welcome_epoch);
@@ -439,8 +443,8 @@ impl FarmWorker {
                 order.native.as_ref().is_some_and(|native| native.loan_id.is_some() && native.loan_id.as_ref() != loan);
             epoch < seen || outranked || (order.kind == MoveKind::Return && loan_ended)
         });
-        // If a command to leave was dropped, give the worker jobs again: it may have been taken out of use under a loan
-        // that has since ended.
+        // If a command to leave was dropped, clear `reserved` so that the worker gets jobs again. The flag may have
+        // been set for a loan that has since ended.
         self.reserved &= done.is_none_or(|done| !done.is_leaving);
     }
 }

@@ -34,7 +34,7 @@ pub struct Farm {
     pub(super) name: String,
     pub(super) timeout: Duration,
     pub(super) failover: Vec<Address>,
-    /// Whether this master is reachable from other machines.
+    /// Whether other machines can reach this master and anyone may submit jobs to it. Workers are told if so.
     pub(super) is_exposed: bool,
     pub(super) workers: SortedMap<WorkerKey, FarmWorker>,
     pub(super) by_id: SortedMap<ServerId, WorkerKey>,
@@ -43,7 +43,7 @@ pub struct Farm {
     /// The links on which a move command was pushed to one of this master's third-party workers, with the worker and
     /// its host. They are still open, and nothing has arrived on them since.
     pub(super) pushed_moves: SortedMap<LinkId, (ServerId, IpAddr)>,
-    /// The number of NOK reports without a job that were received on each open link.
+    /// For each open link, the number of NOK (failure) reports received that match no assigned job.
     pub(super) stray_noks: SortedMap<LinkId, u8>,
     /// The addresses that third-party workers advertised in heartbeats.
     pub(super) listen_addresses: SortedMap<ServerId, Address>,
@@ -155,8 +155,8 @@ impl Farm {
         self.on_alive(reply, host, alive, None, now);
     }
 
-    /// Handles a worker's ALIVE. `terms` are the owner and loan details for a native worker's welcome. If the worker
-    /// advertises a listening address, this master may connect to it.
+    /// Handles a worker's ALIVE. `terms` are the owner and loan details to put in the answer to a native worker. If the
+    /// worker advertises a listening address, this master may connect to it.
     pub fn on_alive(&mut self, reply: Reply, host: IpAddr, alive: WorkerAlive, terms: Option<Terms>, now: Time) {
         self.advance(now);
         let WorkerAlive { worker, owner, native, listens } = alive;
@@ -183,7 +183,7 @@ impl Farm {
         let known = key.and_then(|key| self.workers.get_mut(&key));
         let id = status.worker.take().or_else(|| known.as_ref().map(|worker| worker.id.clone()));
         match known {
-            // The worker is reindexed later, once for all changes.
+            // Skip reindexing here. It is done once later, covering all changes to the worker.
             Some(worker) if worker.native().is_some() && status.attempt.is_some() => worker.last_seen = self.now,
             Some(worker) => {
                 let key = worker.key;
@@ -231,8 +231,8 @@ impl Farm {
         None
     }
 
-    /// Passes a finished attempt through, unless an earlier report of it is waiting to be recorded, in which case this
-    /// one waits too.
+    /// Returns `ended`, unless it duplicates a result that is still waiting to be persisted. In that case, defers its
+    /// ACK as well and returns `None`.
     #[inline]
     pub(super) fn dedup_result(&mut self, ended: FinishedAttempt) -> Option<FinishedAttempt> {
         if !self.pending_acks.contains_key(&ended.attempt) {
@@ -302,8 +302,8 @@ impl Farm {
         }
     }
 
-    /// Assigns an attempt to a worker that was picked since the last input. For a native worker, returns the link on
-    /// which the node must send the assignment.
+    /// Assigns an attempt to a worker, which must have been chosen after the farm's last input. For a native worker,
+    /// returns the link on which the node must send the assignment.
     pub fn assign(&mut self, worker: WorkerKey, order: &Arc<JobOrder>, now: Time) -> Option<LinkId> {
         self.advance(now);
         self.dispatch_seq += 1;
@@ -374,7 +374,8 @@ impl Farm {
         }
     }
 
-    /// Stops an attempt that is no longer needed because it was cancelled, timed out, or lost to another attempt.
+    /// Stops an attempt that is no longer needed, because it was cancelled or timed out, or another attempt of the job
+    /// finished first.
     pub fn stop_attempt(&mut self, worker: &ServerId, attempt: &Attempt, reason: String, now: Time) {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return };
@@ -448,7 +449,8 @@ impl Farm {
         (views, more)
     }
 
-    /// Like [`Farm::view`], with the workers' facts. `not_offered` says why this master does not lend a worker.
+    /// Like [`Farm::view`], but also returns structured details (`Facts`) about the workers. `not_offered` returns the
+    /// reason why this master does not lend a given worker.
     pub fn view_with_facts(
         &self,
         after: Option<&ServerId>,

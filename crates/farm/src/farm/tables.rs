@@ -54,7 +54,8 @@ impl Farm {
             let longest_silent = same_host.and_then(|same_host| same_host.first()).map(|(_, key)| *key);
             self.remove(longest_silent?, None, "this master has too many workers");
         }
-        // A worker that sends a message has not left, or has returned.
+        // Forget any move command pushed to this worker. Since it is sending messages, it either never left or has come
+        // back.
         self.pushed_moves.retain(|_, (pushed, _)| *pushed != id);
         let key = WorkerKey(self.next_key);
         self.next_key += 1;
@@ -91,8 +92,8 @@ impl Farm {
         let entered = self.index.add_worker(&services);
         self.index.update_status(&worker.variants, &worker.indexed.status, &IndexedStatus::default());
         self.index.remove_worker(&worker.variants);
-        // The default status means that the worker is in no table. Reindexing adds it later, and reports its free
-        // slots.
+        // The default status records that the worker is in none of the index's sets. The next reindex inserts it under
+        // its new services, and reports its free slots.
         worker.indexed.status = IndexedStatus::default();
         worker.variants = entered;
         worker.services = services;
@@ -114,7 +115,7 @@ impl Farm {
         }
     }
 
-    /// Detaches this link from its worker, if it has one. `is_still_open` refers to the link.
+    /// Detaches this link from its worker, if it has one. `is_still_open` is false if the connection has closed.
     pub(super) fn detach_link(&mut self, link: LinkId, is_still_open: bool) {
         if let Some(key) = self.key_on(link) {
             self.unlink(key, is_still_open);
@@ -122,7 +123,7 @@ impl Farm {
         }
     }
 
-    /// Detaches this worker from its link. `is_still_open` refers to the link.
+    /// Detaches this worker from its link. `is_still_open` is false if the connection has closed.
     fn unlink(&mut self, key: WorkerKey, is_still_open: bool) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let Some(link) = worker.link.take() else { return };
@@ -208,7 +209,8 @@ impl Farm {
         if old.status != indexed.status {
             self.index.update_status(&worker.variants, &old.status, &indexed.status);
             self.changed |= match (old.status.idle, indexed.status.idle) {
-                // Even if the worker already had a free slot, a large job may fit only now.
+                // The worker already had a free slot, but a drop in its load still matters: a job that needs more
+                // resources may now fit.
                 (Some((before, ..)), Some((busy, ..))) => busy < before && worker.resources().is_some(),
                 (_, idle) => idle.is_some(),
             };

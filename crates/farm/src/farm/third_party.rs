@@ -58,7 +58,8 @@ impl Farm {
                 listen_address.or(third_party.listen_address.take()).or_else(|| advertised.cloned());
         }
         if worker.owner != owner {
-            // A borrowed worker that was taken out of use may be used again once it belongs to this master.
+            // `reserved` is also set to stop using a borrowed worker. Clear it if that worker now belongs to this
+            // master.
             worker.reserved &= worker.owner.is_none() || owner.is_some();
             worker.owner = owner;
             let text = match &worker.owner {
@@ -96,8 +97,8 @@ impl Farm {
             return self.out.answer(reply, Body::NoTask);
         };
         self.mark_poll_only(&id);
-        // Heartbeats may continue during a job. If the job were resent, its second result would be mistaken for the
-        // next job's.
+        // A worker may keep sending heartbeats while it runs a job, so do not resend the job before `RESEND_AFTER`. The
+        // worker would run it twice, and the second result would be mistaken for that of its next job.
         let job = self.workers.get(&key).and_then(|worker| worker.running.values().next());
         if job.is_some_and(|job| now < job.started + RESEND_AFTER) {
             return self.out.answer(reply, Body::NoTask);
@@ -239,8 +240,9 @@ impl Farm {
         self.listen_addresses.insert(worker, address);
     }
 
-    /// Handles a report from a worker that has no job. Returns true if it only means that the worker did not understand
-    /// the last line sent to it. On another connection, it is a repeated report whose ACK was lost.
+    /// Handles a STATUS from a worker that has no job. Returns true if the STATUS should be ignored, because it only
+    /// means that the worker did not understand the last line sent to it. A STATUS on a different connection is
+    /// normally a repeated report whose ACK was lost, and returns false.
     pub(super) fn on_jobless_status(&mut self, key: WorkerKey, reply: &Reply, status: &WorkerStatus) -> bool {
         let Some(worker) = self.workers.get_mut(&key) else { return false };
         let here = worker.link == Some(reply.link);
@@ -289,7 +291,7 @@ impl Farm {
         let id = worker.id.clone();
         let reason = format!("worker {id} {why}");
         for (attempt, running) in worker.running.iter_mut().filter(|(_, running)| !running.unwanted) {
-            // If the worker reports after all, the first result wins.
+            // The job will be retried. If this worker still reports a result, whichever result arrives first is used.
             running.unwanted = true;
             worker.failed += 1;
             let attempt = attempt.clone();

@@ -6,7 +6,8 @@ use mutirao_wire::time::Time;
 
 use super::state_machine::Farm;
 
-/// How stale the remaining lifetimes may get. Each update visits all workers.
+/// The interval between updates of the workers' remaining lifetimes. They are not updated more often because each
+/// update visits all workers.
 const COUNTDOWN_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Farm {

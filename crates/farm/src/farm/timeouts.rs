@@ -1,8 +1,8 @@
 //! Handles native workers that time out, having sent nothing for the period given by [`lost_after`].
 //!
-//! The worker is notified and removed, unless it may be a person typing the protocol into netcat. Such a worker has
-//! sent no heartbeats, and its open loopback connection proves that its process exists. The worker stays for
-//! [`INTERACTIVE_TIMEOUT`], as long as that delays no work that another worker could do.
+//! Normally the worker is notified and removed. The exception is a worker that may be a person typing the protocol into
+//! netcat: one that has never sent a heartbeat, but whose open loopback connection proves that its process exists. That
+//! worker is kept for [`INTERACTIVE_TIMEOUT`], unless it holds work that another worker could do.
 //!
 //! [`lost_after`]: mutirao_state_machine::worker_timing::lost_after
 
@@ -62,7 +62,8 @@ impl Farm {
 
     /// Whether this worker is holding a job or call that another connected worker could run.
     fn delays_work(&self, worker: &FarmWorker) -> bool {
-        // The service of a call or a claimed attempt is unknown here, so assume that any other worker could run it.
+        // The service is unknown here for calls, and for attempts that the worker was already running when it
+        // connected. Assume that any other worker could run those.
         let has_calls = worker.native().is_some_and(|native| !native.calls.is_empty());
         if has_calls && self.workers.len() > 1 {
             return true;

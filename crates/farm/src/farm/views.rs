@@ -23,7 +23,7 @@ impl Farm {
         self.by_link.keys().copied().collect()
     }
 
-    /// A worker's slot count. `None` if it is unknown, or is draining and therefore reports zero.
+    /// A worker's slot count. `None` if the worker is unknown, or reports zero slots because it is draining.
     pub fn slots_of(&self, id: &ServerId) -> Option<u32> {
         Some(self.get(id)?.native().map_or(1, |native| native.slots)).filter(|slots| *slots > 0)
     }
@@ -58,7 +58,7 @@ impl Farm {
         })
     }
 
-    /// The borrowed workers, each with the owner that it reported.
+    /// The borrowed workers, each with its home master, as named by the worker itself.
     pub fn owners(&self) -> impl Iterator<Item = (&ServerId, &str)> {
         let guests = self.borrowed.iter().filter_map(|key| self.workers.get(key));
         guests.filter_map(|worker| Some((&worker.id, worker.owner.as_deref()?)))
@@ -103,9 +103,8 @@ impl Farm {
         offers.iter().any(|offer| offer.name == *service && offer.idempotent.contains(method))
     }
 
-    /// The best worker for a job. If no worker has the method, the job goes to any worker with the service, which
-    /// refuses it. Otherwise the job would wait forever and hold up those behind it. Call [`Farm::reindex_dirty`]
-    /// first.
+    /// The best worker for a job. If no worker has the method, picks any worker with the service, so that the job is
+    /// refused instead of waiting forever and blocking the jobs behind it. Call [`Farm::reindex_dirty`] first.
     pub fn pick(&self, service: &ServiceName, method: &ServiceName) -> Option<WorkerKey> {
         self.index.pick(service, method).or_else(|| self.index.pick_any(service, method))
     }

@@ -35,7 +35,7 @@ pub struct FarmWorker {
     pub(super) key: WorkerKey,
     pub(super) id: ServerId,
     pub(super) name: String,
-    /// For a borrowed worker, the owner that it reported.
+    /// For a borrowed worker, its home master, as named by the worker itself.
     pub(super) owner: Option<String>,
     /// The host from which the worker's last message came.
     pub(super) host: IpAddr,
@@ -60,7 +60,7 @@ pub struct FarmWorker {
     pub(super) drained: bool,
     /// A move command that the worker may not have received yet, or is about to follow.
     pub(super) pending_move: Option<Box<PendingMove>>,
-    /// The state under which the worker is currently listed in the farm's tables.
+    /// The keys under which the worker is currently listed in the farm's lookup tables.
     pub(super) indexed: IndexedState,
     /// `indexed` may be out of date.
     pub(super) is_dirty: bool,
@@ -72,9 +72,10 @@ pub(super) struct AssignedAttempt {
     /// The attempt's assignment. `None` if the worker was already running it when it connected.
     pub(super) assignment: Option<Arc<JobOrder>>,
     pub(super) started: Time,
-    /// The result is no longer wanted, but a third-party worker cannot be told to stop.
+    /// Set if the result is no longer wanted. The attempt is still tracked, because a third-party worker cannot be told
+    /// to stop.
     pub(super) unwanted: bool,
-    /// The conditions that the assignment is waiting for. `None` once it has been sent.
+    /// The conditions that must be met before the assignment is sent to the worker. `None` once it has been sent.
     pub(super) gate: Option<DispatchGate>,
     /// The attempt belongs to another master.
     pub(super) is_guest: bool,
@@ -111,12 +112,12 @@ pub(super) struct NativeState {
     pub(super) calls: SortedSet<JobId>,
     /// The sequence number of the last call sent to this worker.
     pub(super) last_call_seq: u64,
-    /// The answer to the worker's ALIVE, deferred until all its claims are resolved. The worker gets no jobs in the
-    /// meantime.
+    /// The answer to the worker's ALIVE, deferred until the node has accepted or rejected each unassigned attempt that
+    /// the worker claims to be running. The worker gets no jobs in the meantime.
     pub(super) welcome: Option<PendingWelcome>,
     /// When the worker last reconnected.
     pub(super) resumed_at: Option<Time>,
-    /// The epoch that was last sent to the worker.
+    /// The epoch (a version number that rises as the worker moves between masters) that was last sent to the worker.
     pub(super) epoch: Epoch,
     /// The attempt that needs exclusive use of this worker. The worker gets no other until it has finished.
     pub(super) exclusive: Option<Attempt>,
@@ -135,7 +136,8 @@ pub(super) struct PendingWelcome {
     /// On a new link, whether the worker is the same process as before, has restarted, or has worked for another
     /// master.
     pub(super) resumed: Option<WorkerProcessHistory>,
-    /// The claimed attempts that the node has not accepted or rejected yet.
+    /// Attempts that the worker claims to be running although they are not assigned to it, and that the node has yet to
+    /// accept or reject.
     pub(super) claims: SortedSet<Attempt>,
     pub(super) drop: Vec<Attempt>,
     /// The owner and loan terms to send to the worker.
@@ -145,9 +147,10 @@ pub(super) struct PendingWelcome {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ThirdPartyState {
     pub(super) stage: ThirdPartyStage,
-    /// The worker has registered as in generation 2026/2, and is never sent unsolicited messages.
+    /// The worker has registered with the 2026/2 variant of the classroom protocol, so it is never sent unsolicited
+    /// messages.
     pub(super) is_enrolled: bool,
-    /// The worker understands only answers to its requests, so it is never pushed a job or lent.
+    /// The worker understands only answers to its own requests, so it is never sent a job unasked, and is never lent.
     pub(super) is_poll_only: bool,
     /// The worker sends TASK REQUEST, so its ALIVE is answered with ACK.
     pub(super) sends_task_requests: bool,
@@ -159,9 +162,10 @@ pub(super) struct ThirdPartyState {
     pub(super) move_connection: MoveConnection,
     /// The worker answers NO_TASK and ACK with NOK, so it is sent neither.
     pub(super) rejects_acks: bool,
-    /// When the worker's connection closed, if it has a job.
+    /// When the worker's connection closed, if that happened while it had a job.
     pub(super) disconnected_at: Option<Time>,
-    /// The longest time so far between an assignment and its report on another connection.
+    /// The longest time so far between assigning a job to this worker and receiving the result on a different
+    /// connection.
     pub(super) slowest_report: Duration,
     /// How often the current job has been resent.
     pub(super) resends: u8,
@@ -220,13 +224,14 @@ impl ThirdPartyState {
 /// The protocol state of a third-party worker.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum ThirdPartyStage {
-    /// The worker has asked for work, and is answered by the end of the current input.
+    /// The worker has asked for work. It is answered before the state machine finishes handling the current input.
     Requesting { reply: Reply, requested: bool },
     /// The worker was answered at `since`, and will either ask again or wait for a push.
     Idle { since: Time },
     /// The worker has reported a result, and gets an ACK once that is recorded.
     Reported,
-    /// The worker is running an attempt. `pushed`: the attempt was pushed on this link, and nothing has arrived since.
+    /// The worker is running an attempt. `pushed` is the link on which the attempt was sent unasked, if the worker has
+    /// sent nothing since.
     Working { pushed: Option<LinkId> },
 }
 
@@ -239,8 +244,8 @@ pub(super) struct IndexedState {
 }
 
 impl FarmWorker {
-    /// The move command that the worker may not have received. A worker that reports zero slots has received its
-    /// command to leave.
+    /// The pending command to move to another master, if the worker may not have received it. A worker that was told to
+    /// leave and now reports zero slots is assumed to have received it.
     pub(super) fn undelivered_move(&self) -> Option<WorkerMove> {
         let drains = self.native().is_some_and(|native| native.slots == 0);
         let unseen = self.pending_move.as_ref().filter(|pending| !(pending.is_leaving && drains));
@@ -309,7 +314,8 @@ impl FarmWorker {
         self.running.values().any(|running| running.gate.is_some_and(|gate| !gate.must_run_alone))
     }
 
-    /// The kind of loss that the worker's started attempts would suffer if it went down now.
+    /// How the worker's started attempts would be recorded as lost if it died now. This depends on whether it runs one
+    /// attempt or several.
     pub(super) fn loss_if_down(&self) -> AttemptLoss {
         AttemptLoss::from_worker_death(self.running.values().filter(|running| running.gate.is_none()).count())
     }
@@ -402,7 +408,8 @@ impl FarmWorker {
         self.owner.as_ref().map(|owner| Facts::lent_by(&quote(owner, 64))).unwrap_or_default()
     }
 
-    /// The worker's list entry, with facts if it reports resources. `not_offered` is why its master does not lend it.
+    /// The worker's entry in the list of workers, plus structured details if it reports its resources. `not_offered` is
+    /// the reason why its master does not lend it.
     pub(super) fn view(
         &self,
         not_offered: Option<String>,
@@ -411,7 +418,8 @@ impl FarmWorker {
     ) -> (WorkerView, Option<Facts>) {
         // An attempt whose assignment has not been sent holds a slot, but is not running.
         let sent = self.running.values().filter(|running| running.gate.is_none()).count();
-        // Attempts that are only uploading do not count either, but their worker must not appear idle.
+        // Attempts that are only uploading outputs do not count as running. Still count at least one, so that the
+        // worker does not appear idle.
         let sent = sent.saturating_sub(self.upload_count()).max(sent.min(1));
         let running = u32::try_from(sent).unwrap_or(u32::MAX);
         let (status, mut reason) = self.state(timeout, now);

@@ -104,8 +104,8 @@ impl SharedCopy {
         *state != CopyState::Invalidated
     }
 
-    /// Creates or removes a hard link to the file, and records the new ctime so that the next check need not read the
-    /// content. Does nothing if the copy is invalid.
+    /// Runs `change`, which creates or removes a hard link to the file, and records the new ctime so that the next
+    /// check need not read the content. Does nothing if the copy is invalid.
     pub(super) fn relink(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut state = locked(&self.state);
         self.check(&mut state, true);

@@ -29,15 +29,16 @@ use crate::local::remove_all;
 use crate::store::{BATCH_OBJECTS, ObjectStore};
 use crate::{FileEntry, KeepaliveFn, KeepaliveReader, Object, Tree, TreeNode, TreePath, listing, refused};
 
-/// Recently used datasets stay ready for this long, even above the size limit. Otherwise each job would fetch a dataset
-/// that exceeds the limit again.
+/// How long a recently used dataset is protected from eviction, even if the cache exceeds its size limit. Otherwise a
+/// dataset larger than the limit would be downloaded again for every job.
 const READY_TTL: Duration = Duration::from_secs(3600);
 const MAX_READY: usize = 16;
 
 /// Files that have been unused for this long are deleted.
 const FILE_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// A job starts without checking its dataset if the last check is this recent. The check at the job's end always runs.
+/// A job skips checking its dataset for modifications at the start if the last check is this recent. The check at the
+/// job's end always runs.
 const CHECK_TTL: Duration = Duration::from_secs(1);
 
 /// How often a job polls while another job fetches its dataset.
@@ -186,7 +187,8 @@ impl DatasetCache {
         Ok(dataset)
     }
 
-    /// Returns the shared copy of a file, or a new one if the previous copy was modified.
+    /// Returns the cached copy of a dataset file that all jobs share. If a job has modified that copy, returns a new
+    /// one.
     fn shared_copy(
         &self,
         user: &str,

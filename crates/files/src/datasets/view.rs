@@ -17,25 +17,26 @@ use super::{DatasetSpec, locked};
 use crate::local::{self, prepare_path, remove_all};
 use crate::{TreeNode, TreePath, refused};
 
-/// The maximum number of hard links created before the first job starts.
+/// The maximum total number of hard links in the views that are created in advance, before the first job starts.
 const MAX_PRELINKED: usize = 20_000;
 
 /// A version of a dataset whose files are all present on this worker.
 pub struct ReadyDataset {
     pub spec: Arc<DatasetSpec>,
-    /// The shared copies, in the order of the tree's files.
+    /// The cached copy of each file, in the order of the files in `spec.tree`.
     pub(super) copies: Vec<Arc<SharedCopy>>,
     pub(super) has_reliable_stamps: bool,
     /// The directory that holds idle views.
     pub(super) scratch: PathBuf,
     /// The idle views, each with its [`ReadyDataset::layout_digest`].
     pub(super) idle: Mutex<Vec<(PathBuf, u64)>>,
-    /// When the last check began, or which file it found changed.
+    /// When the last check for modifications began, or the path of the modified file that it found.
     pub(super) checked: Mutex<Result<Instant, TreePath>>,
 }
 
 impl ReadyDataset {
-    /// Fails if a file was changed before this time. Jobs that finish together share one check.
+    /// Fails if any file of the dataset was modified before `time`. A check that began after `time` is reused, so jobs
+    /// that finish together share one.
     pub fn check(&self, time: Instant) -> io::Result<()> {
         let mut checked = locked(&self.checked);
         if checked.as_ref().is_ok_and(|started| *started <= time) {
@@ -85,8 +86,8 @@ impl ReadyDataset {
         checked.and(self.remove_view(&view))
     }
 
-    /// Creates the views of a directory in advance, because `tar` reports a file as changed if it gains a hard link
-    /// while being read.
+    /// Creates up to one view per slot in advance, if the dataset is a directory. Creating them later would add hard
+    /// links while jobs read the files, and `tar` reports that as a changed file.
     pub(super) fn make_views(&self, slots: usize) -> io::Result<()> {
         let count = if self.spec.directories.is_empty() { 0 } else { MAX_PRELINKED / self.spec.tree.len() };
         for _ in 0..count.min(slots) {
@@ -204,7 +205,7 @@ fn file_id(entry: &DirEntry) -> u64 {
     std::os::unix::fs::DirEntryExt::ino(entry)
 }
 
-/// The standard library does not expose the identity of a file on this system.
+/// A fallback for systems on which the standard library exposes no inode numbers.
 #[cfg(not(unix))]
 fn file_id(entry: &DirEntry) -> u64 {
     hash_of(entry.metadata().ok().filter(fs::Metadata::is_file).map(|found| FileStamp::of(&found).size_and_time()))

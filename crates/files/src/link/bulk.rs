@@ -7,8 +7,8 @@ use super::pool::POLL_INTERVAL;
 use super::{LinkAction, MAX_LINKS};
 use crate::{KeepaliveFn, LARGE_BYTES};
 
-/// The maximum number of concurrent large transfers. One more is allowed if it is in the opposite direction or much
-/// smaller.
+/// The maximum number of concurrent large transfers. One more is allowed if it is much smaller than all running
+/// transfers in the same direction, or if there are none in that direction.
 const MAX_LARGE: usize = MAX_LINKS - 2;
 
 /// Limits the number of concurrent large transfers, and tracks their sizes in bytes.
@@ -37,8 +37,8 @@ pub struct BulkPermit<'a> {
 }
 
 impl BulkPermit<'_> {
-    /// Acquires the permit if a message of this size needs one. After `ResourceBusy`, release the link and call
-    /// [`BulkPermit::wait`].
+    /// Acquires the permit if a message of this size needs one. Fails with `ResourceBusy` if none is available; the
+    /// caller should then release its link and call [`BulkPermit::wait`].
     pub(super) fn try_acquire(&mut self, bytes: u64) -> io::Result<()> {
         if self.is_held || bytes < LARGE_BYTES {
             return Ok(());

@@ -16,19 +16,22 @@ pub(super) const MIN_BYTES: usize = 512;
 const COMPRESSED: u32 = 1 << 31;
 const LEVEL: i32 = 1;
 
-/// Above these rates, in bytes per second, the bottleneck is probably the receiver's CPU or disk. The rate for loopback
-/// is lower, because a loopback link below it is probably a tunnel to another machine.
+/// Transfer rates, in bytes per second, above which compression does not help, because the receiver's CPU or disk is
+/// probably the bottleneck. The loopback threshold is lower, so that only very slow loopback links, which are probably
+/// tunnels to another machine, are compressed.
 const FAST_NETWORK: f64 = 300e6;
 const FAST_LOOPBACK: f64 = 20e6;
 
-/// The maximum compression budget or debt, in seconds. This limits the influence of old measurements.
+/// The limit, in seconds, on how far the time budget for compression may rise above or fall below zero. This limits the
+/// influence of old measurements.
 const MAX_BUDGET: f64 = 0.2;
 
-/// The initial compression budget of a message to another machine, in seconds. It lasts until the socket's buffer is
-/// full and reveals the speed.
+/// The time, in seconds, that may be spent compressing at the start of a message to another machine. It covers the
+/// period before the socket's buffer fills, during which the link's speed cannot be measured.
 const INITIAL_BUDGET: f64 = 0.005;
 
-/// Incompressible data is still sampled, for 1/`MAX_PRICE` of the time spent waiting.
+/// The maximum factor by which time spent compressing is multiplied when it is charged to the budget. With this cap,
+/// compression is still tried on incompressible data, for 1/`MAX_PRICE` of the time spent blocked on the socket.
 const MAX_PRICE: f64 = 50.0;
 
 /// Compresses frames adaptively. Time spent blocked on the socket adds to a time budget, which compression consumes.
@@ -77,8 +80,8 @@ impl FrameEncoder {
         let started = Instant::now();
         let context = self.context.take().or_else(|| zstd::bulk::Compressor::new(LEVEL).ok())?;
         let compressed = self.context.insert(context).compress(plain).ok()?;
-        // With this cost factor, the budget grows only if compressing was faster than sending the saved bytes would
-        // have been.
+        // Charge more for poor compression. With this factor, the budget grows overall only if compressing took less
+        // time than it saved in sending.
         let price = compressed.len() as f64 / plain.len().saturating_sub(compressed.len()).max(1) as f64;
         self.adjust_budget(-started.elapsed().as_secs_f64() * price.min(MAX_PRICE));
         Some(compressed)

@@ -35,14 +35,16 @@ pub enum LinkAction {
     Get,
     /// Stores the objects that follow, and records folders once they are complete.
     Put,
-    /// Asks whether an attempt may start after its worker has reported that it waits for inputs.
+    /// Asks for permission to start an attempt. A worker that has reported waiting for inputs sends this once they have
+    /// arrived.
     Start,
-    /// Creates a set from the inputs of a job and newer files.
+    /// Creates a new input set from a job's inputs, with some files replaced by newer versions.
     Amend,
-    /// Stores inherited environment variables or, with a transfer token, gets those of the attempt.
+    /// Stores the environment variables that jobs inherit from the client. With an attempt's transfer token, fetches
+    /// that attempt's variables instead.
     Variables,
-    /// Reads the files of a running job. With a transfer token, the master keeps this link, and the worker then answers
-    /// such requests on it.
+    /// Lists or reads the files of a running job. If a worker sends it with a transfer token, the roles on the link are
+    /// reversed: from then on the master sends `LOOK` requests, and the worker answers them.
     Look,
     /// Asks whether to fetch some objects from another worker.
     Source,
@@ -79,7 +81,8 @@ pub struct LinkRequest {
     /// An input set to retain for 24 hours, even if no job refers to it.
     #[serde(skip_serializing_if = "is_default")]
     pub hold: Option<String>,
-    /// The ticket of a master that replicates folders to another one, or the ticket of a [`ForwarderReferral`].
+    /// A signed authorisation. It is sent by a master that replicates folders to another master, or by a worker that
+    /// got it in a [`ForwarderReferral`].
     #[serde(skip_serializing_if = "is_default")]
     pub ticket: Option<String>,
     /// With `PUT` and a transfer token: marks a checkpoint request, and says whether the attempt may save further
@@ -104,8 +107,8 @@ pub struct LinkRequest {
     /// With `JOB_ID`: asks for the job's inputs instead of its outputs.
     #[serde(skip_serializing_if = "is_default")]
     pub inputs: bool,
-    /// With `PUT`: set if the attempt was stopped, and true if it still has files to upload. With `ROOTS`: wait for
-    /// those files.
+    /// In a `PUT` request: present if the attempt was stopped, and true while it still has files to upload. In a
+    /// `ROOTS` request: true to wait for a stopped attempt's files.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: Option<bool>,
     /// With `GET` and `PUT`: the total size of the objects, so that a lender recognises a large transfer in advance.
@@ -120,7 +123,8 @@ pub struct LinkRequest {
     /// With `SOURCE` and `FETCH`: the state of the fetch. `BYTES` then counts the bytes received.
     #[serde(skip_serializing_if = "is_default")]
     pub state: ForwardedFetchState,
-    /// With a `GET` sent to a worker: the objects that the ticket covers and that precede `OBJECTS`.
+    /// When resuming a `GET` from another worker: the objects already received. The ticket's digest covers these
+    /// followed by `OBJECTS`, so both are needed to verify it.
     #[serde(skip_serializing_if = "is_default")]
     pub received: Vec<Object>,
     /// Whether the sender can decode compressed objects. The link sets this field itself.
@@ -135,9 +139,10 @@ pub struct ForwarderInfo {
     pub address: SocketAddr,
     /// The fingerprint of the worker's certificate, which receivers pin.
     pub fingerprint: String,
-    /// The key that signs tickets for the cache that receives these objects. It is shared only with the master.
+    /// The secret with which the master signs tickets that let other workers fetch these objects from this worker's
+    /// cache. It is shared only with the master.
     pub key: String,
-    /// The worker's clock in seconds, by which tickets expire.
+    /// The worker's current time in seconds. Ticket expiry times refer to this clock.
     pub clock: u64,
 }
 
@@ -186,7 +191,7 @@ pub struct InputAmendment {
     pub from: String,
     /// The paths to take from the set `from`, escaped as in a listing.
     pub paths: Vec<String>,
-    /// Whether the new set is for a job that replaces this one and inherits its checkpoint.
+    /// Whether the new set is for a job that replaces the original job and inherits its checkpoint.
     #[serde(rename = "FOR_HEIR", default, skip_serializing_if = "std::ops::Not::not")]
     pub for_replacement: bool,
 }
@@ -214,7 +219,8 @@ pub struct LinkAnswer {
     /// Whether to retry the request, because a newer checkpoint may still be uploading.
     #[serde(skip_serializing_if = "is_default")]
     pub wait: bool,
-    /// Whether the outputs are plain files, which are only available from `/results`.
+    /// Whether the outputs are stored by name instead of as objects, and so can only be downloaded from the HTTP route
+    /// `/results`.
     #[serde(skip_serializing_if = "is_default")]
     pub plain: bool,
     /// After `INPUT`: whether the job had an input with that file name.
@@ -226,7 +232,8 @@ pub struct LinkAnswer {
     /// After `AMEND`: the paths in the new set that did not replace an existing input.
     #[serde(skip_serializing_if = "is_default")]
     pub added: Vec<String>,
-    /// After `PUT`: the objects to send next. If empty, the folders are stored.
+    /// In the answer to `PUT`: the objects to send next. Empty once the upload is complete and the folders are
+    /// recorded.
     #[serde(skip_serializing_if = "is_default")]
     pub missing: Vec<ObjectPart>,
     /// After `VARIABLES` with a transfer token: the attempt's inherited environment variables.

@@ -116,8 +116,8 @@ pub struct TransferLink {
     keepalive_at: Option<Instant>,
     /// Whether the link may serve other requests than the one it was opened for.
     pub is_reusable: bool,
-    /// The bytes that a lender has fetched for the current request since the last keepalive. The next keepalive reports
-    /// them.
+    /// The bytes that this node, as a lender, has fetched from the borrower for the current request since the last
+    /// keepalive. The next keepalive reports them to the requester as progress.
     pub relayed: u64,
     /// Whether the link is known to lead to another machine.
     pub is_remote: bool,
@@ -307,8 +307,8 @@ impl TransferLink {
         self.end()
     }
 
-    /// Answers a `GET` with these objects. If one cannot be read, the receiver rejects it and then requests
-    /// verification.
+    /// Answers a `GET` with these objects. An unreadable object is padded with zeroes, so the receiver's hash check
+    /// fails, and it asks this side to verify its copy.
     pub fn answer_with_objects(&mut self, parts: &[ObjectPart], source: &mut dyn ObjectSource) -> io::Result<()> {
         self.skip_rest()?;
         self.send(&LinkAnswer::default())?;
@@ -364,7 +364,8 @@ impl TransferLink {
         self.read_relayed_answer(&|_| on_keepalive())
     }
 
-    /// Like `read_answer`, but passes the other side's [`TransferLink::relayed`] to the callback.
+    /// Like `read_answer`, but passes the callback the byte count that each keepalive carries (the other side's
+    /// [`TransferLink::relayed`]).
     fn read_relayed_answer(&mut self, on_keepalive: &dyn Fn(u64) -> io::Result<()>) -> io::Result<LinkAnswer> {
         self.await_upgrade()?;
         let answer = self.read_header::<LinkAnswer>(on_keepalive)?;

@@ -27,8 +27,8 @@ pub type ForwardedFetchFn<'a> = &'a dyn Fn(&TransferPeer<'_>, &mut dyn ObjectSin
 /// A thread stops claiming objects once it has claimed this many bytes, so that other threads can share the work.
 const CLAIM_BYTES: u64 = 64 << 20;
 
-/// Replaces `CLAIM_BYTES` when workers forward objects to each other. It is larger, because a fetch must last long
-/// enough to reveal a slow source.
+/// Replaces `CLAIM_BYTES` when workers fetch objects from each other. It is larger, because a fetch must last long
+/// enough to detect that the sending worker is slow.
 const FORWARDED_CLAIM_BYTES: u64 = 4 << 30;
 
 /// Receives fetched objects.
@@ -51,12 +51,13 @@ pub trait ObjectSink {
 /// One thread's handle for sending transfer requests to a master.
 pub struct TransferPeer<'a> {
     pub pool: &'a LinkPool,
-    /// Opens a link. `None` if the master opens the links and parks them in the pool.
+    /// Opens a link. `None` if this side cannot connect, so the master opens the links, which are then added to the
+    /// pool.
     pub connect: Option<ConnectFn<'a>>,
     /// The fields that all requests share, such as the transfer token.
     pub template: LinkRequest,
-    /// How long the master may be unreachable. If zero, a request fails at once unless the master has already responded
-    /// to it.
+    /// How long to keep retrying while the master is unreachable. If zero, a request fails at once, unless the master
+    /// has already responded to it, in which case `RECONNECT_TIMEOUT` applies.
     pub timeout: Duration,
     /// Whether to wait until the master has disk space, instead of failing.
     pub waits_for_space: bool,
@@ -166,8 +167,8 @@ impl<'a> TransferPeer<'a> {
         self.request(LinkAction::Look)
     }
 
-    /// Asks where to fetch objects, or reports the progress of such a fetch. A lender first fetches the objects from
-    /// its borrower.
+    /// Asks where to fetch objects, or reports the progress of a fetch that was arranged in this way. If the master is
+    /// a lender, it fetches the objects from its borrower before it answers.
     pub fn source(&self) -> io::Result<LinkAnswer> {
         self.request(LinkAction::Source)
     }
@@ -189,8 +190,8 @@ impl<'a> TransferPeer<'a> {
         })
     }
 
-    /// Polls for the roots until no newer checkpoint is being uploaded. The link is released in between, because the
-    /// upload may need it.
+    /// Requests the root listings, polling until the master no longer expects a newer checkpoint. The link is released
+    /// between polls, because the checkpoint's upload may need it.
     pub fn newest_roots(&self) -> io::Result<LinkAnswer> {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
         loop {
@@ -327,7 +328,8 @@ impl<'a> TransferPeer<'a> {
     }
 
     /// Uploads the objects of these folders that the master lacks, and returns when they are stored. The objects in
-    /// `first` are sent without asking, to save a round trip. `announce` is called with the size of each further round.
+    /// `first` are sent without asking whether the master has them, to save a round trip. Each time the master asks for
+    /// more objects, `announce` is called with their size in bytes.
     pub fn put(
         &self,
         folders: Vec<Folder>,
@@ -359,8 +361,8 @@ impl<'a> TransferPeer<'a> {
                 let mut read_result = Ok(());
                 for (object, from) in &parts {
                     let bytes = source.read(*object, *from);
-                    // Turn a keepalive failure into a disconnect error. After any other error, the rest of the object
-                    // would still be sent as padding.
+                    // Report a failed keepalive callback as a disconnect, so that sending stops at once. After any
+                    // other error, `send_object` would pad the rest of the object with zeroes and send it all.
                     let keep_sending = || keepalive().map_err(disconnect_error);
                     read_result = link.send_object(
                         (*object, *from),

@@ -17,7 +17,7 @@ use crate::{KeepaliveFn, Object, STALL_TIMEOUT};
 /// The maximum number of links to one master. Each link occupies a thread on the master.
 pub const MAX_LINKS: usize = 8;
 
-/// How long a request waits for a parked link. The borrower opens one within a round trip or two.
+/// How long a lender's request waits for the borrower to open a link. That normally takes a round trip or two.
 const PARK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a thread that waits for a link checks for cancellation.
@@ -109,7 +109,7 @@ impl LinkPool {
         !self.state().idle.is_empty()
     }
 
-    /// Acquires an idle link or opens a new one. Without `open`, waits for a link to be parked.
+    /// Acquires an idle link or opens a new one. If `open` is `None`, waits for the other side to open one.
     pub fn acquire(
         &self,
         open: Option<&dyn Fn() -> io::Result<TransferLink>>,

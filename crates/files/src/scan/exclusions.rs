@@ -25,7 +25,7 @@ const FILE_CHECK_BYTES: u64 = 256 << 20;
 /// A stream, whose size is not known in advance, is checked against the master's limit once it reaches this size.
 const STREAM_CHECK_BYTES: u64 = 1 << 20;
 
-/// The files that a command excludes from all its inputs.
+/// Describes which files a CLI command leaves out when it scans its inputs.
 #[derive(Clone, Default)]
 pub struct Exclusions {
     patterns: Option<Gitignore>,
@@ -84,7 +84,7 @@ fn redirected_files() -> Vec<(u64, u64)> {
     found.filter(Metadata::is_file).map(|it| FileStamp::of(&it).id).collect()
 }
 
-/// The standard library does not expose the identity of a file on this system.
+/// A fallback for systems on which the standard library exposes no inode numbers.
 #[cfg(not(unix))]
 fn redirected_files() -> Vec<(u64, u64)> {
     Vec::new()
@@ -110,8 +110,8 @@ pub(super) struct IgnoreRules<'a> {
     git_files: Vec<(TreePath, Gitignore)>,
 }
 
-/// Whether the patterns exclude (`true`) or re-include (`false`) a path relative to their directory. `None` if no
-/// pattern matches.
+/// Whether the patterns exclude (`true`) or re-include (`false`) `name`, which is relative to the directory of the
+/// ignore file. `None` if no pattern matches.
 fn verdict(patterns: &Gitignore, name: &TreePath, is_dir: bool) -> Option<bool> {
     match patterns.matched(name.to_path().ok()?, is_dir) {
         Match::None => None,

@@ -74,10 +74,11 @@ impl HashCache {
         Some((content, stamp))
     }
 
-    /// Must be called before a file is hashed. Returns whether every later change will show in the file's stamp.
+    /// Flushes a file's dirty pages where worthwhile, and must be called before the file is hashed. Returns whether the
+    /// hash may be cached, which requires that every later change will show in the file's metadata.
     ///
-    /// With a memory-mapped file, only the first write to a page updates the timestamps, until that page is written
-    /// back.
+    /// The flush is needed because, with a memory-mapped file, only the first write to a page updates the timestamps,
+    /// until that page is written back.
     pub(super) fn prepare(&self, file: &Path, stamp: FileStamp) -> bool {
         if self.file.is_none() || !stamp.settles_in().is_zero() {
             return false;
@@ -114,7 +115,8 @@ impl HashCache {
         let write = || -> io::Result<()> {
             mutirao_os::create_scratch_dir(dir)?;
             replace_private(dir, name, &self.current, CommitMode::UNSYNCED)?;
-            // Clean up only once: a sweep may have thousands of inputs, and each would scan the records of all others.
+            // Delete old cache files only once per process. A parameter sweep may have thousands of inputs, and listing
+            // the cache directory for each would take quadratic time.
             static TIDIED: std::sync::Once = std::sync::Once::new();
             TIDIED.call_once(|| remove_old(dir));
             Ok(())

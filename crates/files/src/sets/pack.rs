@@ -17,7 +17,7 @@ use crate::{FileEntry, Object, ObjectSource, Tree, TreeNode, TreePath};
 /// The tar block size in bytes. An archive ends with two empty blocks.
 const BLOCK: u64 = 512;
 
-/// How many of a folder's files are reserved for archives, if there are any.
+/// How much of a folder's limit on the number of files is reserved for tar archives, if any are needed.
 const RESERVED_FOR_ARCHIVES: usize = 100;
 
 /// The mtime of all archive entries. It must never change, because the archive's hash identifies the inputs of an app.
@@ -50,7 +50,8 @@ impl PackedTree {
         }
         let mut packed = Vec::new();
         for (name, node) in tree.iter() {
-            // Inside an archive, `params.json` has no special meaning.
+            // As a plain file, an input named `params.json` would be taken for the job's parameters. Unless that is
+            // intended, put it in an archive, where the name has no special meaning.
             let is_misread = |top: &str| folder_kind == FolderKind::Inputs && top == PARAMS_FILE && !gives_params;
             let is_plain = |top: &&str| is_file_name(top) && !is_reserved(top) && !is_misread(top);
             match (name.top_level_name().filter(is_plain), node) {
@@ -134,7 +135,8 @@ fn header_bytes(name: &TreePath) -> u64 {
     if name.len() > 100 { 2 * BLOCK + (name.len() as u64 + 1).next_multiple_of(BLOCK) } else { BLOCK }
 }
 
-/// Encodes a tar header. The `tar` crate writes long names only if they begin with UTF-8, so they are encoded here.
+/// Encodes a tar header. This is done by hand, because the `tar` crate cannot write a long name whose beginning is not
+/// valid UTF-8.
 fn encode_header(name: &TreePath, file: Option<FileEntry>) -> Vec<u8> {
     let path = name.to_bytes();
     let finish = |mut header: Header, name: &[u8], size: u64| {

@@ -127,8 +127,8 @@ impl RemoteFolder {
         Ok(listing)
     }
 
-    /// Uploads a file, and returns when it is durable. If `resumes`, any bytes that the master has under this name are
-    /// known to come from this file.
+    /// Uploads a file, and returns when it is durable. Set `resumes` to continue an earlier upload, but only if any
+    /// bytes that the master has under this name are known to come from this file.
     pub fn upload(&self, name: &str, file: &mut (impl Read + Seek), mut resumes: bool) -> io::Result<()> {
         let total = file.seek(SeekFrom::End(0))?;
         self.with_retries(name, || {
@@ -156,8 +156,8 @@ impl RemoteFolder {
         })
     }
 
-    /// Uploads the part of a file of size `bytes` that the master lacks. `existing` lists the folder; an entry with
-    /// this name must come from this file.
+    /// Uploads the part of a file of size `bytes` that the master lacks. `existing` is the master's listing of the
+    /// folder. If it contains this name, the caller guarantees that those bytes come from this file.
     pub fn upload_missing(
         &self,
         existing: &FolderListing,

@@ -61,7 +61,8 @@ impl Unpacker {
         self.add_file(path(name)?, FileEntry { content: store_file(size, bytes)?, mode, modified: None })
     }
 
-    /// A later file replaces an earlier one, as with `tar x`, unless the earlier one is an internal output.
+    /// Adds a file, replacing an earlier one at the same path, as `tar x` does. If the earlier one is a
+    /// worker-generated output such as `stdout`, it is kept under its hidden name.
     fn add_file(&mut self, name: TreePath, file: FileEntry) -> io::Result<()> {
         if let Some(TreeNode::File(earlier)) = self.tree.get(&name).cloned() {
             self.tree.remove(&name);
@@ -109,8 +110,8 @@ impl Unpacker {
     }
 }
 
-/// Reads an archive. Fails after more than `allowed` bytes, and at end of file, which a complete archive never reaches.
-/// A truncated file is therefore never mistaken for a short one.
+/// Reads a tar archive, failing after more than `allowed` bytes. End of file is an error too, because reading a
+/// complete archive stops at its end marker. Truncated data is therefore never accepted as complete.
 struct ArchiveReader<'a, R> {
     from: R,
     allowed: &'a Cell<u64>,

@@ -38,8 +38,9 @@ impl StoreIndex {
 }
 
 impl ObjectStore {
-    /// Renames a new checkpoint so that it counts as newer than all stored ones. Names are ordered by attempt number,
-    /// so this is needed when an earlier attempt is reinstated after a later one has saved a checkpoint.
+    /// Renames a new checkpoint, if necessary, so that it sorts after all stored ones. Names are ordered by attempt
+    /// number, so this is needed when an attempt that was presumed lost continues after a later attempt has saved a
+    /// checkpoint.
     pub fn promote_checkpoint(&self, new: &mut Folder) -> io::Result<()> {
         let Some((series, own)) = rank_of(&new.folder) else { return Ok(()) };
         let stored = self.index()?.series(&new.set, series);
@@ -51,7 +52,8 @@ impl ObjectStore {
         Ok(())
     }
 
-    /// The complete checkpoints of a series, newest first. An inherited checkpoint counts as the oldest.
+    /// A job's complete checkpoints, newest first. `series` is the prefix of their folder names. A checkpoint inherited
+    /// from a replaced job counts as the oldest.
     pub fn checkpoints(&self, set: &str, series: &str) -> io::Result<Vec<Folder>> {
         let mut folders = self.index()?.series(set, series);
         folders.extend(self.index()?.series(set, INHERITED));
@@ -68,7 +70,8 @@ impl ObjectStore {
         Ok(complete)
     }
 
-    /// Marks the files of outdated checkpoints as expired, because nobody will send them again.
+    /// Marks the files of superseded checkpoints as expired, so that the next trim deletes them. Caching them is
+    /// pointless, because no later upload will reuse them.
     pub(super) fn expire_checkpoints(&self) -> io::Result<()> {
         let outdated = std::mem::take(&mut self.index()?.outdated);
         let reachable_sets =

@@ -23,7 +23,8 @@ pub(super) const FORMAT: u32 = 1;
 /// submitted.
 const GRACE_PERIOD: Duration = Duration::from_secs(120);
 
-/// Replaces `GRACE_PERIOD` for a set's folder records once a job that used the set has been removed.
+/// The shorter grace period that applies to a set's folder records, instead of `GRACE_PERIOD`, once a job that used the
+/// set has been removed.
 const GRACE_AFTER_RELEASE: Duration = Duration::from_secs(3);
 
 /// A transfer is resumed at a multiple of this, because an encrypted file can be read back only in whole chunks.
@@ -39,7 +40,8 @@ pub(super) struct FileContents {
     pub(super) format: u32,
     /// The objects whose bytes are in the file, in order.
     pub(super) objects: Vec<Object>,
-    /// Further objects that were sent in the file's scope. Their bytes are in another file.
+    /// Objects that were also uploaded in this file's access scope, but whose bytes were already stored in another
+    /// file.
     pub(super) known: Vec<Object>,
     pub(super) folders: Vec<Folder>,
     /// The CRC-32 of the file's only object.
@@ -285,8 +287,8 @@ impl StoreIndex {
         Ok(true)
     }
 
-    /// Ends the grace period in which the records of a set are kept without a job. Returns whether the set has any
-    /// records.
+    /// Cuts short the grace period during which a set's folder records are kept even though no job refers to them.
+    /// Returns whether the set has any records.
     pub(super) fn release(&mut self, set: &str, now: Instant) -> bool {
         let from_set = self.records.range_mut((set.to_owned(), String::new())..);
         let mut has_any = false;

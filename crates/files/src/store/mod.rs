@@ -53,7 +53,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct AccessScope(u128);
 
 impl AccessScope {
-    /// The name under which a worker stores plain files of this scope. It must never change.
+    /// Prefixes `name` with this scope, to form the key under which a worker caches plain files or datasets. The format
+    /// is persisted, so it must never change.
     pub fn record_name(self, name: &str) -> String {
         format!("Scope({}) {name}", self.0)
     }
@@ -112,8 +113,8 @@ pub struct Folder {
 /// Filters a collection of set names, keeping the sets whose files are still needed.
 pub type RetainLiveSetsFn = Box<dyn Fn(&mut HashSet<String>) -> io::Result<()> + Send + Sync>;
 
-/// Evicts at most this many of the results that are kept only while there is disk space. Returns the set and the job of
-/// each.
+/// A callback that frees disk space by evicting at most the given number of expendable job results: those kept only
+/// while there is space. Returns the file set and job id of each.
 pub type EvictResultsFn =
     Box<dyn Fn(usize) -> io::Result<Vec<(mutirao_wire::SetName, mutirao_wire::JobId)>> + Send + Sync>;
 
@@ -196,7 +197,8 @@ impl ObjectStore {
         Ok(pin)
     }
 
-    /// Returns the objects that were not sent in this scope, each with the number of its bytes received so far.
+    /// Returns the objects that have not been uploaded in this access scope, each with the number of its bytes received
+    /// so far.
     pub fn missing(&self, scope: AccessScope, objects: &[Object]) -> io::Result<Vec<(Object, u64)>> {
         let mut index = self.index()?;
         let mut missing = Vec::new();
@@ -256,8 +258,8 @@ impl ObjectStore {
         String::from_utf8(self.short_listings.lock().ok()?.get(&root)?.clone()).ok()
     }
 
-    /// Reports that the jobs for which these sets were created have been removed. Returns whether the store has any of
-    /// the sets.
+    /// Tells the store that the jobs of these file sets have been removed, so that their files can be evicted sooner.
+    /// Returns whether the store has any of the sets.
     pub fn release(&self, sets: &[String]) -> io::Result<bool> {
         let mut index = self.index()?;
         let now = Instant::now();

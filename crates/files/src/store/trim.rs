@@ -1,6 +1,6 @@
 //! Evicts unreferenced files from a store, least recently used first.
 //!
-//! The cache may grow to its size limit, but never beyond the free space that it leaves on the disk. It also shrinks
+//! The cache may grow to its size limit, but never larger than the disk's remaining free space. It also shrinks
 //! immediately when a new file does not fit.
 //!
 //! No lock is held while a trim determines which files are needed. Files that are used meanwhile are not deleted.
@@ -47,8 +47,8 @@ impl ObjectStore {
         Ok(self.max_cache_bytes.load(Ordering::Relaxed).checked_sub(self.index()?.bytes))
     }
 
-    /// Fails with `StorageFull` unless the disk can take this many bytes. If necessary, evicts cached files, then
-    /// displaced results, then other caches.
+    /// Fails with `StorageFull` unless the disk can take this many bytes. To make room, evicts cached files first, then
+    /// job results that an update has removed from their batch, then files of other caches on the disk.
     pub fn ensure_space(&self, bytes: u64) -> io::Result<()> {
         let mut evicted = 0;
         while self.disk.free_bytes() < bytes {
@@ -85,12 +85,13 @@ impl ObjectStore {
         Ok(self.index()?.bytes)
     }
 
-    /// Makes the files of at most this many displaced results evictable. Returns the number of results.
+    /// Makes the files of at most `limit` displaced results (those that an update has removed from their batch)
+    /// evictable. Returns how many results were affected.
     fn evict_results(&self, limit: usize) -> io::Result<usize> {
         let Some(evict) = &self.evict else { return Ok(0) };
         let jobs = evict(limit)?;
         let mut index = self.index()?;
-        // The other jobs of a sweep may keep the set alive, so the folders of each job are dropped one by one.
+        // Other jobs of the same sweep may still need the file set, so drop only the folders of the evicted jobs.
         for (set, job) in &jobs {
             let prefix = format!("{job}_");
             let following = index.records.range((set.to_string(), prefix.clone())..).map(|(key, _)| key.clone());
@@ -184,8 +185,8 @@ impl ObjectStore {
         Ok(())
     }
 
-    /// Removes externally deleted files from the index. Returns the number of remaining files and the running count of
-    /// losses.
+    /// Removes externally deleted files from the index. Returns the number of remaining files, and how many times so
+    /// far an object or file has been found damaged or missing.
     pub fn reconcile_with_disk(&self) -> io::Result<(usize, u64)> {
         let known = Vec::from_iter(self.index()?.files.iter().map(|(id, file)| (*id, Arc::clone(&file.name))));
         let found = HashSet::<StoreFileName>::from_iter(self.disk.list()?.into_iter().map(|(name, ..)| name));

@@ -41,7 +41,8 @@ impl ObjectStore {
     /// Starts writing a file. If the disk is full, cached files are evicted first.
     fn write(&self, name: &StoreFileName, from: u64, size: u64) -> io::Result<Box<dyn StoreFileWriter + '_>> {
         self.ensure_space(size - from)?;
-        // A transfer whose connection was silently lost holds its file until it times out.
+        // An earlier transfer whose connection was silently lost keeps the file open until it times out, so retry for
+        // slightly longer than that.
         let until = Instant::now() + STALL_TIMEOUT + Duration::from_secs(5);
         loop {
             match self.disk.write(name, from, size) {

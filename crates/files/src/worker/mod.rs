@@ -147,8 +147,8 @@ impl SpareCheckouts {
         Ok(checkout)
     }
 
-    /// Takes the spare that saves the most copying. A large spare that has little in common with `tree` is left for
-    /// other runs.
+    /// Takes the spare directory (one kept from a finished run) that saves the most copying. A large spare that has
+    /// little in common with `tree` is left for other runs.
     fn take_best(&self, tree: &Tree) -> Option<Checkout> {
         let step = tree.len().div_ceil(SAMPLES).max(1);
         let samples = Vec::from_iter(tree.iter().step_by(step));
@@ -232,8 +232,8 @@ impl Checkout {
         self.placed.retain(|name, _| name != path && !name.is_below(path));
     }
 
-    /// Makes the inputs that are read-only at the client read-only here too, or writable again. A spare keeps the last
-    /// setting.
+    /// If `is_protected`, removes write permission from the inputs that are read-only on the client. Otherwise makes
+    /// them writable again. The permissions persist when the directory is reused for another run.
     pub fn protect_read_only(&mut self, is_protected: bool) -> io::Result<()> {
         let dir = self.dir();
         for (name, placed) in &mut self.placed {
@@ -347,8 +347,9 @@ impl Checkout {
         damage
     }
 
-    /// Avoids rehashing newly written inputs after the run, which is otherwise needed because a quick change might not
-    /// alter their stamps. If rehashing would be slow, waits until the file system's clock has passed all the stamps.
+    /// Waits until the file system's clock has passed the timestamps of the newly written inputs, so that any change by
+    /// the run will alter them. Otherwise those inputs must be rehashed after the run. Does not wait if they are small
+    /// enough to rehash quickly.
     fn await_stamps(&mut self) -> io::Result<()> {
         let racy = || self.placed.values().filter(|it| it.is_racy);
         if racy().map(|it| it.stamp.size + 4096).sum::<u64>() < 4 * LARGE_BYTES {
@@ -370,8 +371,8 @@ impl Checkout {
     }
 }
 
-/// Copies an object to a new file and verifies it, because the store is not synced and jobs can modify it. Uses the
-/// CRC-32 `checksum` if there is one, which is much faster, and the hash otherwise.
+/// Copies an object to a new file and verifies the copy, because a worker's store is not fsynced and jobs can modify
+/// it. Uses the CRC-32 `checksum` if there is one, which is much faster, and the hash otherwise.
 pub(crate) fn write_file(
     path: &Path,
     entry: &FileEntry,
@@ -395,11 +396,13 @@ pub(crate) fn write_file(
         Some(checksum) if checksum == crc.finalize() => {}
         Some(_) => return Err(io::Error::new(ErrorKind::InvalidData, "its cached copy is damaged")),
     }
-    // A job may modify its copy of an input that is read-only on the client, unless its changes will be merged.
+    // Make the copy writable even if the input is read-only on the client. `protect_read_only` undoes this if the job's
+    // changes will be merged back into the client's directory.
     local::set_mode(&file, entry.mode | 0o600);
     local::set_modified(&file, entry.modified.unwrap_or(now));
     // A process that another thread is spawning may have inherited the writable descriptor, and the file cannot be
-    // executed until that is closed. The process also inherits this lock, so locking again waits for the close.
+    // executed until that is closed. To wait for that, lock the file, close it and lock it again: the inherited
+    // descriptor holds the first lock until it is closed.
     if entry.is_executable() && file.lock().is_ok() {
         drop(file);
         File::open(path)?.lock_shared()?;

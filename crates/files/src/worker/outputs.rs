@@ -46,8 +46,8 @@ impl Checkout {
         self.scan_outputs(max_bytes, false)
     }
 
-    /// Like [`Checkout::outputs`], for a client that already has the inputs: also lists deleted inputs, and preserves
-    /// symlinks to inputs.
+    /// Like [`Checkout::outputs`], but for a client that will merge the changes into its own copy of the inputs. Also
+    /// lists deleted inputs, and preserves symlinks to inputs.
     pub fn changes(&mut self, max_bytes: u64) -> io::Result<RunOutputs> {
         self.scan_outputs(max_bytes, true)
     }
@@ -85,7 +85,8 @@ impl Checkout {
         })?;
         outputs.deleted = unseen.iter().copied().filter(|name| !unseen.contains(&name.parent())).cloned().collect();
         if is_merged {
-            // Package environments are never merged, so there is no need to report their symlinks to an interpreter.
+            // The client never merges package environments such as `.venv` back, so do not report their symlinks to an
+            // interpreter as left behind.
             let is_installed = |above: &TreePath| above.to_path().is_ok_and(|path| is_environment(&dir.join(path)));
             outputs
                 .left_behind
@@ -114,8 +115,8 @@ impl Checkout {
         Ok(())
     }
 
-    /// The paths in `../..` that have changed during the run, apart from those for which `is_known` holds. All runs
-    /// share that directory, so another one may have written them.
+    /// The entries of `../..`, as seen from the job's directory, that have changed during the run, except those for
+    /// which `is_known` holds. All runs share that directory, so another run may have made the changes.
     pub fn stray_writes(&self, is_known: fn(&str) -> bool) -> Vec<String> {
         // File timestamps may lag behind the system clock by one kernel tick.
         let began = self.checked_out_at - Duration::from_millis(10);
@@ -176,7 +177,8 @@ impl Checkout {
         Ok(())
     }
 
-    /// Adds an internal output, which the worker has written beside the directory, if it exists.
+    /// Adds a worker-generated output such as `stdout`, if it exists. The worker writes these beside the job's
+    /// directory.
     pub fn add_internal(&mut self, outputs: &mut RunOutputs, plain: &str) {
         let path = self.root.join(plain);
         let Ok(found) = path.symlink_metadata() else { return };
@@ -204,7 +206,7 @@ impl RunOutputs {
         })
     }
 
-    /// Leaves top-level files that cannot be sent on the worker, instead of failing the job.
+    /// Reports unsendable top-level files as left on the worker, instead of failing the job.
     pub fn leave_refused_behind(&mut self) {
         self.refusals.clear();
         self.left_behind

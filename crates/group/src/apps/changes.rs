@@ -49,8 +49,8 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
     let spec = spec.map_err(|detail| (ErrorCode::BadField, detail))?;
     let copies = request.copies.or(base.as_ref().map(|record| record.copies)).unwrap_or(1);
     let fallback = match running {
-        // An explicit update restarts the processes even if the spec is unchanged, because the program's files may have
-        // changed.
+        // Only a request that is not an update (`base` is `None`) keeps the current revision. An explicit update
+        // restarts the processes even if the spec is unchanged, because the program's files may have changed.
         Some(old) if old.current.spec == spec && base.is_none() => {
             return Ok(literal!(AppRecord { copies, ..old.clone() }));
         }
@@ -58,7 +58,8 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
             let detail = format!("app `{name}` is already running with other settings; add --update to change them");
             return Err((ErrorCode::WrongState, detail));
         }
-        // An unfinished update is not a safe rollback target.
+        // If an update is still in progress, keep its rollback target, because the current revision is not known to
+        // work yet.
         Some(old) => Some(old.fallback.clone().unwrap_or_else(|| old.current.clone())),
         None if stored.is_none() && apps.records.len() >= MAX_APPS => {
             return Err((

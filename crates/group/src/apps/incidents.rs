@@ -37,7 +37,7 @@ pub struct IncidentCounts {
 struct TrackedApp {
     counts: IncidentCounts,
     revision: u64,
-    /// The newest instance that each index has had, even if it has none now.
+    /// The newest instance that each instance index has had, even if that instance has since ended.
     latest_instances: SortedMap<u32, InstanceLease>,
     /// The rate limiter's state: each reported crash advances this time by one interval.
     paused_until: Option<Time>,
@@ -49,7 +49,8 @@ struct TrackedApp {
 #[derive(Debug, Default)]
 pub(crate) struct IncidentTracker {
     apps: SortedMap<AppName, TrackedApp>,
-    /// The term in which this member reports incidents, and the ledger index at which it started.
+    /// The Raft term in which this member, as leader, reports incidents, and the ledger index at which it began to do
+    /// so.
     reporting: Option<(u64, u64)>,
     /// The ledger index at the last scan, and the earliest time of the next.
     last_poll: Option<(u64, Time)>,
@@ -66,7 +67,8 @@ impl IncidentTracker {
         self.apps.get(name).map(|tracked| tracked.counts).unwrap_or_default()
     }
 
-    /// Detects moves. `leader_term` is this member's term, if it leads and has applied all entries of earlier terms.
+    /// Detects instances that have moved to another worker. `leader_term` is this member's Raft term, if it is the
+    /// leader and has applied all entries of earlier terms.
     pub(crate) fn poll(&mut self, ledger: &Ledger, leader_term: Option<u64>, now: Time) {
         let is_new_term = leader_term != self.reporting.map(|(term, _)| term);
         if !is_new_term && self.last_poll.is_some_and(|(index, next)| index == ledger.index() || now < next) {
@@ -139,8 +141,8 @@ impl IncidentTracker {
             let is_own = |instance: &InstanceLease| instance.worker() == sync.worker.as_str();
             let instances = instances.get_or_insert_with(|| ledger.instances().filter(is_own).collect());
             let Some(instance) = instances.iter().find(|instance| instance.fence == report.fence) else { continue };
-            // An older worker does not say how many crashes earlier leaders have received. Assume all of them, unless
-            // the instance was started under this leader.
+            // A worker of an older version does not say how many of its crashes earlier leaders have been told about.
+            // Assume all of them, or none if the instance was started under this leader.
             let known = counted.max(reported).unwrap_or(if instance.grant > began { 0 } else { report.restarts });
             self.restarts.insert(report.fence, report.restarts);
             if report.restarts > known {

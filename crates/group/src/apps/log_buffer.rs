@@ -52,7 +52,8 @@ pub(super) fn size_of(line: &LogLine) -> usize {
 }
 
 impl AppLogBuffer {
-    /// Appends a line. If it has no `NTH`, it gets its stream's next number, skipping `missed` lost lines.
+    /// Appends a line. If it has no sequence number (`NTH`), it gets the next one of its instance's stream, after
+    /// skipping `missed` numbers for lost lines.
     pub(super) fn push(&mut self, mut line: LogLine, missed: u64) {
         // An oversized line would block all later ones. Only a third-party worker can send one.
         if size_of(&line) > BATCH_BYTES {

@@ -1,6 +1,6 @@
-//! The leader's copy of the instances' output, including that of recently stopped apps.
+//! The leader's in-memory copy of the log output of app instances, including that of recently stopped apps.
 //!
-//! The copy is kept only in memory. Workers keep their latest lines too, and resend them to a new leader.
+//! Workers keep their latest lines too, and resend them to a new leader.
 
 use std::time::Duration;
 
@@ -89,8 +89,8 @@ impl LeaderLogs {
         for line in lines.into_iter().filter(|_| !has_gap) {
             let Some(missed) = line.seq.saturating_sub(logged).checked_sub(1) else { continue };
             logged = line.seq;
-            // Older versions send no `NTH`. The lines that they dropped are attributed to the instance of their next
-            // line.
+            // Older workers do not number their lines per instance (`NTH`). Any lines that such a worker dropped are
+            // attributed to the instance that printed its next line.
             if self.apps.contains_key(&line.name) || ledger.apps().is_known(&line.name) {
                 self.apps.entry(line.name.clone()).or_default().push(line, missed);
             }

@@ -136,7 +136,8 @@ impl<'a> InstancePlacement<'a> {
         if candidates.iter().any(|candidate| candidate.obstacle.is_none()) {
             return None;
         }
-        // A worker that is merely full gives a more useful explanation than one that could never take the instance.
+        // Prefer to name a worker that is only full at present. That is a more useful explanation than a worker that
+        // could never take the instance.
         let most_relevant = candidates.iter().max_by_key(|candidate| candidate.worker.refusal(request.spec).is_none());
         Some(match most_relevant.and_then(|candidate| Some((&candidate.worker.sync.name, candidate.obstacle?))) {
             Some((name, why)) => format!("{UNPLACED}{name} {why}"),

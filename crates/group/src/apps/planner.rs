@@ -32,8 +32,8 @@ const CRASH_LOOP_FAILURES: u32 = 5;
 /// How long a worker must have been reporting before healthy instances are rebalanced to it.
 const MIN_WORKER_AGE: Duration = Duration::from_secs(3);
 
-/// A change for the scheduler to apply. Instances are identified by fencing token, and the fields of [`AppScheduler`]
-/// explain each decision.
+/// A change for the scheduler to apply. Instances are identified by fencing token. For details of each decision, see
+/// the field of [`AppScheduler`] that it updates.
 pub(super) enum PlanDecision {
     Propose(Command),
     Retire(u64),
@@ -66,7 +66,7 @@ impl<'a, 'p> AppPlanner<'a, 'p> {
         AppPlanner { scheduler, placement, name, record, instances, now, decisions: Vec::new() }
     }
 
-    /// Whether an index has no lease, and no worker could take it.
+    /// Whether this instance index has no lease, and no worker could run a new instance for it.
     pub(super) fn fits_nowhere(&self, index: u32) -> bool {
         self.instances_at(index).is_empty() && self.placement.obstacle(self.request(None, false)).is_some()
     }
@@ -220,7 +220,7 @@ impl<'a, 'p> AppPlanner<'a, 'p> {
         let worker = self.scheduler.workers.get(&old.holder);
         let must_wait = is_busy && self.is_ready(old) != Some(false) && !self.is_losing_worker(old);
         if self.scheduler.moving.contains(&old.fence) {
-            // The replacement instance is gone, or was never granted.
+            // The instance was being moved, but its replacement has ended or never got a lease. Abort the move.
             self.decisions.push(PlanDecision::Move(old.fence, false));
         }
         if self.is_wanted(old) || must_wait || !self.may_place() || (worker.is_none() && !self.is_lost(old)) {
@@ -233,7 +233,8 @@ impl<'a, 'p> AppPlanner<'a, 'p> {
             };
             candidate.holder != old.holder && self.instances.iter().any(is_proof)
         };
-        // With a fixed port, no worker that already runs the app can take the instance, so try any other worker.
+        // A crash-looping instance normally moves only to a worker on which the app already runs well. With a fixed
+        // port that is impossible, so allow any worker on which this revision has not failed.
         let is_untried = |candidate: &PlacementCandidate<'_>| {
             self.record.current.spec.port.is_some() && !self.has_failed_on(candidate)
         };
@@ -247,7 +248,8 @@ impl<'a, 'p> AppPlanner<'a, 'p> {
             (_, Some(candidate)) => self.stop_first(old, candidate.holder),
             (Some(candidate), None) => self.grant(old.index, candidate.holder, Some(old)),
             (None, None) => {
-                // Another worker of the same machine can have the port once this instance has ended.
+                // No worker can take the replacement while the old instance runs. Another worker on the same machine
+                // may be able to, once the old instance has freed its port.
                 let after =
                     self.placement.best(self.request(Some(old), true), |candidate| candidate.holder != old.holder);
                 match after.filter(|_| !needs_proof) {

@@ -35,7 +35,8 @@ const REPORT_ID_PREFIX: &str = "fleet-";
 /// Maximum number of reports whose answers are still accepted.
 const MAX_OPEN_REPORTS: usize = 64;
 
-/// The delay before a change is reported. `FIRST_REPORT_INTERVAL` applies until the leader sets a report interval.
+/// `SHORT_DELAY` is the delay before a change is reported to the leader. `FIRST_REPORT_INTERVAL` is the time between
+/// reports until the leader sets an interval.
 const SHORT_DELAY: Duration = Duration::from_millis(20);
 const FIRST_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -69,8 +70,8 @@ pub fn is_report(id: &RequestId) -> bool {
     id.as_str().starts_with(REPORT_ID_PREFIX)
 }
 
-/// Runs a worker's app instances. It emits only one notice, which tells a stopping worker that it no longer needs to
-/// wait for them.
+/// Runs a worker's app instances. Its only notice (an output to the node) tells a stopping worker that it no longer
+/// needs to wait for the instances.
 #[derive(Debug)]
 pub struct InstanceRunner {
     /// The fields about this worker that every report contains.
@@ -89,7 +90,8 @@ pub struct InstanceRunner {
     log: AppLogBuffer,
     /// The deadline until which a stopping worker waits for its instances.
     waits_until: Option<Time>,
-    /// When a stopping worker stops the instances that have not moved, if they may take long to exit.
+    /// When a stopping worker gives up waiting for replacements and stops its remaining instances. Set only if an
+    /// instance has `--stop-within`, and so may take long to exit.
     gives_up_at: Option<Time>,
     pub processes: VecDeque<(u64, ProcessCommand)>,
     out: Outbox<()>,
@@ -241,7 +243,8 @@ impl InstanceRunner {
         self.waits_until.is_some()
     }
 
-    /// How long the handover and the stop of all instances may take, if any instance has `--stop-within`.
+    /// The maximum time for a stopping worker to move its instances elsewhere and then stop them. `None` unless an
+    /// instance has `--stop-within`.
     pub fn handover_time(&self) -> Option<Duration> {
         let longest = self.instances.values().filter_map(|it| it.order.spec.as_ref()?.stop_within).max();
         longest.map(|longest| HANDOVER_TIMEOUT.saturating_add(longest))
@@ -333,8 +336,8 @@ impl InstanceRunner {
         }
         for fence in &unwanted {
             match self.instances.get_mut(fence).filter(|it| it.keeps_running() && it.report.state == Ready) {
-                // Delay the stop, because a proxy that was partitioned along with this worker has not read the new
-                // ready list yet.
+                // Delay the stop. A proxy that was cut off from the leader together with this worker has not read the
+                // new list of ready instances yet, and may still send requests here.
                 Some(surplus) => surplus.deadlines.term_at = surplus.deadlines.term_at.min(now + UNLIST_DELAY),
                 None => {
                     self.stop_instance(*fence, "the leading master no longer assigns the instance to this worker", now)

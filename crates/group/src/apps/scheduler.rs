@@ -56,7 +56,8 @@ pub(crate) struct AppScheduler {
     pub(super) lapsed: SortedSet<u64>,
     /// The instances whose replacement is starting on a less crowded machine.
     pub(super) moving: SortedSet<u64>,
-    /// For each index, the worker that gets its next instance once the current one has ended.
+    /// For each app and instance index, the worker that is reserved to run the next instance once the current one has
+    /// ended.
     pub(super) reserved_for: SortedMap<(AppName, u32), String>,
     /// When placement may start. All workers need time to report first, or the first one would get every instance.
     pub(super) place_after: Option<Time>,
@@ -88,8 +89,8 @@ impl AppScheduler {
         let instances: Vec<InstanceLease> = ledger.instances().filter(|instance| instance.holder == holder).collect();
         let next =
             (instances.iter().map(|instance| instance.ttl).fold(shortest, Duration::min) / 8).min(MAX_REPORT_INTERVAL);
-        // A worker's reports may arrive while the answers are lost, and it must not keep leases that it was never told
-        // about. So its silence counts from the last answer that it received, not from this report.
+        // Reports may arrive from a worker whose answers are being lost, and it must not keep leases that it was never
+        // told about. So measure missed reports from the last answer that the worker received, not from this report.
         let silent_at = sync.answered.map_or(now, |ago| now + (next * MAX_MISSED_REPORTS).saturating_sub(ago));
         let mut orders = Vec::new();
         let mut specs = 0;
@@ -121,8 +122,8 @@ impl AppScheduler {
         self.workers.insert(holder, ReportingWorker { sync, first_seen, last_seen: now, silent_at, failed_revisions });
     }
 
-    /// Handles an expired lease. Returns true if it must be extended because its instance has `KEEP_RUNNING`, and so
-    /// loses its lease only to a replacement.
+    /// Handles an expired lease. Returns whether the lease must be extended, which is the case if its instance has
+    /// `KEEP_RUNNING`: that instance keeps its lease until it is replaced.
     pub(crate) fn should_extend_lease(&mut self, lease: &str, ledger: &Ledger) -> bool {
         let is_kept = |instance: &InstanceLease| ledger.apps().spec_of(instance).is_some_and(|spec| spec.keep_running);
         let kept = ledger.instance(lease).filter(is_kept);
@@ -186,7 +187,8 @@ impl AppScheduler {
         self.workers.values_mut().for_each(|it| it.failed_revisions.retain(|name, _| apps.records.contains_key(name)));
     }
 
-    /// Releases the leases of workers' earlier incarnations, and reserves their indexes for the current incarnation.
+    /// Handles restarted workers: releases the leases that the previous process held, and reserves those instance
+    /// indexes for the new process.
     fn plan_restarts(&mut self, instances: &[InstanceLease], now: Time) -> Vec<Command> {
         let mut successors = SortedMap::new();
         for (successor, worker) in self.workers.iter() {
@@ -256,7 +258,7 @@ impl AppScheduler {
             return Some(Some(literal!(AppRecord { current, fallback: None, note: Some(note), ..record.clone() })));
         }
         let is_replaced = |index| new().any(|instance| instance.index == index && self.is_steady(instance));
-        // An index that fits on no worker does not block an update that has succeeded elsewhere.
+        // An instance for which no worker has room does not block an update that has succeeded for the other instances.
         let is_done = (0..record.copies).all(|index| is_replaced(index) || (new().count() > 0 && fits_nowhere(index)));
         is_done.then(|| Some(literal!(AppRecord { fallback: None, ..record.clone() })))
     }

@@ -176,7 +176,7 @@ impl AppTestCluster {
         self.scheduler.view(&query, &self.ledger, self.now).services.remove(0)
     }
 
-    /// The worker of each index.
+    /// For each instance, the worker that runs it, or the reason why it has no worker.
     fn placements(&self) -> Vec<String> {
         self.view().instances.into_iter().map(|it| it.worker.or(it.report.reason).unwrap()).collect()
     }

@@ -9,7 +9,7 @@ use super::placement::{InstancePlacement, PlacementRequest};
 use super::scheduler::AppScheduler;
 use crate::ledger::{InstanceLease, Ledger};
 
-/// Maximum number of instances shown per app, so that the answer fits in one line.
+/// Maximum number of instances shown per app, so that the answer stays within the protocol's line length limit.
 const MAX_SHOWN_INSTANCES: usize = 128;
 
 impl AppScheduler {

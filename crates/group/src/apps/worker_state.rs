@@ -7,7 +7,8 @@ use mutirao_wire::AppName;
 use mutirao_wire::apps::{AppSync, Spec};
 use mutirao_wire::time::Time;
 
-/// Identifies a machine. An older worker does not name its machine, and counts as a machine of its own.
+/// Identifies a worker's machine: `Ok` with the machine id, or `Err` with the worker's own id. An older worker reports
+/// no machine id, and so counts as a machine of its own.
 pub(super) type MachineKey<'a> = Result<u64, &'a str>;
 
 /// A worker with its last report.
@@ -33,7 +34,8 @@ impl ReportingWorker {
         FreeResources::new(self.sync.slots, self.sync.stock.as_ref())
     }
 
-    /// Why the worker must give up all its instances of an app, as text to follow its name.
+    /// Why the worker must give up all its instances of an app, if it must. The text follows the worker's name in a
+    /// message, for example "is stopping".
     pub(super) fn reason_to_leave(&self, spec: &Spec) -> Option<&'static str> {
         match &self.sync {
             sync if sync.stopping => Some("is stopping"),
@@ -45,7 +47,8 @@ impl ReportingWorker {
         }
     }
 
-    /// Why the worker would refuse an instance even if it ran no other, as text to follow its name.
+    /// Why the worker would refuse an instance of this app even when idle, if it would. The text follows the worker's
+    /// name in a message.
     pub(super) fn refusal(&self, spec: &Spec) -> Option<&'static str> {
         if self.sync.machine.is_none() && spec.newer_option().is_some() {
             return Some("runs an older version, which would ignore an option of the app");

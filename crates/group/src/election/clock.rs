@@ -56,7 +56,8 @@ impl ElectionClock {
         if gap > self.timing.heartbeat * 2 {
             self.counted = self.counted.max(now - self.tick);
         }
-        // A recorded delay must not discount time that is still to come.
+        // `record_delay` may have moved `counted` into the future. Cap it, so that only time that has passed is
+        // ignored.
         self.counted = self.counted.min(now);
         self.last_run = self.last_run.max(now);
         while self.lag > Duration::ZERO && now.since(self.lag_since) >= LAG_HALF_LIFE {

@@ -63,7 +63,8 @@ pub(crate) struct RaftEngine {
     pub(super) timeout_drawn_for: (u64, StateRole, u64),
     /// When this leader sends its next heartbeats.
     pub(super) next_heartbeat: Time,
-    /// The number of heartbeat rounds so far, which selects the learners that get a heartbeat in this round.
+    /// The number of heartbeat rounds so far. In a large group, learners take turns to get a heartbeat, and this count
+    /// determines whose turn it is.
     pub(super) heartbeats_sent: usize,
     pub(super) leader_last_seen: Time,
     pub(super) last_ticket: LogTicket,
@@ -303,8 +304,8 @@ impl RaftEngine {
     /// Proposes a change of the ledger. Returns index and term of its entry. If another entry is committed at that
     /// index, the proposal has failed for good.
     ///
-    /// The proposal is sent by the next [`RaftEngine::tick`], which is due immediately, or by any earlier call. All
-    /// proposals from one event loop iteration thus reach each member in a single message.
+    /// The proposal is buffered until the next [`RaftEngine::tick`], which is due immediately, or until another call
+    /// flushes the outbox. All proposals from one event loop iteration thus reach each member in a single message.
     ///
     /// # Errors
     ///

@@ -25,7 +25,8 @@ impl RaftEngine {
         self.rotation_slot(id).map(|_| self.heartbeat_interval() * self.rotation_len() as u32)
     }
 
-    /// The time between two heartbeats. At least two of them still arrive within an election timeout.
+    /// The time between two heartbeats. It is doubled in a large group, provided that at least two heartbeats still
+    /// arrive within an election timeout.
     pub(super) fn heartbeat_interval(&self) -> Duration {
         let is_sparse = self.is_large() && self.timing.heartbeat * 5 <= self.timing.election;
         self.timing.heartbeat * if is_sparse { 2 } else { 1 }

@@ -16,10 +16,10 @@ pub(super) const RETAINED_ENTRIES: u64 = 512;
 /// A replicated log. Its entries have no gaps, and the first one follows `base`.
 #[derive(Clone, Debug)]
 pub(super) struct RaftLog {
-    /// Index and term before the first entry.
+    /// Index and term of the entry that precedes the first one in `entries`.
     base: (u64, u64),
     entries: VecDeque<LedgerEntry>,
-    /// The snapshot, at `base` or later. Index 0 if there is none.
+    /// The metadata of the latest snapshot. Its index is at least that of `base`, and is 0 if there is no snapshot.
     pub(super) head: SnapshotHead,
     pub(super) text: Arc<str>,
     /// The hard state that `raft` is initialised with.

@@ -115,7 +115,8 @@ mod tests {
     fn non_consecutive_or_oversized_appends_are_sent_separately_and_in_order() {
         let alone = [
             append(2, 3, (7, 3), 2, 5),
-            // A gap, a repetition, an older position, and another term.
+            // These cannot be merged: the first leaves a gap, the second repeats it, the third goes back in the log,
+            // and the fourth has another term.
             append(2, 3, (10, 3), 1, 5),
             append(2, 3, (10, 3), 1, 5),
             append(2, 3, (7, 3), 1, 5),

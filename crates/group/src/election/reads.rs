@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 /// Linearisable reads that are waiting for the leadership to be confirmed, or for their index to be applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PendingReads {
-    /// The number of the last round. Never reused, so that a late answer cannot confirm another round.
+    /// The number of the last heartbeat round sent to confirm the leadership. Never reused, so that a late answer
+    /// cannot confirm another round.
     round: u64,
     waiting: Vec<u64>,
     in_round: Vec<u64>,

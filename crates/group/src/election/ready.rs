@@ -43,14 +43,15 @@ impl RaftEngine {
             self.raw.mut_store().append(entries.clone());
             self.write(GroupWrite::Append(entries));
         }
-        // Write this after the entries, so that the commit index on disk never refers to a missing entry.
+        // Write the hard state after the entries, so that the commit index on disk never refers to a missing entry.
         if let Some(hard) = ready.hs().cloned() {
             let voted = (hard.term, hard.vote) != (self.saved_hard_state.0, self.saved_hard_state.1);
             let changed = self.commits_voter_change(hard.commit);
             if voted || changed || self.last_ticket != before {
                 self.write_hard_state(hard);
                 if changed {
-                    // A removed voter must not learn of its removal until the change is durable on this member.
+                    // Hold back messages until this commit is durable here, so that a removed voter cannot learn of its
+                    // removal earlier.
                     self.vote_ticket = self.last_ticket;
                 }
             } else if hard.commit != self.saved_hard_state.2 {
@@ -83,7 +84,7 @@ impl RaftEngine {
     fn commits_voter_change(&mut self, commit: u64) -> bool {
         let is_change =
             |index| self.raw.store().get(index).is_some_and(|entry| matches!(entry.what, LedgerItem::Change(_)));
-        // Voter changes are persisted immediately, so the entries already scanned contain no unwritten one.
+        // Skip the entries already scanned: if one of them changed the voters, its commit was written at that time.
         let found = (self.scanned_through + 1..=commit).any(is_change);
         self.scanned_through = self.scanned_through.max(commit);
         found
@@ -112,7 +113,7 @@ impl RaftEngine {
         for entry in committed {
             let Some(entry) = self.raw.store().get(entry.index).cloned() else { continue };
             if let LedgerItem::Change(change) = &entry.what {
-                // All members ignore a change that is invalid for the current sets.
+                // If the change is invalid for the current voters and learners, skip it. Every member does the same.
                 if let Ok(state) = self.raw.apply_conf_change(&to_conf_change(change)) {
                     self.members.push_back((entry.index, to_voter_sets(&state)));
                     // `raft` allocates a 2 KB buffer for each new member, which only a leader uses. It is reallocated

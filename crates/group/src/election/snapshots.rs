@@ -169,7 +169,8 @@ impl RaftEngine {
         self.raw.raft.election_elapsed = 0;
         self.clock.restart(self.now);
         if head.index <= self.raw.raft.raft_log.committed {
-            // This member already has newer entries, which `raft` reports to the leader.
+            // This member has already committed everything in the snapshot. Pass only the metadata to `raft`, which
+            // then tells the leader so.
             self.snapshot_receiver = None;
             self.step_snapshot(envelope, head, None);
             return;

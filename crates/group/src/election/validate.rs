@@ -92,8 +92,8 @@ impl RaftValidator<'_> {
                 }
                 Ok(MessageVerdict::Accept)
             }
-            // A leader sends this order to take over only to a member that has stored the whole log. Otherwise the
-            // message is outdated.
+            // `Now` tells this member to take over the leadership. A leader sends it only to a member that has stored
+            // the whole log, so in any other state the message is outdated.
             ElectKind::Now if term == self.term && self.leader == elect.envelope.from && self.persisted => {
                 Ok(MessageVerdict::Accept)
             }

@@ -35,7 +35,7 @@ pub(super) struct ActiveMember {
     pub(super) incidents: IncidentTracker,
     pub(super) policy: VoterPolicy,
     pub(super) proofs: LinkProofs,
-    /// Ids of other members that two processes use at once.
+    /// Detects when two live processes use the server id of another member.
     pub(super) duplicates: DuplicateIds,
     /// The time until which this node's id is considered to be in use by a second process.
     pub(super) duplicate_until: Option<Time>,
@@ -52,20 +52,20 @@ pub(super) struct ActiveMember {
     pub(super) leaderless_since: Option<Time>,
     /// Index of the membership change that must be applied before this leader starts the next one.
     pub(super) pending_change: Option<u64>,
-    /// Whether another member has rejected this one because the ledger records its removal.
+    /// Whether another member has refused to authenticate this node, on the grounds that it was removed from the group.
     pub(super) refused: bool,
     /// Whether a majority was missing at the last check.
     pub(super) lacked_quorum: bool,
     /// When this member next checks that it still belongs to the group, if it receives no messages.
     pub(super) recheck_at: Time,
-    /// Other groups with the same name, each with the time it was first seen, and whether it could admit members when
-    /// this node last warned about it.
+    /// Other groups with the same name. Each has the time when it was first seen, and whether it could admit members at
+    /// this node's last warning about it (`None` before the first warning).
     pub(super) other_groups: SortedMap<mutirao_wire::GroupId, (Time, Option<bool>)>,
     /// The first leader that this member has known since its start.
     pub(super) first_leader: Option<RaftId>,
-    /// The latest leader that was reported.
+    /// The leader that this node last announced in its log output and events.
     pub(super) last_leader: Option<RaftId>,
-    /// When a leader other than the first was first seen.
+    /// When this member first saw a leader other than `first_leader`.
     pub(super) leader_changed_at: Option<Time>,
     /// The voters as they were last written to the node's log output.
     pub(super) logged_voters: Vec<RaftId>,
@@ -103,13 +103,14 @@ impl ActiveMember {
         }
     }
 
-    /// Whether this member was removed for good. Messages from a removed member that still votes are accepted, because
-    /// the removal may need its vote.
+    /// Whether the removal of member `raft_id` is complete. False while it is still a voter: its messages must be
+    /// accepted until then, because completing the removal may need its vote.
     pub(super) fn was_removed(&self, raft_id: RaftId) -> bool {
         self.ledger.is_former_member(raft_id) && !self.voters().contains(&raft_id) && self.engine.is_vote_durable()
     }
 
-    /// Records the ledger version of a member that has proved its identity, and whether its process was restarted.
+    /// Records the ledger version of a member that has proved its identity. If the member's process has restarted, also
+    /// tells the Raft engine.
     pub(super) fn on_identity_proved(&mut self, link: LinkId, now: Time) {
         let Some(identity) = self.proofs.identity(link) else { return };
         self.versions.insert(identity.raft_id, identity.ledger);

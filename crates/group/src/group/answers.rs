@@ -37,8 +37,8 @@ impl ConsensusGroup {
                 self.answer(reply, Body::SettingsAnswer(Box::new(answer)));
             }
             (Body::Lease(_), ApplyResult::Granted(lease)) => {
-                // A repeated request gets the earlier grant of the lease again. The holder may already rely on that
-                // grant, so only a new one may be revoked if the client disconnects.
+                // If the holder asks again for a lease that it has, it gets the same grant, on which it may already
+                // rely. So only a new grant may be revoked when the client disconnects.
                 let is_new = lease.fence == index;
                 if is_new && is_forwarded {
                     self.requests.record_grant(&lease.name, &reply, index);
@@ -72,8 +72,8 @@ impl ConsensusGroup {
         self.answer(reply, Body::LeaseAnswer(Box::new(lease)));
     }
 
-    /// Answers with a lease's current state. A lease that is not in the ledger is reported as free, with no claimed
-    /// tick.
+    /// Answers with a lease's current state. A lease that is not in the ledger is reported as free, with no scheduled
+    /// run recorded (`tick` 0).
     pub(super) fn answer_current_lease(&mut self, reply: Reply, name: &str) {
         let free = || Lease { name: name.to_owned(), holder: None, fence: 0, ttl: Duration::ZERO, tick: 0 };
         self.answer_lease(reply, self.ledger().lease(name).unwrap_or_else(free));
@@ -84,7 +84,8 @@ impl ConsensusGroup {
         let may_wait = matches!(pending.lease(), Some((_, LeaseAction::Acquire { wait, .. })) if !wait.is_zero());
         let waits = may_wait && !pending.sender_gone && matches!(refusal, LedgerRefusal::Held(_));
         let leads = self.active.as_ref().is_some_and(|active| active.is_leader());
-        // The deadline included time for finding a leader, which no longer applies.
+        // The deadline is the client's waiting time plus `REQUEST_TIMEOUT` for finding a leader. The leader has been
+        // found, so subtract that allowance.
         let until = pending.until - REQUEST_TIMEOUT;
         if waits && leads && until > now {
             return self.requests.await_lease(PendingRequest { until, ..pending });

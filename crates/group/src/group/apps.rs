@@ -33,7 +33,7 @@ impl ConsensusGroup {
         self.ledger().instances().filter(|instance| instance.worker() == worker.as_str()).count()
     }
 
-    /// The numbers of an app's incidents while this node was leader.
+    /// Counts of the incidents that an app has had while this node was the leader.
     pub fn incident_counts(&self, name: &AppName) -> IncidentCounts {
         self.active.as_ref().map(|active| active.incidents.counts(name)).unwrap_or_default()
     }
@@ -93,7 +93,8 @@ impl ConsensusGroup {
         let Some(active) = &self.active else { return };
         let older_than = |needed| {
             let is_older = |id: &_| active.versions.get(id).is_some_and(|version| *version < needed);
-            // Running apps must remain controllable if an older master joins.
+            // An older master blocks only changes that declare an app's settings. Other changes stay possible, so that
+            // running apps can still be controlled after an older master joins.
             active
                 .ledger
                 .members()

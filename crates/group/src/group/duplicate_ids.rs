@@ -68,8 +68,8 @@ impl DuplicateIds {
         }
         let known = self.ids.entry(id.clone()).or_default();
         let at = known.runs.iter().position(|it| it.run == run);
-        // Consider the other processes seen recently, before this one was challenged. If this process was seen both
-        // before and after one of them, both are alive.
+        // Look at the other processes with this id whose last proof is recent and precedes this challenge. If this
+        // process also proved itself before one of them did, that was no restart: both are alive.
         let before = at.map(|at| known.runs[at].last_proof);
         let others = known
             .runs
@@ -110,7 +110,8 @@ impl DuplicateIds {
         for (id, known) in &mut self.ids {
             if known.duplicate_until.take_if(|until| *until <= now).is_some() {
                 known.runs.retain(|run| run.last_proof + timeout > now);
-                // If both were silent or both are back, start again with the next proof.
+                // If both processes are active again, forget them both, so that detection starts afresh with the next
+                // proof.
                 if known.runs.len() > 1 {
                     known.runs.clear();
                 }
@@ -144,7 +145,8 @@ impl ConsensusGroup {
             self.out.log(LogLevel::Warn, detail.clone());
             self.out.event(EventKind::Twins, Some(identity.server_id.clone()), detail);
         }
-        // The links of an exited process are dead. A live duplicate will reconnect and prove itself again.
+        // Close the links of other processes with this id. If such a process has exited, its links are dead anyway. If
+        // it is alive, it reconnects and authenticates again, which reveals the duplicate.
         for link in active.proofs.links_of_other_processes(&identity) {
             active.proofs.on_link_closed(link);
             self.out.push(GroupEffect::Close { link });

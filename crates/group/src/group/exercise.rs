@@ -38,14 +38,16 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry delay after a failure to archive the group.
 const ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The answers that a master has collected since it became unable to elect a leader.
+/// The state of a leaderless master's check whether to abandon its classroom exercise group: the other masters'
+/// answers, and the progress of archiving the group.
 #[derive(Debug)]
 pub(super) struct ExerciseReview {
     /// No query is sent and no decision is made before this time.
     not_before: Time,
     inquiries: SortedMap<Address, ExerciseInquiry>,
     archive: ArchiveState,
-    /// The masters in leaderless exercise groups, which the search for a group ignores.
+    /// Masters that are not configured peers and belong to old exercise groups. This node ignores them while it
+    /// searches for a group.
     ignored: Vec<Address>,
 }
 
@@ -82,7 +84,8 @@ impl ExerciseReview {
     fn is_outsider(&self, active: &ActiveMember, address: &Address) -> bool {
         self.answer(address).is_some_and(|answer| match &answer.group_id {
             Some(id) => *id != active.membership.group_id,
-            // A learner may not have received its admission yet.
+            // The master reports no group. If the ledger lists it as a learner, it may just not have received its
+            // admission yet, so it does not count as an outsider.
             None => {
                 active.ledger.member_by_server(&answer.server_id).is_none_or(|(id, _)| active.voters().contains(&id))
             }
@@ -148,13 +151,13 @@ impl ConsensusGroup {
         self.missing_voters(now).is_some() || is_left_over && self.view.masters.iter().any(is_in_other)
     }
 
-    /// Whether all members were on this machine.
+    /// Whether all members in the ledger have an address on this machine.
     fn is_local(&self) -> bool {
         self.ledger().members().all(|(_, it)| it.address.is_loopback() || it.address.host == self.own.address.host)
     }
 
-    /// Call this after each [`ConsensusGroup::poll_peers`]. `contacts` is `None` unless this master [is
-    /// stuck](ConsensusGroup::is_stuck) and an exercise.
+    /// Checks whether to abandon a classroom exercise group, and takes the next step. Call this after each
+    /// [`ConsensusGroup::poll_peers`]. Pass `None` as `contacts` unless both `is_stuck` and `is_exercise` are true.
     pub fn review_exercise(&mut self, contacts: Option<&[PeerContact]>, now: Time) {
         let review = self.review.take();
         let Some(contacts) = contacts else { return };
@@ -171,7 +174,8 @@ impl ConsensusGroup {
         self.inquire(&mut review, contacts, now);
         let exercises = contacts.iter().filter(|it| review.is_exercise(&it.address, &self.own.group));
         let (partners, others): (Vec<&PeerContact>, Vec<&PeerContact>) = exercises.partition(|it| it.is_configured);
-        // Members of an old group may still connect. Ignore them, so that the current peers can form a group.
+        // Masters from an old exercise group may still connect. If a configured peer has no known group, ignore those
+        // masters, so that this node can found a group with the peer.
         let can_found = partners.iter().any(|it| it.responder == Responder::Master(None));
         review.ignored = if can_found { others.iter().map(|it| it.address.clone()).collect() } else { Vec::new() };
         match (self.why_obsolete(&review, contacts), review.archive) {
@@ -181,8 +185,8 @@ impl ConsensusGroup {
             }
             (Some(why), ArchiveState::Stored) => {
                 self.leave_group(&format!("the group was only used for a classroom exercise, and {why}"), now);
-                // Invite the partners, because the registry would refuse a master with its own group at a former
-                // member's address.
+                // Connect to the configured peers explicitly. Otherwise the registry would refuse one that has its own
+                // group and uses a former member's address.
                 return partners.iter().for_each(|it| self.out.notice(GroupNotice::Invite(it.address.clone())));
             }
             _ => {}
@@ -232,8 +236,8 @@ impl ConsensusGroup {
         let is_older = matches!(body, Some(Body::MembersAnswer(_)));
         let answer = match body {
             Some(Body::ExerciseAnswer(answer)) => Some(*answer),
-            // An older master without a group counts as an exercise: it has no ledger and required no token, and any
-            // shared values would have reached this master too.
+            // An older release answers `NoGroup` if it has no group. Treat that master as a classroom exercise: it has
+            // no ledger, it required no token, and any shared values on it would have reached this master too.
             Some(Body::Error(error)) if error.code == ErrorCode::NoGroup => {
                 let master =
                     self.view.masters.iter().find(|master| master.alive && master.address == *address).cloned();

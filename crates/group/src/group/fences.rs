@@ -32,14 +32,16 @@ use crate::election::RaftMessage;
 /// The start of 2026, as Unix time. An earlier time means that the clock was never set.
 const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
 
-/// The year 2112: 2^52 microseconds, half of the integers that are exact in JSON. The other half is left for later
-/// grants.
+/// The latest plausible Unix time: 2^52 microseconds, in the year 2112. Fencing tokens are derived from this time and
+/// must stay below 2^53 to be exact in JSON, so this leaves half the range for later grants.
 const MAX_PLAUSIBLE_TIME: Duration = Duration::from_micros(1 << 52);
 
-/// Tolerated difference between clocks. A tick that is further ahead comes from a wrong clock.
+/// Tolerated difference between clocks. If a client claims a scheduled run further in the future than this, its clock
+/// is considered wrong.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
-/// A tick further ahead than this is treated as an arbitrary number chosen by the client, rather than as a time.
+/// Clients identify a scheduled run by a *tick*, usually a Unix time. A tick further in the future than this is treated
+/// as an arbitrary number, rather than as a time.
 const CENTURY: Duration = Duration::from_secs(100 * 366 * 86_400);
 
 /// The last reading of the wall clock.
@@ -47,7 +49,7 @@ const CENTURY: Duration = Duration::from_secs(100 * 366 * 86_400);
 pub(super) struct WallClock {
     /// The time since 1970, and when it was read. `None` if it was never read or is implausible.
     read: Option<(Duration, Time)>,
-    /// Whether the operator was warned.
+    /// Whether the operator has been warned that the clock is implausible.
     warned: bool,
 }
 
@@ -57,13 +59,13 @@ impl WallClock {
         self.read.map(|(unix, at)| unix + now.since(at))
     }
 
-    /// Whether a tick comes from a clock that is far ahead of this one.
+    /// Whether `tick`, the Unix time of a scheduled run, is so far in the future that the client's clock must be wrong.
     fn is_far_ahead(self, tick: u64) -> bool {
         self.read.is_some_and(|(unix, _)| (unix + MAX_CLOCK_SKEW..unix + CENTURY).contains(&Duration::from_secs(tick)))
     }
 }
 
-/// How to handle a client's claim of a schedule's tick.
+/// How to handle a client's request to claim a *tick*, which is one due run of a schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum TickClaim {
     /// Claim the tick, unless it or a later one was already claimed.
@@ -124,8 +126,9 @@ impl ConsensusGroup {
         active.fence_offset
     }
 
-    /// Converts a lease for clients. This adds the fencing token offset, and hides a tick claimed by a wrong clock so
-    /// that the holder can claim another.
+    /// Converts a lease to the form that clients see, by adding the fencing token offset. If a client with a wrong
+    /// clock has claimed a scheduled run far in the future, `tick` is shown as 0, so that the holder can claim earlier
+    /// runs.
     pub(super) fn client_lease(&self, lease: Lease) -> Lease {
         let fence = lease.fence.saturating_add(self.ledger().fence_offset_of(&lease.name));
         let tick = if self.may_rewind_tick(lease.tick) { 0 } else { lease.tick };
@@ -157,7 +160,8 @@ impl ConsensusGroup {
         if is_now && self.may_rewind_tick(claimed) { TickClaim::Rewind } else { TickClaim::Next }
     }
 
-    /// Whether an operator can reset a tick. The error says why not.
+    /// Checks that all members support resetting a schedule's last claimed run (its tick). The error names a member
+    /// that does not.
     pub(super) fn check_tick_reset(&self) -> Result<(), String> {
         match self.active.as_ref().and_then(|active| active.older_member()) {
             None => Ok(()),
@@ -168,7 +172,8 @@ impl ConsensusGroup {
         }
     }
 
-    /// Whether a wrong clock has claimed this tick, and all members support claiming an earlier one after it.
+    /// Whether the claimed run `claimed` may be replaced by an earlier one: it is so far in the future that a clock was
+    /// wrong, and all members support going back.
     fn may_rewind_tick(&self, claimed: u64) -> bool {
         self.wall.is_far_ahead(claimed) && self.active.as_ref().is_some_and(|active| active.older_member().is_none())
     }

@@ -23,7 +23,8 @@ use mutirao_wire::{GroupId, GroupPresence, ServerId};
 pub(super) enum FoundingStep {
     /// Wait, for this reason.
     Wait(String),
-    /// Found a group. These masters have agreed, and become voters as soon as they have joined.
+    /// Found a group. The masters in `with` have nominated this node as founder, and become voters as soon as they have
+    /// joined.
     Found { with: Vec<ServerId> },
     /// Ask to join a group.
     Join {
@@ -79,7 +80,8 @@ impl GroupSearch {
         view.masters.iter().filter(move |master| master.alive && master.group == self.group && is_active(master))
     }
 
-    /// The participants that the search waits for.
+    /// The masters whose nominations count: all of `participants`, except third-party masters whose timeout has
+    /// expired.
     fn awaited<'a>(&'a self, view: &'a RegistryView) -> impl Iterator<Item = &'a MasterView> {
         self.participants(view).filter(|master| !self.is_overdue(master))
     }
@@ -98,7 +100,8 @@ impl GroupSearch {
         self.third_parties.get(&master.server_id) == Some(&None)
     }
 
-    /// Starts and expires the timeout of each third-party master. A restart does not reset it.
+    /// Starts a timeout for each newly seen third-party master, and marks the timeouts that have expired. A restart of
+    /// that master does not reset its timeout.
     fn update_third_party_timeouts(&mut self, view: &RegistryView, now: Time) {
         self.third_parties
             .retain(|id, _| view.master(id).is_some_and(|it| it.implementation != Implementation::Native));
@@ -108,8 +111,8 @@ impl GroupSearch {
         }
     }
 
-    /// The group information to send in heartbeats during the search. A node that stays out of groups nominates another
-    /// as founder.
+    /// The group information to send in heartbeats during the search. If `stays_out` is set, this node will not join
+    /// any group, so it nominates another master as founder, never itself.
     pub(super) fn presence(&self, view: &RegistryView, stays_out: bool) -> GroupPresence {
         let sees = 1 + self.awaited(view).chain(self.supporters(view)).count() as u64;
         let others =

@@ -57,7 +57,7 @@ impl ConsensusGroup {
         self.ledger().loans().any(|one| one.loan_id == *loan)
     }
 
-    /// The ledger command for a request about workers.
+    /// Converts a request to record a loan or to adopt workers into a ledger command.
     pub(super) fn loan_command(&self, action: &LoanAction) -> Result<Command, (ErrorCode, String)> {
         match action {
             LoanAction::Record(LoanRecord::Lend(loan)) => Ok(Command::Lend(loan.clone())),
@@ -81,7 +81,7 @@ impl ConsensusGroup {
         }
     }
 
-    /// Answers a request about workers whose entry was committed.
+    /// Answers a request to record a loan or to adopt workers, once its entry is committed.
     pub(super) fn loan_done(&mut self, reply: Reply, action: &LoanAction, index: u64) {
         let word = if matches!(action, LoanAction::Adopt { .. }) { "ADOPT" } else { "RECORD" };
         let done = LoanDone { action: word.to_owned(), index: Some(index), renewed: Vec::new() };

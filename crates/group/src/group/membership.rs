@@ -133,7 +133,8 @@ impl ConsensusGroup {
         self.apply_raft_actions(now);
     }
 
-    /// Handles the refusal of a request to join. The request is repeated later.
+    /// Handles the refusal of a request to join, which is repeated later. Returns whether `id` is that of the join
+    /// request.
     pub fn on_admission_refused(&mut self, id: Option<&RequestId>, error: &ErrorAnswer) -> bool {
         let ours = id.is_some_and(|id| id.as_str() == ADMIT_ID);
         if ours && self.active.is_none() {
@@ -182,7 +183,8 @@ impl ConsensusGroup {
         if self.active.is_none() && self.watched.contains(target) {
             return;
         }
-        // The operator's latest command overrides an earlier one to leave that group.
+        // Overwrite `left_group`, so that the operator can make this node rejoin a group that it was earlier told to
+        // leave.
         self.left_group = self.active.as_ref().map(|active| active.membership.group_id.clone());
         self.leave_group("an administrator told this node to join another group", now);
         self.stays_out = false;

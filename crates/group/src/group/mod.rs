@@ -54,8 +54,8 @@ pub use state_machine::{ConsensusGroup, LocalNode};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AgreementConfig {
     /// How many masters must see each other before one of them founds a group. Range 1 to 5. By default it is unset: a
-    /// master without peers founds a group immediately, and others after the timeout. If unsure, leave it unset on a
-    /// single machine, and set it to the number of masters in production.
+    /// master without peers then founds a group immediately, and one with peers waits for silent ones only until the
+    /// timeout. If unsure, leave it unset on a single machine, and set it to the number of masters in production.
     pub expect: Option<u32>,
     /// The leader's heartbeat interval. Default 50 ms, range 5 ms to 10 s, and at most a third of `election`. If
     /// unsure, use the default on a LAN, and more than the worst round-trip time elsewhere.
@@ -139,7 +139,7 @@ pub enum GroupNotice {
     Incident(Box<mutirao_wire::incident::Incident>),
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
-    /// Apply a group-wide setting, or clear it if `value` is `None`. The unit is jobs, milliseconds or thousandths of a
-    /// CPU.
+    /// Apply a group-wide setting, or clear it if `value` is `None`. Depending on the setting, `value` is a number of
+    /// jobs, milliseconds or thousandths of a CPU.
     Setting { name: SettingName, value: Option<u64> },
 }

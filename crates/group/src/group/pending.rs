@@ -38,7 +38,7 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// The name of the lease and the action, if it is about one lease.
+    /// The lease name and the action, if this request operates on a single lease.
     pub(super) fn lease(&self) -> Option<(&str, &LeaseAction)> {
         let Body::Lease(request) = &self.body else { return None };
         Some((&request.name, &request.action))
@@ -66,7 +66,8 @@ pub(super) enum WaitingFor {
     Leader,
     /// Waiting for a lease that another holder has.
     Lease,
-    /// Waiting for the delayed refusal of a tick that is years ahead. Nothing was done.
+    /// Waiting for a deliberately delayed refusal: the client claimed a scheduled run that is years in the future.
+    /// Nothing was done.
     Tick,
     /// Waiting for a majority to commit the entry. It may still be committed.
     Agreement { index: u64, term: u64 },
@@ -109,7 +110,8 @@ pub(super) struct PendingRequests {
     /// The counter for confirmation tags and forwarded request ids. Values are never reused, because answers may arrive
     /// late.
     next: u64,
-    /// A lower bound on all deadlines. It is read on every input, so it is recomputed only once it has passed.
+    /// A lower bound on the deadlines of all pending requests. It is cached because it is read on every input, and is
+    /// recomputed only once that time has passed.
     earliest: Option<Time>,
 }
 
@@ -186,7 +188,8 @@ impl PendingRequests {
 
     /// Takes the requests that were waiting for `index`, now that an entry of `term` has been committed there.
     pub(super) fn on_committed(&mut self, index: u64, term: u64) -> Vec<ProposalOutcome> {
-        // If a snapshot skips an index, the requests waiting for it time out, and may have been executed.
+        // If a snapshot covers an index, this is never called for it. Its requests then time out, although they may
+        // have been executed.
         let entry = |term| WaitingFor::Agreement { index, term };
         self.take_if(keys(entry(0), entry(u64::MAX)), |_, _| true)
             .map(|((waiting_for, _), pending)| {
@@ -224,7 +227,8 @@ impl PendingRequests {
         self.waiting.remove(&(WaitingFor::Answer(link), number))
     }
 
-    /// Removes requests whose sender used this link, and returns those that were forwarded over it.
+    /// Handles a closed link. Drops the requests that arrived on it, except those already proposed. Returns the
+    /// requests that were forwarded over it, and the dropped lease requests that must be cancelled at the leader.
     pub(super) fn on_link_closed(&mut self, link: LinkId) -> ClosedLinkRequests {
         let unanswered = self.take_all(WaitingFor::Answer(link));
         let sender_gone = |pending: &PendingRequest| pending.reply.link == link;
@@ -284,8 +288,8 @@ impl PendingRequests {
         self.take_all(WaitingFor::Lease)
     }
 
-    /// Delays a refusal. A client with a wrong clock would otherwise take the lease and claim the tick again in a fast
-    /// loop.
+    /// Delays the refusal of a claim for a scheduled run that is far in the future. A client with a wrong clock would
+    /// otherwise take the lease and repeat the claim in a tight loop.
     pub(super) fn delay(&mut self, pending: PendingRequest, now: Time) {
         self.push(WaitingFor::Tick, PendingRequest { until: now + REFUSAL_DELAY, ..pending });
     }

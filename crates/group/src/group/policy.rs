@@ -44,7 +44,7 @@ pub(super) enum VoterStep {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct VoterPolicy {
     since: SortedMap<RaftId, (bool, Time)>,
-    /// Members that agreed that this node founds the group. They become voters as soon as they have caught up.
+    /// The masters that nominated this node as founder of the group. They become voters as soon as they have caught up.
     pub(super) founders: SortedSet<ServerId>,
 }
 
@@ -66,7 +66,8 @@ impl VoterPolicy {
         self.since.clear();
     }
 
-    /// Discounts a suspension of this process for `lost`, which must not count as other members' absence.
+    /// Adjusts the timers after this process was suspended for the duration `lost`, so that the pause does not count as
+    /// time in which other members were unreachable.
     pub(super) fn compensate_for_suspend(&mut self, lost: Duration) {
         for (_, since) in self.since.values_mut() {
             *since = *since + lost;

@@ -36,7 +36,7 @@ pub(super) struct MemberIdentity {
 }
 
 impl MemberIdentity {
-    /// The signed text. No id contains a zero byte.
+    /// This identity as it appears in the text that a proof signs. It contains no zero byte.
     fn text(&self) -> String {
         format!("{}/{}/{}", self.server_id, self.raft_id, self.run)
     }
@@ -135,7 +135,8 @@ impl LinkProofs {
         Some(Proof::Challenge { group_id, raft_id, server_id, run, challenge, ledger })
     }
 
-    /// Answers a challenge on an accepted link. With `refuses`, the answer contains the reason for a refusal.
+    /// Answers a challenge on an accepted link. If `refuses` is set, the answer also tells the other node why it is not
+    /// accepted as a member.
     pub(super) fn on_challenge(
         &mut self,
         link: LinkId,
@@ -382,7 +383,8 @@ mod tests {
             let mut b = side(2, "key", 2);
             let challenge = a.challenge(OUTBOUND, Time::ZERO).unwrap();
             let counter = b.on_challenge(ACCEPTED, &challenge, Some(refuses)).unwrap();
-            // An attacker on the network cannot make a member leave its group, or get access to it.
+            // An attacker who alters the refusal field invalidates the proof, and so can neither make a member leave
+            // its group nor get a refused node accepted.
             for other in [None, Some(Refuses::Gone), Some(Refuses::Twins)].into_iter().filter(|it| *it != Some(refuses))
             {
                 let mut forged = counter.clone();

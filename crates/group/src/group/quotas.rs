@@ -18,14 +18,16 @@ pub(super) fn max_pending(request: &PendingRequest) -> usize {
     match (&request.body, request.lease()) {
         (_, Some((_, LeaseAction::Acquire { .. }))) | (Body::LeaseQuestion { .. } | Body::Fleet(_), _) => MAX_WAITING,
         (Body::Settings(query), _) if query.value.is_none() => MAX_WAITING,
-        // Clients waiting for leases must not keep holders from renewing theirs.
+        // Renewals get a higher limit than acquisitions, so that clients waiting for leases cannot keep holders from
+        // renewing theirs.
         (Body::Lease(_) | Body::FleetLogs(_), _) => 2 * MAX_WAITING,
         _ => 3 * MAX_WAITING,
     }
 }
 
 impl ConsensusGroup {
-    /// Whether this member's ledger has the lease, held or with a claimed tick.
+    /// Whether this member's ledger has an entry for the lease: it is held, or it is free but records a schedule's last
+    /// run.
     pub fn has_lease(&self, name: &str) -> bool {
         self.ledger().lease(name).is_some()
     }

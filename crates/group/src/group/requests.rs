@@ -129,7 +129,8 @@ impl ConsensusGroup {
             }
             _ => self.answer(pending.reply, body),
         }
-        // Do not retry at a node that has just denied being the leader; wait until the leader changes.
+        // Retry the queued requests now only if this node is the leader itself. Otherwise they would go to the node
+        // that has just denied being the leader, so they wait until the leader changes.
         if self.role() == GroupRole::Leader {
             self.dispatch_held(now);
         }
@@ -254,8 +255,8 @@ impl ConsensusGroup {
         // Round the values now, because the ledger validates the rounded command.
         let command = command.rounded();
         let Some(active) = &mut self.active else { return };
-        // Skip the early check if the request may already be in the log, because only the log order can decide its
-        // outcome.
+        // Check the command against the ledger before proposing it, unless a previous leader may already have put it in
+        // the log. In that case only the order of the log can decide its outcome.
         if !pending.may_have_executed
             && let Err(refusal) = active.ledger.check(&command)
         {
@@ -379,8 +380,8 @@ impl ConsensusGroup {
                 }
                 if self.missing_voters(now).is_none() {
                     if !active.has_majority_contact(self.quorum_timeout(), now) {
-                        // Soon either a leader is known or the majority counts as lost, and both cause the request to
-                        // be retried.
+                        // It is not yet clear whether the majority is lost. Queue the request: it is retried as soon as
+                        // a leader is known or the loss is certain.
                         return self.requests.hold(pending);
                     }
                     let detail =
@@ -452,7 +453,8 @@ impl ConsensusGroup {
         self.apply_raft_actions(now);
     }
 
-    /// Ends a grant that its holder never received, unless the holder asks for the lease again first.
+    /// Revokes a lease whose holder disconnected before it learned of the grant at log index `index`. Does nothing if
+    /// the holder has requested the lease again since.
     pub(super) fn revoke_undelivered(&mut self, name: &str, index: u64, now: Time) {
         if let Some(active) = &mut self.active {
             active.clock.expire_undelivered(name, index, now);
@@ -571,12 +573,13 @@ fn is_change(body: &Body) -> bool {
 /// Whether a request that may have been executed can be repeated safely.
 fn is_safe_to_retry(body: &Body) -> bool {
     match body {
-        // A second claim of the same tick would fail, and its client would skip a run that belongs to it.
+        // Claiming the same scheduled run (tick) twice would fail, and the client would skip a run that it had in fact
+        // won.
         Body::Lease(request) => !matches!(request.action, LeaseAction::Tick { .. }),
         // Repeating a change of a setting could undo a later change by somebody else.
         Body::Settings(query) => query.value.is_none(),
         Body::FleetChange(change) => change.is_dry_run(),
-        // The removed member may have joined again.
+        // Repeating a removal is unsafe, because the member may have joined again in the meantime.
         Body::Members(action) => !matches!(**action, MembersAction::Remove { .. }),
         _ => true,
     }

@@ -24,7 +24,8 @@ pub(super) struct CatchUp {
     since: Time,
     /// The term and index of the last entry of each candidate.
     log_ends: SortedMap<RaftId, (u64, u64)>,
-    /// The term of the leader, and the index at which its log ended when it first sent entries.
+    /// The point at which this member has caught up: the leader's term, and the last log index in the first append
+    /// received in that term.
     goal: Option<(u64, u64)>,
 }
 
@@ -36,7 +37,8 @@ impl ConsensusGroup {
         self.catch_up = Some(CatchUp { since: now, log_ends: SortedMap::new(), goal: None });
     }
 
-    /// Whether a message may reach the Raft engine.
+    /// Whether a message may reach the Raft engine. While a restored member is catching up, election messages are
+    /// dropped unless they favour the candidate with the longest log.
     pub(super) fn admits(&mut self, message: &RaftMessage, now: Time) -> bool {
         let (Some(catch_up), Some(active)) = (&mut self.catch_up, &self.active) else { return true };
         let own = active.engine.last();
@@ -86,7 +88,8 @@ impl ConsensusGroup {
 
     /// Lifts the election restrictions once this member has caught up, or has left the restored group.
     pub(super) fn check_catch_up(&mut self, now: Time) {
-        // Once there are other voters, a stale heartbeat naming a former leader must not be mistaken for a newer group.
+        // Stop checking for an outdated backup once there are other voters. A stale heartbeat that names a former
+        // leader could otherwise be mistaken for proof that the group has moved on.
         self.is_restored_alone &= self.active.as_ref().is_some_and(|active| active.voters().len() == 1);
         if self.is_restored_alone && self.has_outgrown_backup() {
             self.leave_group("this node was restored from a backup that is older than the other members' state", now);

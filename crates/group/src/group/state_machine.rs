@@ -34,8 +34,8 @@ use crate::ledger::{ApplyResult, Ledger};
 /// The longest time between two checks of the peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The poll interval of a master that is alone or leads a large, settled group. The other members of such a group use
-/// `IDLE_POLL_INTERVAL`. Changes still trigger a poll immediately.
+/// The poll interval of a master that is alone, or leads a large group with stable membership. The other members of a
+/// large, stable group use `IDLE_POLL_INTERVAL`. Changes still trigger a poll immediately.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -82,7 +82,8 @@ pub struct ConsensusGroup {
     pub(super) is_restored_alone: bool,
     /// Set until a restored master has caught up with its group.
     pub(super) catch_up: Option<CatchUp>,
-    /// Set while this master is in an exercise group that cannot elect a leader.
+    /// The check whether to abandon a group left over from a classroom exercise. Set only while that group cannot elect
+    /// a leader.
     pub(super) review: Option<ExerciseReview>,
     /// How many peers the operator has configured, if that is known.
     pub(super) peer_count: Option<usize>,
@@ -199,9 +200,9 @@ impl ConsensusGroup {
         self.forget = forget;
     }
 
-    /// Whether anybody uses consensus: the ledger holds more than members, a request has arrived, `--expect` is set, or
-    /// the masters are more than an idle pair on one machine. Until then, leaders and majorities are of no interest to
-    /// users.
+    /// Whether anybody uses consensus. That is so if the ledger holds data besides its members, a request has arrived,
+    /// `--expect` is set, or the group is more than two idle masters on one machine. Until then, leaders and majorities
+    /// are of no interest to users.
     pub fn is_in_use(&self) -> bool {
         self.is_in_use
     }
@@ -349,8 +350,8 @@ impl ConsensusGroup {
         let current = self.current_presence();
         let has_changed = current.group_id != self.presence.group_id
             || current.founder != self.presence.founder
-            // Ignore changes in the number of visible masters above this limit: no master waits for them, and each new
-            // member would trigger heartbeats between all pairs.
+            // Ignore changes in the number of visible masters above `FULL_MESH_LIMIT`. No master waits for such a high
+            // count, and each new member would otherwise trigger heartbeats between all pairs.
 || current.sees.min(FULL_MESH_LIMIT as u64) != self.presence.sees.min(FULL_MESH_LIMIT as u64);
         if has_changed {
             self.out.notice(GroupNotice::SendHeartbeat);
@@ -390,7 +391,7 @@ impl ConsensusGroup {
         self.apply_raft_actions(now);
     }
 
-    /// Checks one message of a proof, and returns the next one if the other end needs it.
+    /// Checks one message of the authentication handshake, and returns the reply to send, if any.
     fn next_proof(&mut self, link: LinkId, proof: &Proof, now: Time) -> Result<Option<Proof>, ProofError> {
         let active = self.active.as_mut().ok_or(ProofError::NoGroup)?;
         let me = OwnIdentity { membership: &active.membership, server_id: &self.own.server_id, run: &self.run };
@@ -415,7 +416,7 @@ impl ConsensusGroup {
                     self.out.notice(GroupNotice::SelfLink(link));
                     Ok(None)
                 }
-                // The other end is a copy of this node, or knows of one.
+                // The other end is a second process with this node's id, or reports that there is one.
                 CounterOutcome::Member(response) | CounterOutcome::DuplicateId(response) => {
                     self.on_own_id_duplicated(server_id, now);
                     Ok(Some(response))

@@ -38,7 +38,7 @@ fn group(stored: StoredGroup) -> ConsensusGroup {
     ConsensusGroup::new(AgreementConfig::default(), own, times, stored, Entropy::new([7; 32]), 1, at(0)).unwrap()
 }
 
-/// The stored state of the member with this number, in a group whose ledger contains only its founder.
+/// The stored state of the member with this Raft id, in a group whose ledger contains only its founder.
 fn stored(raft_id: u64) -> StoredGroup {
     let member = NewMember {
         server_id: master(1),
@@ -101,7 +101,7 @@ fn founding_a_group_takes_a_single_write() {
             _ => None,
         })
         .collect();
-    // The engine's first write of its own term follows.
+    // Check only the first write. Later ones come from the engine, when it starts its own term.
     let Some(GroupWrite::Begin(begun)) = writes.first() else { panic!("{writes:?}") };
     assert_eq!((begun.commit, begun.last(), begun.term), (1, 1, 1));
     let again = self::group((**begun).clone());
@@ -126,7 +126,7 @@ fn a_founder_alone_yields_to_a_group_and_a_joiner_does_not() {
     let mut restarted = group(StoredGroup { entries: vec![entry], ..stored(1) });
     poll(&mut restarted, view("bbbbbbbb", 3), 100);
     assert_eq!(restarted.view_as_member().map(|view| view.group_id), Some(id("aaaaaaaa")));
-    // A joining member has a similar ledger, but others rely on it.
+    // A joining member's ledger also looks unused, but it must stay in its group, because other members rely on it.
     let mut joiner = group(StoredGroup { snapshot: stored(1).snapshot, ..stored(2) });
     poll(&mut joiner, view("bbbbbbbb", 3), 100);
     assert_eq!(joiner.view_as_member().map(|view| view.group_id), Some(id("aaaaaaaa")));
@@ -525,7 +525,7 @@ fn a_tick_of_a_wrong_clock_is_refused_and_one_that_was_claimed_before_is_forgott
     assert_eq!(granted(answer(&mut group, tick(unix), now)).tick, unix);
     let Body::Error(claimed) = answer(&mut group, tick(unix), now) else { panic!("it is claimed") };
     assert_eq!(claimed.code, ErrorCode::Claimed);
-    // A tick that is not a plausible Unix time is treated as a number chosen by the client.
+    // A tick (the id of a scheduled run) that is too large to be a Unix time is accepted as an arbitrary number.
     assert_eq!(granted(answer(&mut group, tick(unix * 1000), now)).tick, unix * 1000);
 }
 

@@ -18,13 +18,14 @@ use super::pending::PendingRequest;
 use super::state_machine::ConsensusGroup;
 
 impl ConsensusGroup {
-    /// Sets how many peers the operator has configured. Without this call, a master never leaves its pair to continue
-    /// alone.
+    /// Sets how many peers the operator has configured. Unless this is called, a master never abandons an unused
+    /// two-member group to continue alone.
     pub fn set_peer_count(&mut self, count: usize) {
         self.peer_count = Some(count);
     }
 
-    /// Whether the group has only ever had two members, and neither its ledger nor its log holds anything else.
+    /// Whether the group has only ever had two members, and neither its ledger nor its log holds anything but their
+    /// membership.
     pub(super) fn is_unused_pair(&self) -> bool {
         let Some(active) = &self.active else { return false };
         let unapplied = active.engine.view().last.saturating_sub(active.ledger.index()) as usize;
@@ -65,12 +66,12 @@ impl ConsensusGroup {
         }
     }
 
-    /// Leaves an unused pair if the other master has left it.
+    /// Leaves a two-member group that has never stored any data, if the other master has left it.
     pub(super) fn leave_if_partner_left(&mut self, now: Time) {
         let Some(missing) = self.missing_voters(now) else { return };
         let Some(master) = self.missing_partner(&missing).and_then(|partner| self.view.master(partner)) else { return };
         let own = self.active.as_ref().map(|active| &active.membership.group_id);
-        // `sees` is 0 until a master has reported its group, because otherwise it counts at least itself.
+        // `sees` is 0 only if the master has not sent any group information yet, because a master always counts itself.
         if master.alive && master.presence.sees > 0 && master.presence.group_id.as_ref() != own {
             let why = format!("{} left the group, which had no settings or locks to keep", master.name);
             self.leave_group(&why, now);

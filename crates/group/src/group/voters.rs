@@ -33,7 +33,7 @@ impl ConsensusGroup {
             .map(|(_, member)| member.address.clone())
             .collect();
         let addresses: SortedSet<&Address> = active.ledger.members().map(|(_, member)| &member.address).collect();
-        // A removed member that still votes must stay reachable.
+        // Keep all connections while a removed member is still a voter, because its vote may be needed.
         let waits = active.voters().iter().any(|id| active.ledger.member(*id).is_none());
         let is_stale = |address: &&Address| active.ledger.index() > 0 && !waits && !addresses.contains(address);
         let stale: Vec<Address> = self.watched.iter().filter(is_stale).cloned().collect();
@@ -55,7 +55,8 @@ impl ConsensusGroup {
             else {
                 continue;
             };
-            // A removed member that has joined again under a new number must prove its identity again on the same link.
+            // A removed member that has joined again under a new Raft id must prove its identity again on the same
+            // link.
             if active.proofs.identity(link).is_some_and(|identity| active.was_removed(identity.raft_id)) {
                 active.proofs.on_link_closed(link);
             }
@@ -84,8 +85,8 @@ impl ConsensusGroup {
         let lasts = self.quorum_timeout() * 2;
         let Some(active) = &mut self.active else { return };
         let Some(leader) = active.raft_status.leader else { return };
-        // A change of leader counts as use of the group only if it lasts. In a group of two, a master that is merely
-        // shutting down also hands over its leadership, for a moment.
+        // Mark the group as in use only if a change of leader lasts. In a group of two, a master that is merely
+        // shutting down also causes a brief change, by handing over its leadership.
         if *active.first_leader.get_or_insert(leader) != leader {
             self.is_in_use |= *active.leader_changed_at.get_or_insert(now) + lasts <= now;
         }
@@ -199,9 +200,9 @@ impl ConsensusGroup {
         }
     }
 
-    /// Leaves the group after a removal, once this node's vote is not needed any more. Its own ledger or a refusal by
-    /// another member shows that. Until then it votes, because members that do not know of the change yet may need its
-    /// vote.
+    /// Leaves the group once this node's removal is complete, as shown by its own ledger or by another member refusing
+    /// to authenticate it. Until then the node keeps voting, because members that do not know of the change yet may
+    /// need its vote.
     fn leave_if_removed(&mut self, now: Time) {
         let Some(active) = &self.active else { return };
         if active.was_removed(active.membership.raft_id) {

@@ -131,8 +131,8 @@ impl LedgerApps {
     }
 }
 
-/// The lease that allows one worker to run one instance. Each index has two, so that an instance can start before the
-/// one that it replaces has ended.
+/// The lease that allows one worker to run one instance of an app. There are two leases for each instance number, so
+/// that a replacement can start before the old instance has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InstanceLease {
     /// The name of the lease.
@@ -150,7 +150,8 @@ pub(crate) struct InstanceLease {
 }
 
 impl InstanceLease {
-    /// The command that grants a worker whichever of this index's two leases is not `taken`. The caller sets `ahead`.
+    /// The command that grants `holder` a lease for instance `index` of `app`. Each instance has two leases, and the
+    /// one that is not `taken` is used. The caller must fill in `ahead`, the fencing token offset.
     pub(crate) fn acquire(
         (app, index): (&AppName, u32),
         record: &AppRecord,

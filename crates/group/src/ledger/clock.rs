@@ -37,9 +37,9 @@ pub(crate) struct LeaseClock {
 /// The expiry timer of one grant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct LeaseTimer {
-    /// Index of the grant.
+    /// Log index of the entry that first granted the lease to its current holder.
     fence: u64,
-    /// Index of the grant or of its last repetition. An EXPIRE names this index.
+    /// Log index of the holder's latest acquisition, which may be a repeated one. An EXPIRE names this index.
     updated_index: u64,
     ttl: Duration,
     expires_at: Time,
@@ -95,8 +95,9 @@ impl LeaseClock {
         match applied {
             ApplyResult::Granted(lease) => {
                 let whole = now + lease.ttl;
-                // An earlier renewal may have promised a later end, so a repeated grant never shortens the lease. An
-                // EXPIRE that is already proposed will be refused, because it names an older index.
+                // The holder may be acquiring a lease that it already has. Never shorten it, because a renewal may have
+                // promised a later end. An EXPIRE that is already proposed will be refused, because it names an older
+                // index.
                 let before = self.take(&lease.name).filter(|timer| timer.fence == lease.fence);
                 let expires_at = before.map_or(whole, |timer| timer.expires_at.max(whole));
                 let timer = LeaseTimer {
@@ -150,7 +151,7 @@ impl LeaseClock {
     }
 
     /// Ends the lease that entry `index` granted, because its holder disappeared before it got the answer. Does nothing
-    /// if the grant was repeated since.
+    /// if the holder has acquired the lease again since.
     pub(crate) fn expire_undelivered(&mut self, name: &str, index: u64, now: Time) {
         if self.timers.get(name).is_some_and(|timer| timer.updated_index == index && !timer.is_expired) {
             self.set_expiry(name, now);

@@ -1,15 +1,14 @@
 //! The holder's view of a lease: how long it may rely on it.
 //!
 //! ```text
-//!   sent        + 1/3           + 80 %        + 100 %
-//!    ├────────────┼───────────────┼──────────────┤
-//!    │ renewal    renews          stops          must have stopped
-//!    └ is sent; its answer may come at any time
+//!   0              1/3 of TTL      80 %           100 %
+//!   ├──────────────┼───────────────┼──────────────┤
+//!   request sent   send renewal    stop work      work must have stopped
 //! ```
 //!
-//! The holder measures the lease from just before it sends a request, and the leader from after it receives it. The
-//! lease therefore ends at the holder before it can be granted elsewhere, provided that the two clock rates differ by
-//! less than 20%.
+//! The answer to the request may come at any time. The holder measures the lease from just before it sends a request,
+//! and the leader from after it receives it. The lease therefore ends at the holder before it can be granted elsewhere,
+//! provided that the two clock rates differ by less than 20%.
 
 use std::time::Duration;
 

@@ -34,7 +34,7 @@ pub(super) struct LeaseTable(SortedMap<String, LeaseState>);
 pub(super) struct LeaseState {
     /// `None` if the lease is free.
     holder: Option<String>,
-    /// Index of the last grant.
+    /// Log index of the entry that granted the lease to its current or last holder.
     pub(super) fence: u64,
     /// The offset added to `fence` to get the fencing token that clients see.
     fence_offset: u64,
@@ -42,7 +42,7 @@ pub(super) struct LeaseState {
     pub(super) updated_index: u64,
     /// The longest TTL that the current holder was promised.
     pub(super) ttl: Duration,
-    /// The last claimed tick, under any grant; 0 if none.
+    /// The last scheduled run (tick) that any holder of this lease has claimed; 0 if none.
     tick: u64,
 }
 
@@ -105,7 +105,7 @@ impl LeaseTable {
         }
     }
 
-    /// Checks that the grant `fence` is still valid.
+    /// Checks that the lease is still held under the acquisition at log index `fence`.
     pub(super) fn check_fence(&self, name: &str, fence: u64) -> Result<(), LedgerRefusal> {
         match self.0.get(name) {
             Some(state) if state.holder.is_some() && state.fence == fence => Ok(()),
@@ -121,7 +121,8 @@ impl LeaseTable {
         }
     }
 
-    /// Checks that the grant may claim this tick. `back` allows a tick earlier than the last claimed one.
+    /// Checks that the holder identified by `fence` may claim the scheduled run `tick`. `back` allows a tick earlier
+    /// than the last claimed one.
     pub(super) fn check_tick(&self, name: &str, fence: u64, tick: u64, back: bool) -> Result<(), LedgerRefusal> {
         self.check_fence(name, fence)?;
         match self.0.get(name) {
@@ -155,8 +156,8 @@ impl LeaseTable {
         state.to_lease(name)
     }
 
-    /// Frees the lease at log index `index`, keeping its entry only if it has a claimed tick. Returns the fence of the
-    /// ended grant.
+    /// Frees the lease at log index `index`. It stays in the table only if it records a schedule's last run. Returns
+    /// the log index at which the former holder acquired it.
     pub(super) fn free(&mut self, name: &str, index: u64) -> u64 {
         let Some(state) = self.0.get_mut(name) else { return 0 };
         let fence = state.fence;

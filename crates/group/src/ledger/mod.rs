@@ -37,11 +37,11 @@ pub(crate) enum ApplyResult {
     Admitted(RaftId),
     /// These members were removed. If this node is among them, it leaves the group.
     Removed(Vec<RaftId>),
-    /// Removed members may stop their processes now.
+    /// The removal of members is complete: their votes are no longer needed, so they may shut down.
     Settled,
     /// The lease was granted or extended.
     Granted(Lease),
-    /// The grant `fence` has ended, so the lease is free. The next waiting request may try again.
+    /// The lease that was acquired at log index `fence` is free again. The next waiting request may try again.
     Freed { name: String, fence: u64 },
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
@@ -63,7 +63,7 @@ pub(crate) enum LedgerRefusal {
         /// The current lease of that name, if any.
         lease: Option<Lease>,
     },
-    /// This tick or a later one was already claimed. The requester skips it.
+    /// This run of a schedule (a *tick*), or a later one, was already claimed. The requester skips the run.
     Claimed {
         /// The last claimed tick.
         tick: u64,

@@ -23,7 +23,8 @@ pub(crate) struct Ledger {
     pub(super) leaving: SortedSet<RaftId>,
     /// The Raft id to assign to the next new member.
     pub(super) next_raft_id: u64,
-    /// The agreed values, in the unit of each setting, with the index of the entry that set them.
+    /// The group-wide settings that have a value, each as (value in the setting's own unit, log index of the entry that
+    /// set it).
     pub(super) settings: SortedMap<SettingName, (u64, u64)>,
     pub(super) leases: LeaseTable,
     /// The largest fencing token offset (`AHEAD`) of any grant. It stays 0 while version 0.1 members grant the leases.
@@ -80,7 +81,8 @@ impl Ledger {
         (1..self.next_raft_id).contains(&id.0) && !self.members.contains_key(&id) && !self.leaving.contains(&id)
     }
 
-    /// The newest member with this server id. There are two while one that lost its state waits for its replacement.
+    /// The newest member with this server id. A server that lost its state and rejoined has two entries until its old
+    /// one is removed.
     pub(crate) fn member_by_server(&self, server_id: &ServerId) -> Option<(RaftId, &NewMember)> {
         self.members().filter(|(_, member)| member.server_id == *server_id).last()
     }
@@ -129,7 +131,7 @@ impl Ledger {
         self.settings.get(&name).map(|(number, _)| *number)
     }
 
-    /// All held leases, and free ones with a claimed tick, by name.
+    /// The leases in order of name: all that are held, and free ones that record a schedule's last run.
     pub(crate) fn leases(&self) -> impl Iterator<Item = Lease> {
         self.leases.all()
     }
@@ -151,7 +153,7 @@ impl Ledger {
         self.leases.held().map(|(name, _)| name)
     }
 
-    /// Looks up a lease. `None` if it is free and has no claimed tick.
+    /// Looks up a lease. `None` if it is free and records no run of a schedule.
     pub(crate) fn lease(&self, name: &str) -> Option<Lease> {
         self.leases.get(name)
     }
@@ -366,14 +368,15 @@ impl Ledger {
                 let gone = self.members.keys().copied().filter(|id| id != raft_id).collect();
                 self.members.retain(|id, _| id == raft_id);
                 self.drop_loans();
-                // No removed member votes in the new group.
+                // The recovered group does not need the votes of any removed members, so stop tracking them.
                 self.leaving.clear();
                 ApplyResult::Removed(gone)
             }
         }
     }
 
-    /// Removes the loans of former members. From now on only the owner itself decides when they end.
+    /// Removes the loans of workers whose owner has left the group. From now on that owner alone decides when the loans
+    /// end.
     fn drop_loans(&mut self) {
         let members: SortedSet<&ServerId> = self.members.values().map(|member| &member.server_id).collect();
         self.workers.loans.retain(|_, loan| members.contains(&loan.owner));

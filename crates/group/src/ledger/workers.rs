@@ -60,7 +60,8 @@ impl WorkerRecords {
                 )))
             }
             Some(_) => Ok(()),
-            // Only this ledger can have increased the generation, and it has no record of this worker.
+            // The first adoption of a worker must have generation 1, because only adoptions in this ledger increase the
+            // generation.
             None if new.generation != 1 => {
                 Err(contradicts(format!("`GENERATION`: expected 1 for the worker {worker}, which nobody has adopted")))
             }

@@ -22,7 +22,8 @@ use crate::roster::LabRoster;
 pub struct CircleInvitation {
     /// The id of the circle.
     pub id: String,
-    /// When the invitation was created. Redeeming it undoes only the revocations from before that time.
+    /// When the invitation was created. Redeeming it lets a revoked lab back in only if the lab was revoked before this
+    /// time.
     #[serde(rename = "made")]
     created_at: u64,
 }
@@ -84,7 +85,8 @@ pub fn remove(home: &LabHome, circle: &CircleView, member: &str) -> LabResult<()
     change_and_notify(home, &circle.id, &|lab| lab.remove(&circle.id, member, now()))
 }
 
-/// Prevents every circle from pairing this lab with the labs in `ended` or with `other`.
+/// Prevents every circle from making this lab a neighbour of certain labs: those in `ended`, which lists the neighbours
+/// being revoked, and the one with the fingerprint `other`.
 pub fn refuse(home: &LabHome, ended: &LabRoster, other: Option<&str>) -> LabResult<()> {
     LabState::update(home, |lab| {
         // Include circle members that left voluntarily, because they could otherwise return with the same invitation.
@@ -176,8 +178,8 @@ impl LabState {
         Ok(())
     }
 
-    /// Undoes revocations between the founder and a joining lab, as an invitation requires. `theirs` is the other lab's
-    /// peering state before the invitation.
+    /// Clears any revocation between this lab and `lab`, in both directions, when one of them joins the other's circle
+    /// by invitation. `theirs` is the peering state that `lab` reported before the invitation.
     pub(super) fn undo_revocations(&mut self, lab: &str, theirs: PeeringState, now: u64) {
         if theirs == PeeringState::Refuses {
             // The other lab ended the pairing. Remove it from this roster too, or it would block a new pairing.

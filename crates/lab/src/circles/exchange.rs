@@ -18,7 +18,8 @@ use crate::home::LabHome;
 use crate::profile::MemberProfile;
 use crate::{CredentialError, LabResult};
 
-/// A greeting and its result.
+/// The result of greeting another circle member, that is, of the request that pairs two labs and compares their member
+/// lists.
 pub(super) struct GreetingExchange {
     /// The id of the circle.
     pub id: String,

@@ -48,7 +48,8 @@ struct GreetingTriggers {
     /// The addresses of this lab and of the member.
     addresses: [Vec<String>; 2],
     generations: [u64; 2],
-    /// When the member joined. A lab that has left and rejoined has revoked its earlier tokens.
+    /// When the member joined. If this changes, the member has left and rejoined, so the tokens that it issued earlier
+    /// are revoked and new ones are needed.
     joined: u64,
     common_circles: usize,
     is_founder: bool,
@@ -134,8 +135,8 @@ impl GreetingSchedule {
         peer.is_in_flight = false;
         peer.last_greeted = now;
         if went_offline {
-            // If one member is offline, a whole room of machines may be off. Greet several others at once, so that
-            // finding a live one does not delay news of a removed member.
+            // If one member is offline, a whole room of machines may be off. Greet several others at once to find a
+            // live one quickly, so that this master still learns promptly if a member was removed.
             let stale = self.peers.iter_mut().filter(|(other, peer)| {
                 other.0 == key.0
                     && !(peer.is_absent || peer.is_in_flight || peer.has_changed)
@@ -185,7 +186,7 @@ fn members_to_greet(home: &LabHome, lab: &LabState) -> SortedMap<CircleMemberKey
 pub struct CircleGreeter {
     home: LabHome,
     lab: Arc<LabState>,
-    /// The stamps of the files from which `lab` was read.
+    /// The file metadata, used to detect changes, of the circles file and the roster when `lab` was read from them.
     stamps: [Option<FileStamp>; 2],
     schedule: GreetingSchedule,
     started: Instant,
@@ -257,7 +258,8 @@ impl CircleGreeter {
     fn reload_if_changed(&mut self) -> LabResult<()> {
         let stamps = [Circles::FILE, LabRoster::FILE].map(|name| FileStamp::at(self.home.path(name)).ok());
         if stamps[0].is_some() && stamps != self.stamps {
-            // This also removes pairings left over from a crash between writing the two files.
+            // `update` also repairs the state: it removes pairings left over from a crash between writing the circles
+            // file and the roster.
             self.lab = Arc::new(LabState::update(&self.home, |lab| Ok(lab.clone()))?);
             self.schedule.set_members(members_to_greet(&self.home, &self.lab));
             self.stamps = stamps;

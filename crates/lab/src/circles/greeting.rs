@@ -154,8 +154,8 @@ impl LabState {
         Ok(true)
     }
 
-    /// Applies an answer's reports about members that this master cannot reach. This master has been listening since
-    /// `started`.
+    /// Applies an answer's reports about members that this master cannot reach: their addresses, and whether they
+    /// cannot reach this master either. `started` is when this master began listening.
     pub(super) fn apply_last_contacts(&mut self, answer: &CircleGreeting, started: u64, now: u64) {
         for (lab, contact) in &answer.last_contacts {
             if self.shares_circle(&answer.id, lab)
@@ -181,7 +181,8 @@ impl LabState {
     }
 
     /// Decides whether the requester should connect to this lab, and if so returns its member id. `is_cut_off` means
-    /// that this lab's own connections no longer get through. `revoked` holds the ids of revoked tokens.
+    /// that this lab used to connect to the requester but can no longer reach it. `revoked` holds the ids of revoked
+    /// tokens.
     pub(super) fn accept_inbound(
         &mut self,
         lab: &str,
@@ -227,7 +228,8 @@ impl LabState {
             PeeringState::Outbound if answer.peering == PeeringState::Outbound && yields => {
                 self.roster.stop_outbound(lab)
             }
-            // Both labs sent their requests at the same time, and this one leaves it to the other to connect.
+            // Both labs greeted each other at the same time. This lab has the lower fingerprint, so it lets the other
+            // one connect.
             PeeringState::Open if yields && !had_inbound => {}
             PeeringState::Open if has_token => {
                 let Some((name, circle)) = self.neighbour_name(&answer.id, lab) else { return false };

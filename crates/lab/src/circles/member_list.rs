@@ -136,7 +136,8 @@ pub(super) fn unused_name(wanted: &str, is_taken: &dyn Fn(&str) -> bool) -> Stri
     names.find(|name| !is_taken(name)).expect("the numbers are unlimited")
 }
 
-/// A list is transmitted as the exact text that was signed, so members forward JSON keys that they do not know.
+/// A signed member list in its wire form. It keeps the exact text that was signed, so that members also forward JSON
+/// keys that they do not know.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct SignedText {
     text: String,

@@ -84,8 +84,8 @@ fn on_greeting(
     if !lab.on_greeting(sender, received, now())? {
         return refusal("the master does not know this lab as a member of that circle");
     }
-    // Probe the route again before letting the sender connect instead. If this lab's own connection has recovered, it
-    // may be carrying jobs and must be kept.
+    // If this lab normally connects to the sender but has failed to, probe its address again before reversing the
+    // direction. If this lab's connection has recovered, it may be carrying jobs and must be kept.
     let is_cut_off = lab.peering(id, sender) == PeeringState::Outbound
         && lab.circles.reachability_mut(sender).unreachable_since.is_some()
         && !routes::is_reachable(&home.neighbour_dir(sender).load()?);

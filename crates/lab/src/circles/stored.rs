@@ -14,7 +14,7 @@ pub struct Circles {
     /// All known circles, by id.
     pub(super) known: SortedMap<String, Circle>,
     pub(super) names: LocalNames,
-    /// The owner's decisions about other labs, by fingerprint.
+    /// Whether this lab's owner has refused or re-allowed each other lab, by fingerprint.
     #[serde(rename = "verdicts")]
     pub(super) decisions: SortedMap<String, RefusalDecision>,
     /// The reachability of other labs, by fingerprint. Unlike the other fields, this is specific to each master.
@@ -29,8 +29,8 @@ impl LabFile for Circles {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Circle {
     pub signed: SignedList,
-    /// The join time of the membership that this lab requested. It prevents a founder from re-adding the lab without
-    /// consent.
+    /// The `joined` time in this lab's list entry when it last asked to join. An entry with another time is not
+    /// accepted, so that a founder cannot re-add the lab without its consent.
     pub consent: u64,
     /// For each lab that has left, the join time of the membership it gave up. The founder may not know of these yet.
     pub left: SortedMap<String, u64>,

@@ -1,8 +1,10 @@
 //! Detects peers of generation 2026/2 that close the connection on any message of another generation.
 //!
-//! A *probe* is a message of generation 2026/2. Such a peer never reads one that follows the usual first message, so
-//! every fourth connection starts with the probe instead. A native node answers the probe too. The first answer is
-//! therefore followed by the usual message, and only a later answer is trusted.
+//! A *probe* is a message of generation 2026/2. A strict peer disconnects on this node's usual first message, and so
+//! would never read a probe sent after it. Every fourth connection therefore starts with the probe instead.
+//!
+//! A native node answers the probe too, so one answer proves nothing. After the first answer, the usual message is sent
+//! as well. Only an answer to a later probe marks the peer as generation 2026/2.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
@@ -16,7 +18,7 @@ const MAX_ADDRESSES: usize = 64;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct DialectProbe {
     disconnects: u8,
-    /// The sequence number of the heartbeat that the outstanding probe replaced.
+    /// The sequence number of the heartbeat in whose place the unanswered probe was sent.
     replaced: Option<u64>,
     has_answered: bool,
 }
@@ -44,8 +46,8 @@ impl DialectProbes {
         probe.replaced.is_some()
     }
 
-    /// Handles an answer in generation 2026/2. If it is not trusted yet, returns the sequence number of the message to
-    /// send now.
+    /// Handles an answer in generation 2026/2. A peer's first answer is inconclusive, because native nodes answer
+    /// probes too. In that case, returns the sequence number of the usual first message, which must be sent now.
     pub fn on_answer(&mut self, address: &Address) -> Option<u64> {
         let probe = self.0.get_mut(address)?;
         probe.replaced.take().filter(|_| !std::mem::replace(&mut probe.has_answered, true))

@@ -130,7 +130,8 @@ pub struct CourseSession {
     pub heartbeats: u64,
     /// The worker's current attempt and its deadline.
     pub attempt: Option<(Attempt, Time)>,
-    /// The worker gets no task before this time, because its last one went wrong.
+    /// The worker gets no task before this time. Set when a job is taken back from it, so that other workers get that
+    /// job first.
     pub backoff_until: Time,
     /// The command that tells the worker to move to another master, and when to resend it.
     pub move_command: Option<(Envelope, Time)>,
@@ -163,7 +164,7 @@ pub enum CourseNotice {
     Resumed(Box<PendingCourseRequest>, Option<Body>),
     /// The response to an outgoing request, or the reason why the request failed.
     Outcome(Box<CourseRequestPurpose>, Result<Box<Payload>, String>),
-    /// The commit of this loan is durable, so its worker may leave.
+    /// This loan's `Committed` state is persisted, so its worker may now be sent to the borrower.
     Committed(Uuid),
 }
 
@@ -192,7 +193,8 @@ pub struct CourseProtocol {
     /// Whether the last write of the state failed.
     is_failing: bool,
     state: CourseState,
-    /// The number of changes to the state so far. `storing` and `stored` count those being written and those persisted.
+    /// The number of changes to the state so far. `storing` is the value of this counter for the write in progress, and
+    /// `stored` its value for the last completed write.
     changes: u64,
     storing: Option<u64>,
     stored: u64,

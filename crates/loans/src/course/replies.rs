@@ -12,7 +12,8 @@ use uuid::Uuid;
 
 use super::{CourseProtocol, CourseState, trace};
 
-/// The cache size for routine requests, and separately for all others. A request is retried within 15 s.
+/// The size of each of the two response caches: one for frequent requests (tasks, heartbeats and loan status queries),
+/// and one for all others. An entry must last 15 s, the time within which a request is retried.
 const MAX_CACHED: usize = 8192;
 
 /// Maximum number of answers that are also persisted.
@@ -45,8 +46,8 @@ pub enum DedupResult {
 pub(super) struct ReplyCache {
     /// The digest of each request, and its answer.
     entries: SortedMap<RequestKey, (Uuid, Option<Box<Envelope>>)>,
-    /// The keys in eviction order. Routine requests have a separate queue, so that a flood of tasks cannot evict an
-    /// offer.
+    /// The keys in eviction order. Frequent requests (tasks, heartbeats and loan status queries) have a separate queue,
+    /// so that a flood of tasks cannot evict a loan offer.
     order: [VecDeque<RequestKey>; 2],
 }
 

@@ -20,8 +20,9 @@ pub(super) const POLICY: RequestPolicy =
 pub enum CourseRequestPurpose {
     /// `request_help` to the master at this address.
     Help(LoanRequestToken, Address),
-    /// Confirms or queries a borrowed loan. The token identifies the `request_help`, if the loan state machine may
-    /// still be waiting for it. The number counts consecutive requests.
+    /// Confirms or queries the loan of a worker that this master borrows. The fields are the loan id, the token of the
+    /// original `request_help` if the loan state machine may still be waiting for it, and the number of consecutive
+    /// requests about this loan.
     Loan(Uuid, Option<LoanRequestToken>, u32),
     /// Queries the loan of a borrowed worker that is waiting for the answer to its registration.
     Admit(Box<CourseRequester>, Box<Loan>),
@@ -59,7 +60,8 @@ impl CourseProtocol {
                 if self.requests.owns_link(link) =>
             {
                 self.out.push(trace("received", &answer));
-                // Each connection carries only one request, so a wrong `request_id` is harmless.
+                // Take any message except a heartbeat as the answer, without checking its `request_id`, because each
+                // connection carries only one request.
                 if !matches!(answer.payload, Payload::Heartbeat { .. }) {
                     self.requests.on_answer(link, Message::plain(Body::Course(answer)), now);
                 }

@@ -101,8 +101,9 @@ impl CourseState {
         self.workers.iter().find(|it| it.party.node_id == worker.node_id).map_or(0, |it| it.epoch)
     }
 
-    /// Records a worker's epoch, and evicts any third-party worker's entry with the same label. That worker reports its
-    /// epoch when it registers again. A native worker cannot, so its entry is kept.
+    /// Records a worker's epoch (the version number of its moves between masters). Removes the entry of any third-party
+    /// worker with the same label, since such a worker reports its epoch when it registers again. Native workers cannot
+    /// do that, so their entries are kept.
     pub fn set_epoch(&mut self, entry: WorkerEpoch) {
         self.workers.retain(|it| it.party.node_id != entry.party.node_id);
         self.workers.retain(|it| it.is_native || it.party.node_label != entry.party.node_label);

@@ -24,9 +24,11 @@ pub struct SlotConfig {
     pub rule: Option<LendingRule>,
     /// Whether `capacity`, `release` or `hold` was set explicitly, even to its default value.
     pub sets_threshold: bool,
-    /// Whether `keep` was set. Its default applies only to whole workers.
+    /// Whether `keep` (the number of workers not to lend) was set explicitly. If not, its default applies only to loans
+    /// of whole workers, not of slots.
     pub sets_keep: bool,
-    /// Whether `cooldown` was set. Its default applies only to whole workers.
+    /// Whether `cooldown` (the pause between loans) was set explicitly. If not, its default applies only to loans of
+    /// whole workers, not of slots.
     pub sets_cooldown: bool,
     /// The masters of other clusters that this master connects to.
     pub neighbours: Vec<NeighbourConfig>,
@@ -71,8 +73,8 @@ impl NeighbourGrant {
     pub(super) fn may_lend_for(&self, method: &QualifiedMethod) -> bool {
         match (method.service.as_str(), method.method.as_str()) {
             ("system", "invalidate") => false,
-            // The real method is inside a wrapper that this master could not decode. A worker of another release might
-            // decode it, and run a shell command.
+            // Refuse a job whose real method is inside a wrapper that this master could not decode. A worker of another
+            // release might decode it, and run a shell command.
             (WRAPPER_SERVICE, _) => false,
             ("shell", _) if self.sandboxed && self.methods.is_empty() => true,
             // A shell command can read the secret of its worker, so a bare `*` is not enough: a pattern in `methods`

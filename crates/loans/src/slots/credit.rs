@@ -115,8 +115,8 @@ impl CreditAccount {
         }
     }
 
-    /// Excludes the time for which this process was suspended, because its partners have abandoned their loans
-    /// meanwhile.
+    /// Excludes the time `lost`, for which this process was suspended, from the slot time totals, because the other
+    /// masters have abandoned their loans meanwhile.
     pub(super) fn compensate_for_suspend(&mut self, lost: Duration, now: Time) {
         self.rows.values_mut().for_each(|row| row.since = now.min(row.since + lost));
     }
@@ -139,8 +139,9 @@ impl CreditAccount {
         })
     }
 
-    /// Like [`CreditAccount::totals`], but with one entry per master. A neighbour has a row for each address and token
-    /// that it has used. The rows are stored separately, so that no master gains priority by claiming another's id.
+    /// Like [`CreditAccount::totals`], but merges the rows that belong to the same master. A neighbour has a row for
+    /// each address and token that it has used. These are merged only here, not in storage, so that no master gains
+    /// priority by claiming another's id.
     pub fn by_master(&self, after: Option<&ServerId>, now: Time) -> Vec<CreditTotals> {
         let mut entries: Vec<CreditTotals> = Vec::new();
         let mut indices = SortedMap::new();

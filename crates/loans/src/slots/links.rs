@@ -23,7 +23,8 @@ use super::{NeighbourGrant, SlotNotice};
 /// How long a link stays open while no slots are lent or requested on it.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The keepalive interval on a link with no slots in use. Heartbeats or gossip monitor such a partner.
+/// The keepalive interval on a link with no slots in use. It can be long, because heartbeats or gossip detect the
+/// failure of an idle partner.
 const IDLE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The minimum and maximum timeout that a partner can request.
@@ -57,7 +58,7 @@ pub struct LenderCandidate {
 pub struct KnownPeerInfo {
     /// The host at the other end of the link.
     pub host: Host,
-    /// The known address of the master named in the HELLO, if the link comes from that host.
+    /// The known address of the master named in the HELLO. `None` unless the link comes from the host in that address.
     pub address: Option<Address>,
     /// Whether the link comes from another machine and has not been authenticated.
     pub is_unauthenticated: bool,
@@ -74,7 +75,7 @@ pub struct FileRoute<'a> {
     pub outbound_address: Option<&'a Address>,
     /// The transfer token that a lender sends as `FILES` if it relays files.
     pub token: Option<&'a str>,
-    /// Whether to keep a file connection open even while no job needs one.
+    /// Whether to keep a connection for file transfers open even while no job needs one.
     pub keep_open: bool,
     /// The number of the borrower's attempts running at the lender.
     pub running: usize,
@@ -87,9 +88,9 @@ pub(super) struct SlotPartner {
     /// master.
     pub(super) id: ServerId,
     pub(super) name: String,
-    /// The address at which the partner serves plain files.
+    /// The partner's address. It is given to local workers as the source of the files of the partner's jobs.
     pub(super) address: Address,
-    /// Whether the link comes from the known host of the master with this id.
+    /// Whether the link comes from the host at which this node already knows the master `id`.
     pub(super) is_recognised: bool,
     /// Whether the partner accepts jobs from other machines without authentication.
     pub(super) is_open: bool,
@@ -110,8 +111,8 @@ pub(super) struct SlotPartner {
 }
 
 impl SlotPartner {
-    /// Whether the partner's links get frequent keepalives even with no slots in use. A circle has too many links for
-    /// that.
+    /// Whether the partner's links get frequent keepalives even with no slots in use. This applies to neighbours,
+    /// except those that agreed on `QUIET` because their circle has too many links for frequent keepalives.
     pub(super) fn is_always_watched(&self) -> bool {
         self.grant.is_some() && !self.is_quiet
     }
@@ -141,8 +142,8 @@ struct SlotLink {
     partner: Option<(ServerId, Duration)>,
     last_received: Time,
     last_sent: Time,
-    /// Whether a failure must be detected within the timeout, because slots are in use or the partner is always
-    /// monitored.
+    /// Whether the link gets frequent keepalives, so that a failure is detected within the timeout. True if slots are
+    /// in use or `SlotPartner::is_always_watched` applies.
     is_watched: bool,
 }
 
@@ -152,7 +153,8 @@ struct ConnectTarget {
     link: Option<LinkId>,
     retry_at: Time,
     failures: u32,
-    /// `Some` for a neighbour, to which this master keeps reconnecting until it answers.
+    /// The neighbour's permissions, if the address is a neighbour's. This master keeps reconnecting to a neighbour
+    /// until it answers.
     grant: Option<NeighbourGrant>,
     /// Why the last link closed. Cleared by the next HELLO.
     last_error: Option<String>,
@@ -363,7 +365,7 @@ impl SlotLinks {
         }
     }
 
-    /// Requests that a link be closed. The close is then reported as an input, like any other.
+    /// Asks the node to close a link. The node later reports the closure to `on_closed`, as for any other link.
     pub(super) fn close(&mut self, link: LinkId) {
         self.out.push(Effect::Close { link });
     }

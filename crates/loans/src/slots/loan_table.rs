@@ -170,7 +170,8 @@ impl SlotLoanTable {
         self.due = self.loans.values().filter(|loan| loan.slots == 0).map(|loan| loan.last_used + LINGER).min();
     }
 
-    /// Pauses or resumes counting slots towards the lending credit. Counting must be resumed before their job ends.
+    /// Pauses or resumes counting `slots` slots towards the lending credit. Paused slots must be resumed before the job
+    /// that occupies them is recorded as finished.
     pub(super) fn set_counted(&mut self, side: LoanSide, partner: &ServerId, slots: u32, counts: bool, now: Time) {
         let change = if counts { slots.cast_signed() } else { -slots.cast_signed() };
         self.account.change(side, (partner, partner.as_str()), change, now);
@@ -221,7 +222,8 @@ impl SlotLoanTable {
         })
     }
 
-    /// Maps each worker with running jobs on loan to one of the partners involved.
+    /// Maps each worker that is running jobs on lent or borrowed slots, depending on `side`, to the other master of the
+    /// loan. If there are several, one is chosen.
     pub(super) fn workers(&self, side: LoanSide) -> SortedMap<&ServerId, &ServerId> {
         let running = self.loans.iter().filter(|((it, ..), loan)| *it == side && loan.slots > 0);
         running.map(|((_, partner, worker), _)| (worker, partner)).collect()

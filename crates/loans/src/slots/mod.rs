@@ -88,7 +88,8 @@ pub struct WaitingJobs {
     pub count: u64,
     /// When the oldest job started waiting.
     pub since: Time,
-    /// Whether jobs of this kind have been slow on this master, or no local worker can run them.
+    /// Whether the jobs are unlikely to start soon on this master, because their service has been slow here or no local
+    /// worker can run them.
     pub is_slow: bool,
     /// Whether one of this master's workers can run the jobs once it is free.
     pub can_run_locally: bool,
@@ -101,8 +102,8 @@ pub struct WaitingJobs {
 /// Notices from [`SlotLoans`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum SlotNotice {
-    /// Reserve capacity for `jobs` jobs on a local worker, because it has been offered. `needs` lists the requirements
-    /// of the jobs that have any. Replaces the previous reservation.
+    /// Reserve capacity for `jobs` jobs on a local worker, because those slots have been offered to borrowers. `needs`
+    /// lists the requirements of the jobs that have any. Replaces the worker's previous reservation.
     Reserve { worker: ServerId, jobs: u32, needs: Vec<Needs> },
     /// Assign a guest to a local worker. If that is impossible, call [`SlotLoans::guest_lost`].
     Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool, sender: GuestOrigin },
@@ -110,7 +111,7 @@ pub enum SlotNotice {
     Stop { worker: ServerId, attempt: Attempt, reason: String },
     /// Acknowledge to a local worker how much of a guest's output was received.
     OutputAck { worker: ServerId, taken: OutputTaken },
-    /// Send a guest's raised limits to a local worker.
+    /// Tell a local worker that the resource limits of one of its guests have been increased.
     RaiseLimits { worker: ServerId, limits: mutirao_wire::schedule::AttemptLimits },
     /// A lender is running an attempt that this master is not tracking. Respond immediately with
     /// [`SlotLoans::resolve_claim`].

@@ -12,7 +12,7 @@ use super::ReadyQueueInfo;
 /// Maximum number of characters of a `REFUSAL` that a borrower keeps.
 pub(super) const MAX_LENGTH: usize = 2048;
 
-/// Maximum number of entries in `REFUSALS`. This many fit into a line.
+/// Maximum number of entries in `REFUSALS`, chosen so that the message fits into one protocol line.
 pub(super) const MAX_LISTED: usize = 32;
 
 pub(super) const NO_COMMANDS: &str = "runs no commands for an unprotected master that anybody can reach";
@@ -42,7 +42,8 @@ pub(super) fn to_text(refusals: &[SlotRefusal]) -> Option<String> {
     clauses.reduce(|earlier, clause| format!("{earlier}, and {clause}"))
 }
 
-/// The first refusal that applies to the jobs of this ready queue. Earlier releases send only `text`.
+/// The first refusal that applies to the jobs of this ready queue. Lenders running earlier releases send only `text`,
+/// and no `refusals`.
 pub(super) fn find_applicable<'a>(
     refusals: &'a [SlotRefusal],
     text: &'a str,

@@ -20,8 +20,8 @@ const BORROW_DELAY: Duration = Duration::from_millis(25);
 /// The delay before borrowing for a ready queue that is shrinking quickly.
 const SHRINKING_BORROW_DELAY: Duration = Duration::from_millis(75);
 
-/// The delay before borrowing for jobs that are known to be slow. It gives the first quick job of a burst time to
-/// correct that estimate.
+/// The delay before borrowing for jobs whose service has been slow. It is not zero, so that if a burst of jobs turns
+/// out to be quick, the first one can finish and correct that estimate.
 const SLOW_JOB_BORROW_DELAY: Duration = Duration::from_millis(5);
 
 /// For this long after a borrowed slot was used, borrowing starts without delay, so that a series of bursts waits only
@@ -124,8 +124,8 @@ impl ShortageTracker {
         self.ready_queues.get(ready_queue).map_or(&[], |it| &it.except)
     }
 
-    /// The next user in fair-share order among those whose jobs `want` covers and who can use all the workers that it
-    /// allows.
+    /// The user to name in the slot request `want`. Among the ready queues that it covers, prefers those that exclude
+    /// the fewest workers, and then the user with the lowest fair-share load.
     pub(super) fn next_user(&self, want: &SlotRequest) -> Option<&UserShare> {
         let ready_queues = self
             .demand()
@@ -154,8 +154,8 @@ impl ShortageTracker {
         waits.filter(move |(_, waited)| *waited >= grace)
     }
 
-    /// Discounts a suspension of this process for `lost`. Guests may have finished meanwhile, with their results still
-    /// unread, so that time must not cause a preemption.
+    /// Excludes the time `lost`, during which this process was suspended, from all waiting times. Guests may have
+    /// finished meanwhile, with their results still unread, so that time must not cause a preemption.
     pub(super) fn compensate_for_suspend(&mut self, lost: Duration) {
         for backlog in self.ready_queues.values_mut() {
             backlog.first_seen = backlog.since + lost;

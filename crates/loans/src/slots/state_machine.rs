@@ -74,13 +74,14 @@ impl SlotLoans {
         self.grace_policy = grace_policy;
     }
 
-    /// Ends the extended grace period of the named neighbour, which has been revoked.
+    /// Records that the named neighbour's access was revoked. While it is disconnected, attempts then survive only for
+    /// the normal timeout, not for the longer grace period given to an unreachable partner.
     pub fn revoke_neighbour(&mut self, name: &str, now: Time) {
         let prefix = format!("{name}/");
         self.shorten_grace_period(&|partner| partner.as_str().starts_with(&prefix), now);
     }
 
-    /// Ends the extended grace period of the partner on this link, if there is one.
+    /// Like `revoke_neighbour`, for the partner on this link. Does nothing if the link has no known partner.
     pub fn revoke_link(&mut self, link: LinkId, now: Time) {
         if let Some((_, revoked)) = self.links.on_message(link, now) {
             self.shorten_grace_period(&|partner| *partner == revoked, now);
@@ -97,7 +98,8 @@ impl SlotLoans {
         self.links.set_grant(link, grant);
     }
 
-    /// Closes this master's outbound links to `address`. With a grant, it then connects to a neighbour at that address.
+    /// Closes this master's outbound links to `address`. If `grant` is given, reconnects to that address as a neighbour
+    /// with those permissions.
     pub fn set_neighbour(&mut self, address: &mutirao_wire::Address, grant: Option<&NeighbourGrant>, now: Time) {
         for link in self.links.remove_target(address) {
             self.disconnect(link, "the neighbour was removed or its settings changed", now);
@@ -235,13 +237,14 @@ impl SlotLoans {
         self.loan_table.views(now)
     }
 
-    /// The workers whose slots this master is currently lending or borrowing, each with one of the partners involved.
+    /// The workers whose slots this master is currently lending or borrowing, each with the other master of the loan.
+    /// If there are several, one is chosen.
     pub fn workers(&self, side: LoanSide) -> SortedMap<&ServerId, &ServerId> {
         self.loan_table.workers(side)
     }
 
-    /// Ends a worker's loans at an operator's request. Returns a description to follow the worker's name, or `None` if
-    /// it has no loan.
+    /// Ends a worker's loans at an operator's request. Returns the rest of a sentence that begins with the worker's
+    /// name and says what happens, or `None` if the worker has no loan.
     pub fn release(&mut self, worker: &ServerId, now: Time) -> Option<&'static str> {
         self.needs_flush = true;
         if self.is_shared(worker) {
@@ -256,13 +259,14 @@ impl SlotLoans {
             .then_some("is released: it finishes its jobs, and gets no new ones from this master for now")
     }
 
-    /// Explains why a local worker is not being lent, if an operator released it recently.
+    /// Explains why a local worker is not being lent, if an operator recently ended its loans and so paused its
+    /// lending.
     pub fn why_paused(&self, worker: &ServerId, now: Time) -> Option<String> {
         let rest = age_text(self.lending.paused.get(worker)?.since(now));
         Some(format!("an administrator paused lending; resumes in {rest}"))
     }
 
-    /// Undoes [`SlotLoans::release`] for a local worker. Returns whether it was released.
+    /// Allows a local worker to be lent again after [`SlotLoans::release`]. Returns whether its lending was paused.
     pub fn resume(&mut self, worker: &ServerId) -> bool {
         self.lending.released.remove(worker);
         self.lending.may_lend = true;

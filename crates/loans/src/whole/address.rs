@@ -33,7 +33,8 @@ pub fn borrower_address(
             return Some(at(claimed.port));
         }
         let configured = known.map(|peer| &peer.address).into_iter().chain(trusted).any(|one| one.host == claimed.host);
-        // A loopback address sent from another machine does not refer to a peer on this one.
+        // Reject a loopback address sent from another machine: it refers to the sender's machine, even if it matches a
+        // peer configured on this one.
         if configured && (from.is_loopback() || !claimed.is_loopback()) {
             return Some(claimed.clone());
         }

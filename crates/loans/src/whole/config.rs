@@ -45,8 +45,9 @@ pub struct LoanConfig {
     pub keep: u32,
     /// Maximum number of workers that are lent to one borrower at a time. Default: no limit. Range 1 to 20,000.
     pub cap: Option<u32>,
-    /// How long a borrower gets no new loan after one has ended or was refused by policy. This master also waits this
-    /// long before borrowing again after returning unneeded workers. Default 5 s, range 0 to 1 h.
+    /// How long a borrower is refused new loans after one of its loans has ended, or after a setting caused its request
+    /// to be refused. This master also waits this long before borrowing again after returning unneeded workers. Default
+    /// 5 s, range 0 to 1 h.
     pub cooldown: Duration,
     /// How long a loan lasts without a renewal. Native borrowers renew after a third of it. Default 30 s, range 1 s to
     /// 1 h. A shorter lease brings workers home sooner after a network partition; a longer one survives longer

@@ -14,7 +14,8 @@ use mutirao_wire::{Address, Epoch, EventKind, LoanId, RequestId, ServerId};
 
 use super::{LoanConfig, LoanEffect, LoanNotice, LoanRequestToken, LocalMasterInfo, ProposalId};
 
-/// The number of low bits of an epoch's counter that count the epochs issued since startup.
+/// The number of low bits of an epoch's counter that count the epochs issued since startup. The bits above them hold
+/// the boot number, which counts this master's starts.
 const ORDER_BITS: u32 = Epoch::ORDER_BITS;
 
 /// The highest boot number that keeps counters within the protocol's maximum integer, 2^53 - 1.
@@ -53,8 +54,8 @@ impl LoanContext {
         ProposalId(self.proposals)
     }
 
-    /// Allocates the next epoch counter. Returns `None` once this boot's 16 million values are used up, because higher
-    /// ones belong to the next boot.
+    /// Allocates the next epoch counter. Returns `None` once about 16 million have been issued since startup, because
+    /// higher values are reserved for after the next restart.
     pub(super) fn next_counter(&mut self) -> Option<u64> {
         let next = self.epochs_issued + 1;
         if next >= 1 << ORDER_BITS {
@@ -64,7 +65,8 @@ impl LoanContext {
         Some(self.boot << ORDER_BITS | next)
     }
 
-    /// Allocates the next epoch for a worker of this generation.
+    /// Allocates the next epoch for a worker. `generation` is the number of times that the worker has been adopted by a
+    /// new home master.
     pub(super) fn next_epoch(&mut self, generation: u64) -> Option<Epoch> {
         Some(Epoch { generation, counter: self.next_counter()? })
     }
@@ -132,7 +134,8 @@ impl LoanContext {
         self.record(about.into(), text, false);
     }
 
-    /// Records a decision for `WHY` that may recur often. It replaces the last such decision about the same subject.
+    /// Records a decision that may recur often, so that `WHY` requests can explain it. It replaces the previous
+    /// repeatable decision about the same subject.
     pub(super) fn record_repeatable(&mut self, about: impl Into<String>, text: String) {
         self.record(about.into(), text, true);
     }

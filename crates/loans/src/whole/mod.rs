@@ -112,8 +112,8 @@ const MAX_PENDING_GRANTS: usize = 256;
 /// Maximum number of borrowers in cooldown. A borrower evicted from the table may borrow again slightly early.
 const MAX_COOLDOWNS: usize = 1024;
 
-/// Maximum number of `COMMAND_RELEASE`s whose completion is reported. Later ones are not reported; the borrower sees
-/// its workers leave anyway.
+/// Maximum number of `COMMAND_RELEASE`s for which a `RELEASE_COMPLETED` is pending. Any further ones get no such
+/// report, which is harmless because the borrower sees its workers leave.
 const MAX_RELEASES: usize = 256;
 
 /// Maximum number of concurrent loans in each direction, equal to a farm's worker limit.
@@ -140,8 +140,9 @@ pub const THIRD_PARTY_SERVICE: &str = "query";
 /// last forever if the worker never returned.
 pub(crate) const UNMONITORED_LOAN_LIMIT: Duration = Duration::from_secs(3600);
 
-/// The maximum duration of a native worker's loan to a third-party master. Such a master has no leases, may forget who
-/// owns the worker, and does not report when it leaves. It can ask again if it still needs workers.
+/// The maximum duration of a native worker's loan to a third-party master. A limit is needed because such a master has
+/// no leases, may forget who owns the worker, and does not report when the worker leaves. The master can ask again if
+/// it still needs workers.
 const THIRD_PARTY_LOAN_LIMIT: Duration = Duration::from_secs(600);
 
 /// The maximum duration of a native worker's loan to a third-party master, given the lease duration.
@@ -202,7 +203,8 @@ pub struct ServiceDemand {
 /// The load of this master's queue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Saturation {
-    /// Whether the pending count exceeded `capacity` for the hold time, and has not stayed below `release` since.
+    /// Whether the number of pending jobs exceeded `capacity` for the duration `hold`, and has not stayed below
+    /// `release` for that long since.
     pub saturated: bool,
     /// Whether the queue is unsaturated with fewer than `release` jobs pending, so that unneeded borrowed workers are
     /// returned.
@@ -248,7 +250,7 @@ pub struct LendCandidate {
     /// Whether the worker has stopped accepting jobs.
     pub draining: bool,
     pub services: Vec<ServiceName>,
-    /// How many times the worker was adopted, according to the ledger.
+    /// How many times the worker has been adopted by a new home master, according to the ledger.
     pub generation: u64,
     /// The remote address of the worker's connection, which is included in an offer.
     pub address: Option<Address>,
@@ -363,8 +365,8 @@ pub enum LoanNotice {
         /// A one-sentence explanation.
         reason: String,
     },
-    /// The worker has registered with its home master: include this epoch in its welcome. A [`LoanNotice::MoveWorker`]
-    /// may follow immediately.
+    /// The worker has registered with its home master: include this epoch in the answer to the registration (the
+    /// *welcome*). A [`LoanNotice::MoveWorker`] may follow immediately.
     AtHome {
         worker: ServerId,
         /// An epoch higher than all earlier ones.
@@ -390,7 +392,7 @@ pub enum LoanNotice {
         loan: Option<LoanId>,
         /// A one-sentence description of the change.
         detail: String,
-        /// The values that `detail` mentions.
+        /// The values that `detail` mentions, as structured fields of the event.
         facts: Box<Facts>,
     },
     /// Log a message between masters, in the log that the course requires.

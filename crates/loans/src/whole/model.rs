@@ -43,7 +43,7 @@ const UNSUPPORTED: &str = "render";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct LoanModel {
     requests: u8,
-    /// Renewals after the first one.
+    /// How many more lease renewals may happen, not counting the first one of a loan.
     renewals: u8,
     /// Messages that are lost or duplicated.
     losses: u8,
@@ -100,7 +100,7 @@ pub(super) struct LoanModelWorker {
 struct LoanModelState {
     masters: [Option<WorkerLoans>; 2],
     boots: [u64; 2],
-    /// The messages in flight, keyed with their receivers. They may arrive in any order.
+    /// The number of copies in flight of each (receiver, message) pair. Messages may arrive in any order.
     in_flight: SortedMap<(usize, MasterMessage), u8>,
     proposed: Vec<ProposalId>,
     worker: LoanModelWorker,

@@ -164,7 +164,7 @@ fn why_not_lent(loans: &WorkerLoans, candidate: &LendCandidate, candidates: &[Le
             if waiting == 1 { ("a waiting borrower", "it asks") } else { ("waiting borrowers", "they ask") };
         return format!("reserved for {target} until {asks} again");
     }
-    // The borrower may have been told of its cooldown long ago, so mention it here.
+    // Mention any cooldown separately, because the request that started it may no longer be the last one.
     let cooling = loans.lender.active_cooldowns(now).next();
     let cooling =
         cooling.map_or(String::new(), |(who, rest)| format!("; {who} may borrow again in {}", format_seconds(rest)));

@@ -20,9 +20,11 @@ pub(super) fn now() -> ClockPair {
     ClockPair { at: mutirao_os::now(), unix }
 }
 
-/// Estimates when this process started. Call it early: until the process first blocks, its CPU time equals its age.
+/// Estimates when this process started. Call it early: the estimate uses CPU time, which equals the process's age only
+/// until it first blocks.
 pub(super) fn process_start() -> ClockPair {
-    // CPU time is inherited across `exec`, so anything beyond the loading time belongs to an earlier program.
+    // CPU time is inherited across `exec`. Cap it at the time needed to load this program, since any more was used by
+    // the previous one.
     const LOADING: Duration = Duration::from_millis(10);
     let age = os::cpu_time().min(LOADING);
     let now = now();
@@ -104,7 +106,7 @@ mod tests {
         let at = mutirao_os::now() + Duration::from_millis(20);
         alarm.set(Some(at));
         alarm.set(None);
-        // If this thread was held up in between, the alarm was right to ring.
+        // If this thread was delayed past `at` before it cancelled the alarm, the alarm may legitimately have rung.
         let was_too_late = mutirao_os::now() >= at;
         assert!(rang.recv_timeout(Duration::from_millis(60)).is_err() || was_too_late);
         alarm.set(Some(Time::from_micros(1)));

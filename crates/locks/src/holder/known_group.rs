@@ -11,7 +11,8 @@ pub(super) struct KnownGroup {
     /// The masters that the user has named, which are always trusted.
     named: Vec<Address>,
     group_id: Option<GroupId>,
-    /// The members' server ids. A recovered member has a new group id, but keeps its server id.
+    /// The members' server ids. They identify the group after a recovery, which changes the group id but not the server
+    /// ids.
     members: Vec<ServerId>,
 }
 

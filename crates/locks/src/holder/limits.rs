@@ -65,7 +65,8 @@ mod tests {
     }
 
     proptest! {
-        /// The order of the times in the diagram, and the least time between them, for every valid TTL and grace.
+        /// Checks that the deadlines in the module's diagram are in order and far enough apart, for every valid TTL and
+        /// grace.
         #[test]
         fn a_tree_is_gone_before_the_lease_can_be_granted_elsewhere(
             sent in 0..u64::MAX / 4,
@@ -83,7 +84,8 @@ mod tests {
                 prop_assert!(limits.term_at.since(lease.renew_at()) >= ttl / 7);
                 prop_assert_eq!(limits.kill_at.since(limits.term_at), grace);
                 prop_assert!(limits.term_at <= limits.kill_at);
-                // Each step of killing has at least 25 ms.
+                // At least 25 ms separate the watchdog's KILL, the fallback KILL by `node lock run`, and the time by
+                // which all processes must be gone.
                 let step = Duration::from_millis(25);
                 prop_assert!(limits.backstop_at.since(limits.kill_at) >= ttl / 41 && ttl / 40 >= step);
                 prop_assert!(lease.stop_at().since(limits.backstop_at) >= ttl / 41);

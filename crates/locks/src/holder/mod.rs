@@ -57,9 +57,10 @@ struct CandidateConfig {
     ttl: Duration,
     /// Time between TERM and KILL.
     grace: Duration,
-    /// Unique prefix of the holder names of this process.
+    /// A prefix unique to this process. A counter is appended to form the holder name for each acquisition of the
+    /// lease.
     holder: String,
-    /// The schedule, if any, and the policy for missed ticks.
+    /// The schedule, if any, and the policy for scheduled runs that were missed.
     timetable: Option<(schedule::TickSchedule, MissedRunPolicy)>,
     /// How long to wait for the lease; `None` for ever.
     wait: Option<Duration>,
@@ -163,7 +164,7 @@ enum CandidateOutput {
         fence: u64,
         /// Name of the holder.
         holder: String,
-        /// Tick of the timetable that this run is for.
+        /// The time at which this run was scheduled, in Unix seconds. `None` without a schedule.
         tick: Option<u64>,
         /// When the watchdog stops the command, unless the limits are extended.
         limits: limits::StopDeadlines,

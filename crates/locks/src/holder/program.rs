@@ -66,7 +66,8 @@ pub(crate) fn check_in(
             (None, Some(name)) if find(name.as_ref()).is_none() => {
                 (NOT_FOUND, format!("its first line names the interpreter `{name}`, which is not found; {searched}"))
             }
-            // Return the full path on Windows, which would search by different rules, and in this process's directory.
+            // On Windows, return the full path. Given a bare name, Windows would search for the program by its own
+            // rules, and in this process's directory rather than `dir`.
             _ => return Ok(if cfg!(windows) { path.into() } else { program.to_owned() }),
         },
     };

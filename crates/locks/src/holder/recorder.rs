@@ -19,18 +19,18 @@ use super::runner::print_message;
 use super::{CommandEnd, ProcessExit};
 use crate::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
 
-/// Time limit for each master, and for the last records when the process exits.
+/// Time limit for a request to one master, and for publishing the remaining records when the process exits.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before retrying after all masters have failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A value to publish at one of these masters.
+/// A record that is waiting to be published, with the masters to try.
 struct PendingRecord {
     key: String,
     value: String,
     nodes: Vec<Address>,
-    /// The deadline for attempts. A later write could replace the next holder's record.
+    /// When to stop trying to publish the record. A later write could overwrite the record of the lease's next holder.
     until: Instant,
 }
 
@@ -136,7 +136,8 @@ fn publish_all(queue: &Receiver<PendingRecord>, own: (String, String)) {
     }
 }
 
-/// Publishes a value. The first time, it tells the user if the previous holder's schedule differed from `own`.
+/// Publishes a record through `node`. On the first call, it also tells the user if the previous holder's schedule
+/// differed from `own` (this process's key and schedule text), and then clears `own`.
 fn publish(node: &Address, write: &PendingRecord, own: &mut Option<(String, String)>) -> Result<(), AskError> {
     let mut client = Client::from_connection(
         Connection::new(node.clone(), PUBLISH_TIMEOUT).with_credentials(credentials::current()),

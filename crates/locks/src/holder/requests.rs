@@ -32,7 +32,7 @@ pub(super) enum Goal {
     Renew,
     /// Release the lease.
     Release,
-    /// Claim this tick of the timetable.
+    /// Claim the scheduled run that is due at this time, in Unix seconds.
     Tick(u64),
     /// Find other nodes to ask.
     Members,
@@ -42,7 +42,8 @@ pub(super) enum Goal {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct HedgedAttempt {
     pub(super) goal: Goal,
-    /// Number of the holder name that the request was sent with. Answers for earlier names are ignored.
+    /// The counter in the holder name that the request was sent with. The name changes after each acquisition of the
+    /// lease, and answers for earlier names are ignored.
     pub(super) generation: u64,
     pub(super) node: Address,
     /// Time just before the request was sent.
@@ -72,7 +73,7 @@ struct ActiveGoal {
     attempts: u32,
 }
 
-/// All requests of a candidate.
+/// The active goals and outstanding requests of one process that competes for a lease, and the nodes that it can ask.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct HedgedRequests {
     configured: Vec<Address>,
@@ -108,7 +109,7 @@ impl HedgedRequests {
         self.goals.iter().find(|active| active.goal == goal).map_or(0, |active| active.attempts)
     }
 
-    /// Stops sending requests for a goal. Late answers may still be useful.
+    /// Stops sending requests for a goal. Requests in flight stay tracked, because their answers may still be useful.
     pub(super) fn finish_goal(&mut self, goal: Goal) {
         self.goals.retain(|active| active.goal != goal);
     }
@@ -160,7 +161,8 @@ impl HedgedRequests {
     pub(super) fn on_failure(&mut self, attempt: &HedgedAttempt, now: Time) {
         let count = self.configured.len() + self.discovered.len();
         let Some(active) = self.goals.iter_mut().find(|active| active.goal == attempt.goal) else { return };
-        // Back off once all nodes have failed, because a leader must first be elected, or a node started.
+        // Pause each time that all nodes have failed, because nothing will succeed until a leader is elected or a node
+        // starts.
         let others = !(active.attempts as usize).is_multiple_of(count.max(1));
         let pause = if others { Duration::ZERO } else { RETRY_DELAY.min(active.hedge) };
         active.next_at = active.next_at.min(now + pause);
@@ -189,7 +191,8 @@ impl HedgedRequests {
         self.configured.iter().chain(&self.discovered)
     }
 
-    /// The node for the `turn`-th request.
+    /// The node to ask for a goal's `turn`-th request. Turn 0 is the last node that answered, and the others follow in
+    /// rotation.
     fn node(&self, turn: usize) -> Address {
         let count = (self.configured.len() + self.discovered.len()).max(1);
         let node = self.nodes().nth((self.current + turn) % count);

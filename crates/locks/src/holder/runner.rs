@@ -100,7 +100,7 @@ pub(super) fn print_message(text: &str) {
         (_, true) => serde_json::json!({"DETAIL": text}).to_string(),
         (spelling, false) => format!("{} {spelling}: {text}", ProgramName::current().as_str()),
     };
-    // If standard error is closed, the command continues.
+    // Ignore write errors, so that a closed standard error does not stop the command.
     let _: io::Result<()> = writeln!(io::stderr(), "{}", one_line(&line));
 }
 
@@ -117,7 +117,7 @@ fn holder_name() -> String {
 struct LeasedCommand {
     run: u64,
     tree: ProcessTree,
-    /// The processes that are known to have changed their user.
+    /// The command's processes that now run as another user, and so cannot be signalled.
     unstoppable: Vec<String>,
     /// Whether this process killed the watchdog.
     killed: bool,
@@ -139,7 +139,7 @@ struct CandidateRunner<'a> {
     idle: Arc<Mutex<Vec<Connection>>>,
     known_group: Arc<Mutex<KnownGroup>>,
     running: Option<LeasedCommand>,
-    /// Publishes the runs, if there is a timetable.
+    /// Publishes the status of runs for `node schedule ls`. `None` unless the command runs on a schedule.
     recorder: Option<ScheduleRecorder>,
 }
 
@@ -243,8 +243,8 @@ impl<'a> CandidateRunner<'a> {
             }
             CandidateOutput::Stop { kill_at } => self.running.iter().for_each(|running| running.tree.stop_by(kill_at)),
             CandidateOutput::Kill => {
-                // Spare the watchdog while processes that changed their user remain. Only it can see them end, so
-                // without it they would count as stopped.
+                // Do not kill the watchdog while processes of the command run as another user. Only the watchdog can
+                // see them end, so without it they would wrongly count as stopped.
                 if !self.report_unstoppable(true)
                     && let Some(running) = &mut self.running
                 {
@@ -313,8 +313,8 @@ impl<'a> CandidateRunner<'a> {
         Ok(())
     }
 
-    /// Reports processes that have changed their user to the candidate, if they are new or `again` is set. Returns
-    /// whether there are any.
+    /// Tells the candidate about the command's processes that now run as another user, and so cannot be stopped.
+    /// Reports only new ones unless `again` is set. Returns whether there are any.
     fn report_unstoppable(&mut self, again: bool) -> bool {
         let Some(running) = self.running.as_mut().filter(|_| !os::may_signal_all()) else { return false };
         let found = running.tree.unstoppable();
@@ -352,7 +352,8 @@ fn send_to_member(
     if must_check && !matches!(body, Body::MembersQuestion) {
         client = match send_request(client, Body::MembersQuestion, connect_timeout, deadline, known_group) {
             (CandidateAnswer::Members(_), Some(client)) => client,
-            // A refusal from a node that may belong to another group must not end this process.
+            // Treat a refusal as a mere failure. The node may belong to another group, so its refusal must not make
+            // this process exit.
             (CandidateAnswer::Refused(_, why), client) => return (CandidateAnswer::Failed(why), client),
             failure => return failure,
         };

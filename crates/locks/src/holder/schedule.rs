@@ -15,8 +15,8 @@ use mutirao_wire::text::printable;
 /// The maximum clock skew between holders, in seconds, before one clock is considered wrong.
 const CLOCK_TOLERANCE: u64 = 60;
 
-/// How many run dates are compared with those of Vixie cron. If the two interpretations differ, they do so within a
-/// year.
+/// How many upcoming run dates are compared to detect that Vixie cron would interpret an expression differently. Any
+/// difference shows within a year.
 const COMPARED_DAYS: usize = 366;
 
 /// When runs are due. All times are seconds since 1970.
@@ -88,7 +88,8 @@ impl TickSchedule {
         low
     }
 
-    /// How many seconds a claimed tick may be ahead of this clock before one of the clocks counts as wrong.
+    /// How many seconds the scheduled time of an already claimed run may be ahead of this clock before this clock, or
+    /// the claiming holder's, is considered wrong.
     pub(super) fn tolerance(&self) -> u64 {
         if let TickSchedule::Every(every) = self { CLOCK_TOLERANCE.min(*every) } else { CLOCK_TOLERANCE }
     }
@@ -192,8 +193,8 @@ mod tests {
         TickSchedule::calendar(at, cron, Some(zone), unix("2025-01-01T00:00Z"))
     }
 
-    /// The local times of the runs in the `hours` after `from`. The timetable is looked at each minute, once by a
-    /// single holder and once by a new holder each time, and both must run the same ticks, on time.
+    /// The local times of the runs in the `hours` after `from`. Checks the schedule every minute in two ways: with one
+    /// long-lived holder, and with a new holder each time. Both must start the same runs, on time.
     fn runs(text: &str, zone: &str, from: &str, hours: u64) -> Vec<String> {
         let schedule = schedule(text, zone).unwrap();
         let from = unix(from);

@@ -41,10 +41,10 @@ const HEDGE_AFTER: Duration = Duration::from_secs(2);
 /// Time limit for releasing the lease before the process exits.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long after the time limit the master's last answer may come.
+/// How long to keep waiting for the master's final answer after the time limit for acquiring the lease has passed.
 const FINAL_ANSWER_GRACE: Duration = Duration::from_millis(100);
 
-/// The unit of `WAIT_MS`: a master cannot wait for less.
+/// The shortest wait that can be requested from a master, because `WAIT_MS` is in whole milliseconds.
 const SHORTEST_WAIT: Duration = Duration::from_millis(1);
 
 /// Age at which the list of members is requested again.
@@ -87,7 +87,7 @@ pub(super) struct LockCandidate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct AcquireDeadline {
     until: Time,
-    /// The earliest time to give up, so that even a short limit allows for one answer.
+    /// The earliest time to give up, so that even with a very short time limit a master has a chance to answer once.
     first_answer_by: Time,
     /// The master's latest message about who holds the lease.
     held: Option<String>,
@@ -123,10 +123,12 @@ struct HoldingState {
     lease: HeldLease,
     /// Number of the current run.
     run: Option<u64>,
-    /// From this time on, the watchdog refuses to start the current run.
+    /// The deadline for starting the current run. After it, too little of the lease remains, and the watchdog refuses
+    /// to start the command.
     start_by: Option<Time>,
     planner: Option<TickPlanner>,
-    /// Whether the user was told that the timetable waits for the clock.
+    /// Whether the user was told that runs are suspended until this machine's clock catches up with the last claimed
+    /// tick.
     waits_for_clock: bool,
     /// The tick that is being claimed or run.
     tick: Option<u64>,
@@ -204,7 +206,7 @@ impl LockCandidate {
         self.requests.nodes_in_order()
     }
 
-    /// When to give up without an answer.
+    /// When to stop trying to acquire the lease if no final answer arrives. `None` without a time limit.
     fn give_up_at(&self) -> Option<Time> {
         let limit = self.limit.as_ref()?;
         Some(match (&self.phase, &limit.held) {
@@ -383,7 +385,7 @@ impl LockCandidate {
         }
         match answer {
             CandidateAnswer::Members(members) => self.requests.set_discovered(members),
-            // The list of members is requested again later.
+            // Ignore a failed request for the member list. It is repeated later.
             CandidateAnswer::Failed(_) | CandidateAnswer::Refused(..) if attempt.goal == Goal::Members => {}
             CandidateAnswer::Refused(code, text) if self.handle_refusal(&attempt, &code, &text, now) => {
                 self.on_useful_answer(&attempt.node, now)
@@ -444,8 +446,8 @@ impl LockCandidate {
                     _ => self.on_lease_lost(text, true, now),
                 }
             }
-            // Exit only while waiting. A holder continues until its lease expires, since its token may be replaced in
-            // time.
+            // Exit on an authorisation error only while waiting for the lease. A holder continues until its lease
+            // expires, because its access token may be replaced by a valid one before then.
             (_, ErrorCode::Unauthorized | ErrorCode::Forbidden) if self.phase == CandidatePhase::Waiting => {
                 self.print(format!("error: {text}"));
                 self.exit(exit::FAILURE);
@@ -459,8 +461,8 @@ impl LockCandidate {
             // Another request for this tick has already succeeded.
             (Goal::Tick(_), ErrorCode::Claimed) if !self.requests.is_active(goal) => {}
             (Goal::Tick(tick), ErrorCode::Claimed) => {
-                // Only the holder can claim. If an earlier answer was lost, this process may have claimed the tick
-                // itself.
+                // Only the lease holder can claim a tick. If this was a repeated request, an earlier one may have
+                // succeeded and its answer been lost, so treat the claim as this process's own.
                 let ours = self.requests.attempts(goal) > 1;
                 self.requests.finish_goal(goal);
                 if ours { self.run_tick(tick, now) } else { self.skip_tick(tick, now) }
@@ -561,8 +563,8 @@ impl LockCandidate {
         self.phase = CandidatePhase::Stopping { run, fence, backstop_at: Some(backstop_at) };
     }
 
-    /// Becomes a candidate again, with a new holder name, after the command has ended. `fence`: the grant to release,
-    /// if it may still be valid.
+    /// Starts competing for the lease again, with a new holder name, after the command has ended. `fence` is the
+    /// fencing token of the previous acquisition, if that may still be valid and so must be released.
     fn restart(&mut self, fence: Option<u64>, now: ClockPair) {
         if let (Some(fence), Some(code)) = (fence, self.pending_exit) {
             return self.release(fence, code, now);
@@ -618,7 +620,8 @@ impl LockCandidate {
                     planner.on_claimed(tick, now.unix.as_secs());
                 }
                 if matches!(end, CommandEnd::NotStarted(_)) && held.start_by.is_some_and(|limit| now.at >= limit) {
-                    // A stall of this machine is no fault of the command, so it must not end a schedule.
+                    // The command failed to start only because this machine stalled until the lease had nearly expired.
+                    // Compete for the lease again instead of exiting.
                     self.print(format!(
                         "lost `{}` (fencing token {fence}) before the command could start",
                         self.config.name
@@ -676,7 +679,7 @@ impl LockCandidate {
             _ => (None, false),
         };
         if runs {
-            // The command decides whether and when it ends.
+            // Only forward the signal, and let the command decide whether and when to exit.
             self.pending_exit = self.pending_exit.or(code);
             if !delivered {
                 self.outputs.push_back(CandidateOutput::Forward(signal));

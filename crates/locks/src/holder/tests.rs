@@ -1,5 +1,5 @@
-//! Tests a candidate against scripts, and several candidates with watchdogs against a model of the ledger and a lossy
-//! network.
+//! Tests the lock state machine (a *candidate* for the lease): alone with scripted answers, and as several candidates
+//! with watchdogs against a model of the ledger and a lossy network.
 
 use std::time::Duration;
 
@@ -196,7 +196,7 @@ fn a_waiting_candidate_names_the_holder_once_and_waits_at_the_node() {
         bench.answer(ask, refused(ErrorCode::Held), 4000 * (round + 1));
     }
     assert_eq!(bench.messages(), ["waiting: why"]);
-    // A node that does not wait is asked again only after a pause.
+    // If a node refuses at once instead of waiting for the lease, it is asked again only after a pause.
     let (ask, _) = bench.take_one_request();
     bench.answer(ask, refused(ErrorCode::Held), 12_001);
     assert_eq!(bench.take_requests(), []);
@@ -454,7 +454,7 @@ fn any_fault() -> impl Strategy<Value = ModelFault> {
 /// A candidate of the model with its watchdog.
 struct ModelCandidate {
     candidate: LockCandidate,
-    /// Number and fence of the run, and until when the watchdog allows it.
+    /// The current run's number and fencing token, and the deadlines at which the watchdog stops it.
     runs: Option<(u64, u64, StopDeadlines)>,
     cut: bool,
     /// The candidate is suspended until this time.
@@ -462,7 +462,7 @@ struct ModelCandidate {
     has_exited: bool,
 }
 
-/// Three candidates and a ledger, which counts a lease from its answer.
+/// A model of three candidates and a ledger. The ledger measures each lease from when it answers the request.
 struct LockModel {
     now: u64,
     actors: Vec<ModelCandidate>,

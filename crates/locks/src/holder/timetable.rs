@@ -34,7 +34,7 @@ impl TickPlanner {
     /// The tick to claim and run at this moment, if any. Must not be called while a tick is running.
     pub(super) fn due(&mut self, unix: u64) -> Option<u64> {
         if unix < self.planned_at {
-            // The clock was set back, so earlier ticks may be free.
+            // The clock was set back, so plan again: an unclaimed tick may now come before `next`.
             self.plan_next(unix);
         }
         if unix < self.next {
@@ -58,8 +58,8 @@ impl TickPlanner {
         Some(self.next)
     }
 
-    /// Records that a tick was claimed by this or another holder. Must be called again when the run of the tick has
-    /// ended.
+    /// Records that a tick was claimed by this or another holder, and plans the next one. Must be called again when the
+    /// tick's run has ended, so that ticks that passed during the run are taken into account.
     pub(super) fn on_claimed(&mut self, tick: u64, unix: u64) {
         self.last = self.last.max(tick);
         self.plan_next(unix);
@@ -75,8 +75,8 @@ impl TickPlanner {
         self.last.checked_sub(unix).filter(|ahead| *ahead > self.schedule.tolerance())
     }
 
-    /// Processes the last claimed tick that a renewal reports. The value falls when the leader starts to ignore a claim
-    /// that is far in the future, and rises when the leader honours that claim again.
+    /// Updates the last claimed tick from the answer to a lease renewal. The value falls when the leading master starts
+    /// to ignore a claim that is far in the future, and rises when it honours that claim again.
     pub(super) fn on_renewed(&mut self, last: u64, unix: u64) {
         if last > self.last || (last < self.last && self.ahead(unix).is_some()) {
             self.last = last;

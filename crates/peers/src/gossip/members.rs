@@ -17,7 +17,8 @@ pub struct GossipMember {
     pub state: State,
     /// When the member entered this state on this node.
     pub since: Time,
-    /// The node that suspected the member in this incarnation, and when this node learnt of it.
+    /// The node that reported the member as suspect, and when this node learnt of it. Cleared when the member's
+    /// incarnation number rises.
     pub suspicion: Option<(ServerId, Time)>,
     pub profile: Arc<Profile>,
     /// The deadline of the member's next timer, unless it is `ALIVE`.

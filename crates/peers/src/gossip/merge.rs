@@ -14,18 +14,18 @@ use super::{Gossip, GossipMember, GossipNotice};
 /// Maximum number of members in the table.
 pub(super) const MAX_MEMBERS: usize = 20_000;
 
-/// Maximum number of forgotten members that are still probed.
+/// Maximum number of members that are still probed after being removed from the table for being down too long.
 const MAX_LOST: usize = 32;
 
-/// Maximum number of contact records kept for forgotten members, so that old packets are still rejected if a member
-/// returns.
+/// Maximum number of contact records kept for members that were removed from the table. They hold the last sequence
+/// number, so that replayed packets are still rejected if a member returns.
 const MAX_FORMER_CONTACTS: usize = 1024;
 
-/// Maximum size of a rumor including its profile. It must fit in one page of a pull.
+/// Maximum size of a rumor including its profile. It must fit in one page of the member list that is fetched over TCP.
 const MAX_RUMOR_BYTES: usize = MAX_LINE_BYTES - 2048;
 
-/// The minimum interval between load announcements grows by this much per member, which limits a cluster of any size to
-/// 20 a second.
+/// The minimum interval between one master's load announcements is this times the number of members. A cluster of any
+/// size therefore makes at most 20 announcements a second.
 const LOAD_DELAY_PER_MEMBER: Duration = Duration::from_millis(50);
 
 /// The next timer action for a member that is not `ALIVE`.
@@ -154,7 +154,8 @@ impl Gossip {
         } else if (rumor.incarnation, rumor.state) <= (own.incarnation, own.state) {
             return;
         }
-        // An `ALIVE` rumor needs no refutation; this node only adopts its incarnation.
+        // Raise the incarnation only to refute something. For an `ALIVE` rumor about this same process, just adopt its
+        // incarnation.
         let raise = u64::from(other_run.is_some() || rumor.state != State::Alive);
         own.incarnation = own.incarnation.max(rumor.incarnation).saturating_add(raise);
         self.spread(own.rumor(other_run.is_some()));
@@ -169,8 +170,8 @@ impl Gossip {
         change(&mut profile);
         let load = std::mem::replace(&mut profile.load, old.load);
         let mut own = GossipMember { profile: Arc::new(profile), ..GossipMember::clone(&self.own) };
-        // Drop servers until the rumor fits. Leave a margin, because the load and the version may need more digits
-        // later.
+        // Drop entries from the profile's `servers` list until the rumor fits in `MAX_RUMOR_BYTES`. Leave a margin,
+        // because the load and the version may need more digits later.
         while *own.profile != *old
             && own.rumor(true).encoded_len() > MAX_RUMOR_BYTES - 512
             && !own.profile.servers.is_empty()
@@ -197,12 +198,14 @@ impl Gossip {
     }
 }
 
-/// Whether CPU or memory has moved by 15 points, the jobs have about doubled or halved, or the workers have changed.
+/// Whether a load change is worth announcing: CPU or memory use has moved by 15 percentage points, the number of
+/// pending or running jobs has crossed a power of two, or the number of workers has changed.
 fn is_significant_change(new: LoadReport, old: LoadReport) -> bool {
     let counts = |load: LoadReport| (load.pending.checked_ilog2(), load.running.checked_ilog2(), load.workers);
-    // Treat all CPU use below 15% as idle, and announce a drop to idle after only 5 points. With the usual step of 15,
-    // an idle master that last announced 20% would announce again only when its CPU use happened to dip to 5%, minutes
-    // later. Such needless announcements make other members pull the member list.
+    // Treat all CPU use below 15% as idle, and announce a drop to idle after only 5 percentage points. With the usual
+    // step of 15, a master that last announced 20% and then went idle would announce again only when its CPU use
+    // happened to dip to 5%, minutes later. That late announcement would needlessly make other members pull the member
+    // list.
     let cpu = new.cpu.get().max(150);
     let cpu_before = old.cpu.get().max(150);
     let step = if cpu == 150 { 50 } else { 150 };

@@ -44,7 +44,8 @@ pub(crate) use packets::GossipContact;
 /// The shortest time between two probes, however short the heartbeat interval is.
 const MIN_PERIOD: Duration = Duration::from_millis(50);
 
-/// Maximum number of unknown nodes that are remembered, so that each is reported once.
+/// Maximum number of nodes remembered after `GossipNotice::UnknownNode` has reported them, so that each is reported
+/// only once.
 const MAX_UNKNOWN_NODES: usize = 64;
 
 /// Requests and notices from [`Gossip`] to the rest of the node.
@@ -89,7 +90,8 @@ pub struct Gossip {
     contacts: SortedMap<ServerId, GossipContact>,
     /// The next timer of each member that is not `ALIVE`.
     deadlines: SortedMap<(Time, ServerId), merge::MemberTimer>,
-    /// Some forgotten members. They are still probed, so that a partition of any length heals.
+    /// Some members that were removed from the table after being down too long. They are still probed, so that a
+    /// partition of any length heals.
     lost: VecDeque<Arc<GossipMember>>,
     /// The nodes most recently reported by [`GossipNotice::UnknownNode`].
     unknown_nodes: VecDeque<ServerId>,
@@ -107,7 +109,7 @@ pub struct Gossip {
     /// The clock for timers. It stands still while this process is stalled and misses a timer, so the process's own
     /// delays never count as a member's silence.
     clock: Time,
-    /// How far `clock` is behind the time of the node.
+    /// How far `clock` is behind the node's real time: the total length of the stalls that it has skipped.
     lag: Duration,
     rng: Rng,
     out: Outbox<GossipNotice>,
@@ -117,9 +119,11 @@ pub struct Gossip {
 struct GossipTiming {
     /// The interval between probes.
     period: Duration,
-    /// The time from `SUSPECT` to `TIMEOUT`. A member may be silent for about as long as it could be with heartbeats.
+    /// The time from `SUSPECT` to `TIMEOUT`. It is chosen so that a silent member times out about as soon as it would
+    /// if monitored by heartbeats.
     suspect: Duration,
-    /// The time from `REFUSED` to `TIMEOUT`. A slow process still accepts connections, so this can be short.
+    /// The time from `REFUSED` (the member refused a TCP connection) to `TIMEOUT`. It can be short, because a process
+    /// that is merely slow still accepts connections.
     refused: Duration,
     forget: Duration,
 }
@@ -212,7 +216,7 @@ impl Gossip {
         self.out.notice(GossipNotice::UnknownNode { at: at.clone(), node, member });
     }
 
-    /// Takes the next notice. This is for drivers other than the node.
+    /// Takes the next notice, for code that runs this state machine on its own, without a `Node`.
     pub fn poll_notice(&mut self) -> Option<GossipNotice> {
         let Effect::Notice(notice) = self.poll_effect()? else { unreachable!("gossip has no other effects") };
         Some(notice)

@@ -18,7 +18,8 @@ pub struct GossipContact {
     pub last_seen: Time,
     /// The round-trip time of the last direct probe.
     pub rtt: Option<Duration>,
-    /// The `RUN` and `SEQ` of the member's last datagram.
+    /// The `RUN` (process identifier) and `SEQ` (sequence number) of the member's last datagram, used to reject
+    /// replays.
     last: (Bits, u64),
 }
 
@@ -52,8 +53,8 @@ impl Gossip {
         self.ack(&packet, was_mentioned)
     }
 
-    /// Whether the sender is a member's current process. After a restart, the packet itself may carry the new profile
-    /// that shows this.
+    /// Whether the packet comes from a known member's current process, as identified by `RUN`. If the member has just
+    /// restarted, the new `RUN` may be in a profile that the packet itself carries.
     pub(super) fn is_from_member(&self, packet: &Packet) -> bool {
         let Some(known) = self.members.get(&packet.from).filter(|_| packet.from != self.own.server_id) else {
             return false;

@@ -17,10 +17,11 @@ use super::{Gossip, GossipMember, GossipNotice, GossipPurpose};
 
 const RELAYS: usize = 3;
 
-/// With this many probes running, only each period's regular probe is still started.
+/// Once this many probes are running, no extra ones are started, only the regular probe of each period.
 const MAX_PROBES: usize = 32;
 
-/// Maximum number of `TIMEOUT` reports awaiting verification. Any that are dropped arrive again with the next pull.
+/// Maximum number of other nodes' `TIMEOUT` rumors that wait for this node to verify them with a probe. Any that are
+/// dropped arrive again when the member list is next fetched.
 const MAX_UNVERIFIED: usize = 64;
 const VERIFIED_PER_PERIOD: usize = 4;
 
@@ -58,7 +59,7 @@ enum ProbeStage {
     /// Probing through relays and over TCP.
     Indirect,
     TcpOnly,
-    /// Probing on behalf of this member, whose own probe has this number.
+    /// Probing on behalf of the given member, which asked with `RELAY`. The number identifies that member's own probe.
     Relayed(Arc<GossipMember>, u64),
 }
 
@@ -197,7 +198,7 @@ impl Gossip {
         }
     }
 
-    /// Handles `RELAY`.
+    /// Handles `RELAY`, in which `requester` asks this node to ping another member on its behalf.
     pub(super) fn on_relay(&mut self, requester: Arc<GossipMember>, relay: &Packet) {
         let target = relay.target.as_ref().and_then(|target| self.members.get(target)).cloned();
         // Half of the probe limit is reserved for this node's own probes.

@@ -23,7 +23,7 @@ pub(super) struct MemberPulls {
     /// The running pulls by address, each with the last id received so far.
     running: SortedMap<Address, Option<ServerId>>,
     waiting: SortedSet<Address>,
-    /// When a different digest may next cause a pull.
+    /// The earliest time at which a digest mismatch may trigger the next pull. Such a pull is called a *repair*.
     next_repair: Time,
 }
 
@@ -49,7 +49,7 @@ impl Gossip {
         self.out.notice(GossipNotice::ValuesDigest { at: at.clone(), digest: ack.values_digest });
         if ack.members_digest != self.members.digest() && self.pulls.next_repair <= self.clock {
             // Probes alternate between the next member by id and a random one. Leave an odd number of probe periods
-            // between repairs, so that the repairs alternate too.
+            // between pulls, so that the pulls also alternate between these two kinds of member.
             self.pulls.next_repair = self.clock + self.timing.period * 5 / 2;
             self.pull(at.clone());
         }
@@ -76,8 +76,8 @@ impl Gossip {
 
     /// Answers a pull with one page of members. `requester` is the address at which the sender can be reached.
     pub(super) fn answer_pull(&mut self, pull: &Pull, requester: Address) -> MemberPage {
-        // Pull back only from an unknown requester. A known one that is listed as down sees that on the page, and
-        // refutes it.
+        // Pull the requester's own list only if the requester is unknown, which makes it a member. A known requester
+        // that is listed as down sees that in this answer, and refutes it.
         if pull.after.is_none()
             && self.members.get(&pull.server_id).is_none()
             && self.members.iter().len() < super::merge::MAX_MEMBERS
@@ -104,7 +104,7 @@ impl Gossip {
                 && self.members.get(&rumor.server_id).is_none_or(|it| !it.state.is_live());
             let live = self.members.live();
             self.merge(rumor, is_newcomer);
-            // While members are still being discovered, let every probe trigger a repair.
+            // This page revealed new live members, so let the next digest mismatch trigger another pull without delay.
             if self.members.live() > live {
                 self.pulls.next_repair = self.clock;
             }

@@ -26,7 +26,8 @@ const TCP_ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// The space in a packet that is available for updates.
 const PAYLOAD_BYTES: usize = MAX_PACKET_BYTES - 300;
 
-/// Maximum number of queued updates. Pulls carry larger amounts faster than packets would.
+/// Maximum number of queued updates. Larger numbers of changes spread faster when members fetch each other's tables
+/// over TCP than they would in gossip packets.
 const MAX_WAITING: usize = 128;
 
 #[derive(Debug, Default)]
@@ -84,7 +85,8 @@ impl Gossip {
             }
             _ => true,
         });
-        // Drop an oversized profile. The digests then differ, so other members pull it.
+        // If the rumor does not fit in a packet, send it without the profile. Other members then see a different
+        // digest, and fetch the profile over TCP.
         if rumor.encoded_len() > PAYLOAD_BYTES {
             rumor.profile = None;
         }
@@ -128,7 +130,8 @@ impl Gossip {
         self.rumors.waiting.retain(|it| it.rounds < rounds);
         let next = self.members.successor(&self.own.server_id).filter(|_| is_first);
         let others = self.random_members(FANOUT - usize::from(next.is_some()), next.as_deref());
-        // Also notify the suspect: no other node sends it updates, and it must learn of the suspicion to refute it.
+        // If this node has raised a suspicion, also send it to the suspected member. No other node sends that member
+        // updates, and it must learn of the suspicion to refute it.
         let raised = rumors.iter().find(|it| it.by.as_ref() == Some(&self.own.server_id));
         let suspect = raised.and_then(|it| self.members.get(&it.server_id)).cloned();
         for member in next.into_iter().chain(others).chain(suspect) {

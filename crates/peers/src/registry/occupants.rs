@@ -62,7 +62,8 @@ impl Registry {
             responder: match &peer.presence {
                 _ if peer.refusal.is_some() => Responder::Master(None),
                 _ if peer.status != Status::Alive => Responder::Nobody,
-                // A third-party program that reports a group may be one of its voters, so it counts as a master below.
+                // Only a third-party program without a group counts as third-party. One that reports a group may be one
+                // of its voters, so it is treated as a master by the next arm.
                 Some(it) if peer.is_third_party() && it.group_presence.group_id.is_none() => Responder::ThirdParty,
                 Some(it) if it.role == Role::Master => Responder::Master(it.group_presence.group_id.clone()),
                 Some(_) => Responder::Nobody,
@@ -129,7 +130,8 @@ impl Registry {
             Some(presence) if presence.role == Role::Master => Some(ExpectedMaster::from_presence(presence)),
             // The responder is a worker, which may serve another cluster, so keep hiding this node's role from it.
             Some(_) => return,
-            // A third-party classroom program belongs to no cluster.
+            // A third-party classroom program belongs to no cluster, so clear the expected master unless its id
+            // matches.
             None => peer.occupant.clone().filter(|it| it.server_id.as_ref() == Some(server_id)),
         };
         let is_native = presence.is_some();

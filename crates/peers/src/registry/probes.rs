@@ -24,8 +24,8 @@ use mutirao_wire::{Address, Learnt, Role, Status};
 use super::{PeerRowId, Registry, RegistryNotice};
 use crate::peer::RegistryPeer;
 
-/// How long to wait for an answer to the first heartbeat before also sending a plain one. Generation 2026/2 is probed
-/// earlier.
+/// How long to wait for an answer to the first heartbeat before also sending a plain one. The probe for the protocol of
+/// generation 2026/2 is sent before this delay ends.
 const PLAIN_HEARTBEAT_DELAY: Duration = Duration::from_secs(2);
 
 /// A peer is considered third-party once it has closed this many consecutive connections instead of answering `HELLO`.
@@ -43,13 +43,14 @@ const LOAD_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::fr
 enum PlainHeartbeat {
     #[default]
     Unused,
-    /// A plain heartbeat follows the pending one at this time.
+    /// At this time, a plain heartbeat is sent in addition to the unanswered full one.
     Due(Time),
-    /// A plain heartbeat has followed the first heartbeat of this connection. A slow peer answers both.
+    /// A plain heartbeat was sent after this connection's first, full heartbeat went unanswered. A slow peer may still
+    /// answer both.
     Added,
     /// The peer has answered with an error, so the next heartbeat is plain.
     Next,
-    /// The pending heartbeat is plain.
+    /// A plain heartbeat was sent instead of a full one, and is awaiting its answer.
     Replaced,
     /// The peer has rejected the plain heartbeat too.
     Rejected,
@@ -137,8 +138,9 @@ impl CapabilityProbes {
         self.hello_link.is_some()
     }
 
-    /// Resets the probes after a different id has answered, keeping only the format of that answer. Returns whether to
-    /// reconnect and try a full heartbeat, because a native node does not describe itself in answer to plain ones.
+    /// Resets the probes after a node with a different id has answered, keeping only what that answer showed about its
+    /// message format. Returns true if only plain heartbeats were being sent. The caller must then reconnect and try a
+    /// full one, because a native node does not describe itself in answer to plain ones.
     pub(super) fn on_peer_replaced(&mut self) -> bool {
         let was_plain = self.plain == PlainHeartbeat::Required;
         let plain = if was_plain { PlainHeartbeat::Unused } else { self.plain };
@@ -155,8 +157,8 @@ impl CapabilityProbes {
 }
 
 impl RegistryPeer {
-    /// Whether this answer, which has no presence, is a slow peer's second answer after it was sent both heartbeat
-    /// formats.
+    /// Whether this answer, which has no self-description, is the second one from a slow peer that was sent both a full
+    /// and a plain heartbeat. If so, records that the peer does not need plain heartbeats.
     pub(super) fn takes_second_answer(&mut self) -> bool {
         let is_second = self.probes.plain == PlainHeartbeat::Added && self.heartbeat.has_answered();
         if is_second {
@@ -219,7 +221,8 @@ impl Registry {
         }
     }
 
-    /// Sets whether the next answer on this link has the format of one of the course's generations.
+    /// Records whether the heartbeat answer about to be handled on this link uses the format of one of the course's
+    /// protocol generations.
     pub fn set_course_form(&mut self, link: LinkId, is_course: bool) {
         self.with_link(link, |peer, _| peer.probes.is_course = is_course);
     }

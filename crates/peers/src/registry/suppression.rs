@@ -12,8 +12,8 @@ use mutirao_wire::{Address, EventKind, Presence, ServerId, Status};
 use super::{PeerRowId, Registry, RegistryNotice};
 use crate::peer::{GossipStatus, RegistryPeer};
 
-/// Every suppressed peer gets a heartbeat within about this time, because connections are closed after ten idle
-/// minutes.
+/// Every peer whose regular heartbeats are suppressed still gets one within about this time, because connections are
+/// closed after ten idle minutes.
 const KEEPALIVE_ROUND: Duration = Duration::from_secs(400);
 
 impl Registry {
@@ -75,8 +75,8 @@ impl Registry {
         }
     }
 
-    /// Whether this self-description comes from a connected peer with suppressed heartbeats, and names the same group
-    /// as before.
+    /// Whether this self-description tells the consensus group nothing new: it comes from a connected peer with
+    /// suppressed heartbeats, and names the same group as before.
     pub fn is_routine(&self, reported: &Presence) -> bool {
         self.rows_of(&reported.server_id).any(|peer| {
             let known = peer.presence.as_ref().map(|it| &it.group_presence.group_id);

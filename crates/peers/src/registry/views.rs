@@ -24,7 +24,8 @@ pub struct ConnectedMaster<'a> {
     pub is_native: bool,
 }
 
-/// An ALIVE third-party peer that has reported that it is not saturated. Only an answer to `REDIRECT` may name it.
+/// An ALIVE third-party peer that has reported that it is not saturated. Clients may be sent to it only in answer to
+/// `REDIRECT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThirdPartyTarget<'a> {
     /// The peer's score, as seen from this node.
@@ -81,8 +82,8 @@ impl Registry {
         found
     }
 
-    /// The consensus group's view: one entry per native master, and the number of configured peers that have not
-    /// answered.
+    /// What the consensus group needs from the registry: one entry per native master, and the number of configured
+    /// peers that have not answered.
     pub fn group_view(&self) -> RegistryView {
         let mut masters: SortedMap<&ServerId, MasterView> = SortedMap::new();
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
@@ -128,7 +129,8 @@ impl Registry {
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
             let Some(server_id) = peer.server_id.as_ref().or_else(|| unanswered.get(&peer.address)) else { continue };
             let presence = peer.presence.as_deref();
-            // A third-party peer must be a master, because nobody configures a worker as a peer.
+            // Skip native nodes that are not masters. A peer without a self-description is assumed to be a master,
+            // because nobody configures a worker as a peer.
             if presence.is_some_and(|presence| presence.role != Role::Master) {
                 continue;
             }

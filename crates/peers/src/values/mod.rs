@@ -28,18 +28,18 @@ pub use table::{ValueRecord, ValueTable};
 const MAX_KEYS: usize = 50_000;
 const MAX_BYTES: usize = 64 << 20;
 
-/// Beyond the clients' limits, space is reserved for this many of each kind of the cluster's own records, each up to
-/// `MAX_RECORD_BYTES`.
+/// The number of extra keys, beyond the clients' limits, that are reserved for each kind of internal record: schedule
+/// status, and admin settings such as queue shares and drains. Each may take up to `MAX_RECORD_BYTES`.
 const MAX_RECORDS: usize = 20_000;
 const MAX_RECORD_BYTES: usize = 2048;
 
-/// A user with fewer values than this may use the space reserved for schedules, however full the rest is.
+/// A user who owns fewer values than this may still write schedule status records after reaching the per-user limit.
 const MAX_USER_RECORDS: usize = 1000;
 
 /// Maximum number of client writes waiting for the disk.
 const MAX_WRITES: usize = 16_384;
 
-/// Maximum number of links that may pin an old version while they read it in pieces.
+/// Maximum number of links for which an old version of a value is kept while they read it in chunks.
 const MAX_PINNED: usize = 64;
 
 /// The delay before retrying a failed write of replicated records.
@@ -51,7 +51,8 @@ pub type ValueRefusal = (ErrorCode, String);
 /// Requests from [`SharedValues`] to the rest of the node.
 #[derive(Debug)]
 pub enum ValuesNotice {
-    /// Give gossip the new digest of the table, and the note to spread.
+    /// The table has changed. Give gossip its new digest and, if there is one, the announcement of a new version to
+    /// spread.
     Changed(Option<ValueNote>),
     /// Send a request, and pass its outcome to [`SharedValues::on_answer`].
     SendRequest { to: Address, request: Replicate },
@@ -84,9 +85,9 @@ impl UnstoredValues {
 pub struct SharedValues {
     own_id: ServerId,
     table: ValueTable,
-    /// The highest clock of all versions so far.
+    /// The highest logical clock value in any version seen so far.
     clock: u64,
-    /// The time since 1970, and when it was read.
+    /// The last reading of the wall clock, as time since 1970, and the node's monotonic time at that moment.
     wall: (Duration, Time),
     waiting: UnstoredValues,
     storing: UnstoredValues,
@@ -132,12 +133,13 @@ impl SharedValues {
         self.wall = (wall, now);
     }
 
-    /// Whether a schedule's record, a queue's share or a drain fits into the space reserved for such values. `is_lease`
-    /// tests whether a lease exists.
+    /// Whether this value is an internal record that fits into the space reserved for its kind: a schedule's status, a
+    /// queue's fair-share settings, or the drain setting of a worker or master. `is_lease` tests whether a lease
+    /// exists.
     fn fits_reserve(&self, key: &str, size: usize, is_lease: &dyn Fn(&str) -> bool) -> bool {
         let (prefixes, limit) = match lease_name_of(key) {
-            // Clients can write up to `MAX_KEYS` keys with these prefixes themselves, so add that number to the
-            // reserve.
+            // Clients can create up to `MAX_KEYS` ordinary keys with these prefixes, and those are counted too. Raise
+            // the limit by that number, so that they cannot use up the reserved space.
             Some(lease) if is_lease(lease) => ([SCHEDULE_PREFIX, RUN_PREFIX], MAX_KEYS + MAX_RECORDS),
             _ if is_admin_key(key) => ([SHARE_PREFIX, DRAIN_PREFIX], MAX_RECORDS),
             _ => return false,
@@ -166,13 +168,15 @@ impl SharedValues {
         };
         let own = || self.table.live().values().filter(|record| is_own(&record.key));
         let is_record = lease_name_of(key).is_some() && size <= MAX_RECORD_BYTES;
-        // No user can be over the limit while half of the space is free, so the first test usually avoids the search.
+        // The first test treats all values as this user's. If even that is within the limit, as it is while half of the
+        // space is free, there is no need to scan for the user's own values.
         is_too_much(self.table.live().len(), self.table.bytes)
             && is_too_much(own().count(), own().map(|it| it.size()).sum())
             && !(is_record && own().count() < MAX_USER_RECORDS)
     }
 
-    /// Accepts a write other than a schedule's record. [`SharedValues::on_stored`] returns it once it is persisted.
+    /// Accepts a client's write, without letting it use the space reserved for schedule status records.
+    /// [`SharedValues::on_stored`] returns the write once it is persisted.
     pub fn publish(
         &mut self,
         key: &str,
@@ -258,8 +262,8 @@ impl SharedValues {
                 _ = self.merge(record, true);
             }
         } else {
-            // Retry only the replicas that are still in the table, or dropped tombstones would pile up here while the
-            // disk is full.
+            // The write failed. Retry only the replicated records whose keys are still in the table. Otherwise
+            // tombstones that the table has dropped would pile up here while the disk is full.
             replicas.retain(|key, _| self.table.find(&table::hash(key)).is_some());
             replicas.extend(std::mem::take(&mut self.waiting.replicas));
             self.waiting.replicas = replicas;
@@ -319,7 +323,8 @@ impl SharedValues {
     }
 }
 
-/// Whether this key holds a pause, share or drain setting, which only admins may write.
+/// Whether this key holds a queue's pause or fair-share settings, or the drain setting of a worker or master. Only
+/// admins may write these.
 fn is_admin_key(key: &str) -> bool {
     key.starts_with(SHARE_PREFIX) || key.starts_with(DRAIN_PREFIX)
 }

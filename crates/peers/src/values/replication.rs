@@ -31,14 +31,16 @@ const MAX_ROUNDS: u32 = 2000;
 /// The delay between the end of a repair and the next one.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The delay before the next repair after a replica did not fit, because each repair fetches it again.
+/// The delay before the next repair after a replicated record was skipped because the table is full. It is long,
+/// because each repair fetches that record again.
 const FULL_REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a starting node waits for the cluster's values without progress. This leaves time to replace an
 /// unresponsive source.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a starting node still waits once it has the values of another starting node. All nodes may be starting.
+/// How much longer a starting node waits for the cluster's values after fetching those of a node that is itself still
+/// starting. It is short, because all nodes may be starting, with none ready.
 const COLD_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Replicated data may exceed the client limits by this factor, because each side of a partition can reach them
@@ -72,10 +74,11 @@ struct ValueSource {
 
 #[derive(Debug)]
 struct RepairSession {
-    /// The ranges to send once the differences found so far are fetched. `None` after the last round.
+    /// The next set reconciliation message, to send once the differences found so far are fetched. `None` after the
+    /// last round.
     ranges: Option<Vec<u8>>,
     rounds: u32,
-    /// Whether the source was ready in all rounds.
+    /// Whether the source reported in every round that it had finished its own initial fetch of the cluster's values.
     is_complete: bool,
 }
 
@@ -232,7 +235,8 @@ impl SharedValues {
         let bytes = self.table.bytes + record.size() - old.map_or(0, |old| old.size());
         let is_new = record.value.is_some() && old.is_none_or(|old| old.version < record.version);
         let is_full = keys > REPLICA_LIMIT_FACTOR * MAX_KEYS || bytes > REPLICA_LIMIT_FACTOR * MAX_BYTES;
-        // The master that accepted a schedule's record has already checked that its lease exists.
+        // Assume that the lease of a schedule's status record exists, because the master that accepted the write has
+        // already checked that.
         if is_new && is_full && !self.fits_reserve(&record.key, record.size(), &|_| true) {
             let text = format!(
                 "the shared value `{}` is not copied to this master, because the shared values here have reached \
@@ -277,7 +281,7 @@ impl SharedValues {
                     break;
                 }
                 entry.encode(&mut json);
-                // The rest of the line is for commas and the other fields. A single entry always fits.
+                // Leave 2048 bytes of the line for commas and the other fields. A single entry always fits.
                 if json.len() > MAX_LINE_BYTES - 2048 {
                     break;
                 }

@@ -68,7 +68,7 @@ pub(super) struct RecordSummary {
     /// The record's key in `changes`.
     number: u64,
     pub(super) clock: u64,
-    /// A hash of the record's key and rank.
+    /// A hash of the record's key, its version, and whether it is a tombstone.
     pub(super) fingerprint: u64,
 }
 
@@ -80,7 +80,8 @@ pub struct ValueTable {
     live: SortedMap<Arc<str>, Arc<ValueRecord>>,
     tombstones: SortedSet<(u64, KeyHash)>,
     expiries: SortedSet<(Time, u64)>,
-    /// Dropped tombstones stay in `changes` for a while, because watchers may not have seen them yet.
+    /// The change numbers of tombstones that were dropped from the table. They stay in `changes` for a while, because
+    /// clients that watch for changes may not have seen them yet.
     dropped: SortedSet<u64>,
     /// The number of the latest change that is no longer available to watchers.
     pub lost: u64,

@@ -47,12 +47,13 @@ pub(super) struct Scanner {
     arrays: u16,
 }
 
-/// Special cases that apply to the current object.
+/// Special cases in scanning the current JSON object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ObjectKind {
     Plain,
-    /// The first key is in lower case, as in the envelope format. If such an object is cut off after a colon, an object
-    /// at the start of the next line is the next message.
+    /// The object's first key starts with a lower-case letter, as in messages of the protocol's envelope format. If one
+    /// of its lines ends with a colon and the next starts with `{`, the object is treated as truncated, and that `{`
+    /// starts a new message.
     Envelope,
     /// The nesting has exceeded the width of `arrays`, so that field is no longer valid.
     Deep,
@@ -61,9 +62,9 @@ enum ObjectKind {
 /// Whether the current message is expected to end at the next newline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LineExtent {
-    /// The next newline probably ends the line.
+    /// The next newline probably ends the message.
     SingleLine,
-    /// The text up to the next newline has already failed to parse as JSON.
+    /// The text up to the next newline has failed to parse as JSON, and is being scanned again, byte by byte.
     Rescan,
     /// A newline has occurred inside the brackets.
     MultiLine,
@@ -75,13 +76,13 @@ enum ScanState {
     Start,
     /// The first bytes of a byte order mark.
     Bom,
-    /// Digits, which may be the length of an object that follows.
+    /// Decimal digits, which may be a length prefix before a JSON object.
     Digits,
     /// A single unrecognised byte, which may start a binary length prefix.
     OtherByte,
-    /// Bytes that may be a binary length.
+    /// Bytes that may be a binary length prefix before a JSON object.
     Length,
-    /// A `{` after a binary length. It may still be the last byte of that length.
+    /// A `{` after a binary length prefix. It either opens the object or is the last byte of the prefix.
     Brace,
     /// Inside brackets, but outside strings.
     Inside,
@@ -111,7 +112,7 @@ enum LinePosition {
     Indented,
 }
 
-/// Maximum number of bytes of a binary length.
+/// The maximum size of a binary length prefix before a message, in bytes.
 const LENGTH_BYTES: u8 = 8;
 
 /// Maximum number of brackets that may be open. The parser accepts 128.
@@ -131,7 +132,8 @@ impl Scanner {
     /// Like [`Scanner::START`], for a line that has already failed to parse as JSON.
     pub(super) const RESCAN: Scanner = Scanner { extent: LineExtent::Rescan, ..Scanner::START };
 
-    /// Whether no byte has been read, and nothing is known about the next newline.
+    /// Whether the scanner is in its initial state: it has read no byte, and is not about to rescan a line that failed
+    /// to parse.
     #[inline]
     pub(super) fn is_fresh(&self) -> bool {
         self.state == ScanState::Start && self.extent == LineExtent::SingleLine
@@ -163,7 +165,8 @@ impl Scanner {
         }
     }
 
-    /// Ends the current text after an idle timeout or at the end of the stream. Returns whether the text is a line.
+    /// Ends the buffered input after an idle timeout or at the end of the stream. Returns true if that input must be
+    /// passed on as a line, and false if it must be discarded.
     pub(super) fn end(&mut self) -> bool {
         let ended = std::mem::replace(self, Scanner::START);
         match ended.state {
@@ -271,7 +274,7 @@ impl Scanner {
             byte if is_blank(byte) => ScanStep::Drop,
             b'{' | b'[' => self.begin_value(byte, ScanState::Inside),
             0xef => self.transition(ScanState::Bom, 1),
-            // TLS begins with one of these bytes.
+            // A TLS alert or handshake record begins with one of these bytes, so do not take them for a length prefix.
             0x15 | 0x16 => self.transition(ScanState::Other, 0),
             0..0x20 => self.transition(ScanState::Length, 1),
             b'0'..=b'9' => self.transition(ScanState::Digits, 0),

@@ -60,7 +60,7 @@ fn first_name(text: &str) -> &str {
     text.split(|ch| !is_name_char(ch)).next().unwrap_or_default()
 }
 
-/// The bash-only variable at the start of `rest`, unless the line has assigned it.
+/// The bash-only variable at the start of `rest`, unless the preceding text, `before`, assigns a value to it.
 fn bash_variable(before: &str, rest: &str, context: SyntaxContext) -> Option<String> {
     let name = first_name(match context {
         SyntaxContext::SingleQuotes | SyntaxContext::Comment | SyntaxContext::LiteralHereDoc => return None,

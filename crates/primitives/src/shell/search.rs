@@ -34,7 +34,7 @@ pub fn mentions_file(text: &str, name: &str) -> bool {
         .any(|spelling| contains_whole_name(text, spelling))
 }
 
-/// Whether the text uses a variable's unmodified value as a whole file name, in the syntax of any shell.
+/// Whether `text` contains `$NAME`, `${NAME}` or `%NAME%` as a complete file name, and not as part of a longer one.
 pub fn mentions_variable(text: &str, name: &str) -> bool {
     [format!("${name}"), format!("${{{name}}}"), format!("%{name}%")]
         .iter()

@@ -43,7 +43,8 @@ pub fn possible_paths(line: &str, with_overwritten: bool) -> Vec<String> {
     paths
 }
 
-/// Splits a line as a shell does, and removes its quotes.
+/// Splits a line into words as a shell does, and removes its quotes. Targets of `>` are included only if
+/// `with_overwritten` is set.
 pub(super) fn unquoted_words(line: &str, with_overwritten: bool) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();

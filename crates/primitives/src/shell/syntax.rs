@@ -60,7 +60,7 @@ pub struct ShellLexer<'a> {
     pub(super) is_escaped: bool,
     /// The here-documents that begin after the next line break.
     pending_docs: VecDeque<HereDoc>,
-    /// The here-documents being read, each with the length of `open` outside it.
+    /// The here-documents being read, each with the length that the `open` stack had before it began.
     open_docs: Vec<(HereDoc, usize)>,
     /// The here-documents that have ended.
     pub documents: Vec<HereDoc>,

@@ -12,7 +12,8 @@ use super::syntax::{ShellLexer, SyntaxContext, is_name_char};
 pub enum VariableUse {
     /// The line expands the inherited value.
     Certain,
-    /// The line might set or test the variable itself, or pass it to a nested shell.
+    /// The line might not depend on the inherited value: it may set or test the variable itself, or leave the expansion
+    /// to a nested shell.
     Possible,
 }
 
@@ -98,7 +99,8 @@ fn may_set_or_test(line: &str, name: &str) -> bool {
     let is_subject = |word: &&str| !word.contains('/') && word.split(|it| !is_name_char(it)).any(|part| part == name);
     let is_set = |word: &&str| assigned_name(word) == Some(name);
     statements(line).any(|(prefix, words)| {
-        // Splitting can miss a leading assignment after a quoted value with spaces, or after a `case` pattern.
+        // An assignment can end up in `words` instead of `prefix` if it follows a quoted value with spaces, or a `case`
+        // pattern. In those cases, search `words` too.
         let may_be_hidden =
             prefix.iter().any(|word| word.contains(['\'', '"'])) || words.iter().any(|it| it.ends_with(')'));
         prefix.iter().any(is_set)
@@ -131,7 +133,8 @@ pub fn ignores_directory(line: &str) -> bool {
     !line.contains(['<', '>', '*', '?', '[', '`', '~'])
         && !line.contains("PWD")
         && statements(line).all(|(prefix, words)| {
-            // The words after an open quote may be part of a value, and the command may follow them.
+            // Reject assignments with quotes, `$` or `\`. Their value may continue into the next words, so the first of
+            // `words` may not be the command.
             prefix.iter().all(|word| !word.contains(['\'', '"', '$', '\\'])) && words.first().is_none_or(is_harmless)
         })
 }

@@ -19,7 +19,7 @@ impl Backoff {
         Backoff { first, longest, failures: 0 }
     }
 
-    /// The delay after a failure that follows `earlier` consecutive failures.
+    /// The delay after a failure. `earlier` is the number of consecutive failures before that one.
     pub fn delay(&self, earlier: u32) -> Duration {
         self.first.saturating_mul(2_u32.saturating_pow(earlier)).min(self.longest)
     }

@@ -26,7 +26,8 @@ const PROGRAM_DIRS: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/li
 /// The machine owner's settings for sandboxed commands.
 #[derive(Clone, Debug, Default)]
 pub struct SandboxPolicy {
-    /// Whether all commands are sandboxed, and not only those from neighbours that require it.
+    /// Whether all commands are sandboxed. If false, only guest jobs that were sent with a request for a sandbox run in
+    /// one.
     pub applies_to_all: bool,
     /// Paths that sandboxed commands may read, in addition to the system's files.
     pub shared: Vec<PathBuf>,

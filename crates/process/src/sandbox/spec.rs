@@ -58,8 +58,8 @@ impl SandboxSpec {
         self.may_run_unsandboxed && !self.has_network
     }
 
-    /// Declares that the command only probes this directory, so it is not reported by [`SandboxSpec::denied_path`]. Its
-    /// contents still are.
+    /// Keeps [`SandboxSpec::denied_path`] from reporting this directory, which the command tries to open but does not
+    /// need. Denied access to the files in it is still reported.
     pub fn ignore_denial_of(&self, dir: &Path) {
         super::system::ignore_path(self, dir);
     }

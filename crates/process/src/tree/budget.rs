@@ -25,8 +25,11 @@ pub enum MemoryAccounting {
     Proportional,
 }
 
-/// Starts a thread that keeps the trees below `limit` bytes. It calls `accounting` when usage first exceeds half the
-/// limit, and enforces nothing if that returns `None`. Fails if the thread cannot start.
+/// Starts a thread that keeps the combined memory of the process trees below `limit` bytes. Fails if the thread cannot
+/// start.
+///
+/// When usage first exceeds half the limit, the thread calls `accounting` to learn how the batch system counts memory.
+/// If that returns `None`, the limit is not enforced.
 pub fn enforce(limit: u64, accounting: fn() -> Option<MemoryAccounting>) -> io::Result<()> {
     let trees = TREES.get_or_init(Mutex::default);
     let watch = move || {

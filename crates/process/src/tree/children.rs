@@ -19,8 +19,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// Soft limit of open files at the start of this process. Set when the limit is raised.
 static ORIGINAL_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
 
-/// Number of descriptors below the original limit that must be free before the limit is lowered temporarily, since
-/// others may be opened in the meantime.
+/// How many descriptors must be free below the original limit on open files before this process temporarily returns to
+/// that limit. The margin is for descriptors that are opened in the meantime.
 const FD_HEADROOM: u64 = 256;
 
 /// Read-locked from before a child is spawned until it is in `awaited`, so a holder of the write lock sees all
@@ -34,7 +34,7 @@ struct ChildTable {
     awaited: SortedSet<u32>,
     /// Number of children that are being started.
     starting: usize,
-    /// The raised limit of this process, while it is lowered for new children.
+    /// The raised limit on open files, saved here while the limit is temporarily lowered to start children.
     raised: Option<Rlimit>,
 }
 
@@ -102,7 +102,7 @@ pub(super) fn start(command: &mut Command) -> io::Result<Child> {
     let child = started?;
     children.awaited.insert(child.id());
     drop(children);
-    // If the limit of this process could not be lowered, correct the limit of the child.
+    // Also set the child's limit on open files directly, in case this process could not lower its own before the spawn.
     #[cfg(target_os = "linux")]
     if let Some(original) = ORIGINAL_LIMIT.get() {
         let child = rustix::process::Pid::from_child(&child);
@@ -119,8 +119,8 @@ pub(super) fn forget(child: u32) {
 }
 
 impl ChildTable {
-    /// Lowers the limit of this process while children are started, if enough descriptors are free below the original
-    /// limit.
+    /// Lowers this process's limit on open files to its original value, so that a new child inherits that. The limit
+    /// stays raised if too few descriptors would be free.
     fn lower(&mut self) {
         self.starting += 1;
         let Some(original) = ORIGINAL_LIMIT.get() else { return };
@@ -139,7 +139,8 @@ impl ChildTable {
         }
     }
 
-    /// Called when a child has started or failed to start.
+    /// Records that a child has started or failed to start. Once no other is starting, raises the limit on open files
+    /// again.
     fn restore(&mut self) {
         self.starting -= 1;
         if let (0, Some(own)) = (self.starting, self.raised) {

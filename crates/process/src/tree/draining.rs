@@ -16,7 +16,7 @@ use super::members::TreeMembers;
 /// recognisable.
 pub(super) const LINGER: Duration = Duration::from_millis(100);
 
-/// How much the tree's idle time may exceed its busy time.
+/// How much longer the tree may be idle than busy before the wait for its pipe readers ends.
 const IDLE_BUDGET: Duration = Duration::from_secs(5);
 
 /// Tracks the wait for a process tree's remaining pipe readers.
@@ -41,7 +41,8 @@ impl PipeDrain {
         if has_reader(&members.ids(), self.stdin_inode) {
             return self.expects_reader || self.has_budget_left(members.is_busy(), now);
         }
-        // On a busy machine, the reader may still be waiting for a core to open its pipe.
+        // No process is reading a pipe yet. Wait a little, because on a busy machine the reader may not have had the
+        // CPU time to open its pipe.
         now < self.started_at + LINGER
             || self.expects_reader && now < self.started_at + IDLE_BUDGET && members.is_busy()
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mutirao_primitives::time::Time;
 
-/// A search can miss a process, so even an idle tree is sampled this often.
+/// Even a tree that seems idle is sampled this often, because the previous sample may have missed one of its processes.
 const MAX_SKIP_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Default)]

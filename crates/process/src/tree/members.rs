@@ -138,7 +138,10 @@ impl TreeMembers {
     }
 
     /// Returns the total memory of the tree in bytes, and its processes. Shared pages count once, and file-backed pages
-    /// not at all. That is slow to measure, so a cheap upper bound is returned instead if it is at most `known`.
+    /// not at all.
+    ///
+    /// That figure is slow to measure. So if the sum of the resident sizes, which is an upper bound, is at most `known`
+    /// bytes, that sum is returned instead.
     pub(super) fn memory_if_above(&self, known: u64) -> (u64, TreeSample) {
         let found = self.find();
         let resident = |entry: &ProcStat| entry.resident.saturating_mul(rustix::param::page_size() as u64);
@@ -186,7 +189,8 @@ impl TreeMembers {
 
     fn find(&self) -> SortedMap<i32, ProcStat> {
         let mut found = SortedMap::new();
-        // Search twice: a process whose parent exits during the first pass is found as a root in the second.
+        // Search twice. A process whose parent exits during the first pass may be missed, but the second finds it among
+        // the adopted orphans.
         for _ in 0..2 {
             let mut next = match self.watchdog {
                 Some(outer) if self.is_nested => children_of(outer).into_iter().flat_map(children_of).collect(),
@@ -225,7 +229,7 @@ impl TreeMembers {
 
 /// Adds a marker to the environment of `command`, after any that this process inherited.
 pub(super) fn mark(command: &mut Command, word: &str) {
-    // This limit is only reached by many nested nodes.
+    // Drop the inherited markers if they take 1024 bytes or more, which happens only with many nested nodes.
     let outer = std::env::var(MARKER_VAR).ok().filter(|outer| (1..1024).contains(&outer.len()));
     command.env(MARKER_VAR, outer.map_or_else(|| word.to_owned(), |outer| format!("{outer}:{word}")));
 }

@@ -40,8 +40,10 @@ const DEFAULT_COST_DIVISOR: u32 = 100;
 /// pages can count several times while some of them exit.
 const CONFIRMATIONS: usize = 2;
 
-/// Up to this many bytes, the peak from `getrusage` is only an upper bound: it covers every process that the watchdog
-/// has ever started, and each starts out as large as the watchdog. After a larger peak, the watchdog is replaced.
+/// The largest peak memory, in bytes, after which a watchdog is reused for another tree.
+///
+/// `getrusage` reports one peak for all processes that the watchdog has ever started, and each starts out as large as
+/// the watchdog. A reported peak up to this size is therefore only an upper bound for the current tree.
 const NEGLIGIBLE_PEAK: u64 = 32 << 20;
 
 /// A tree that runs for less than this has too few samples to estimate its number of busy threads.
@@ -49,8 +51,8 @@ const MIN_SAMPLED_TIME: Duration = Duration::from_millis(750);
 
 /// The measurements of one tree.
 pub(super) struct UsageMeter {
-    /// The usage of the watchdog's earlier trees. `None` if the watchdog is a thread, whose process has other children
-    /// too.
+    /// The resources that the watchdog's earlier trees used, to be subtracted from the totals. `None` if the watchdog
+    /// is a thread, because the totals then include unrelated children of its process.
     baseline: Option<TreeUsage>,
     limit: Option<u64>,
     started_at: Time,
@@ -158,7 +160,7 @@ impl UsageMeter {
     }
 }
 
-/// Whether a watchdog whose tree has used this much can measure another tree.
+/// Whether a watchdog can be reused after a tree with this usage. A large memory peak would hide those of later trees.
 pub(super) fn leaves_watchdog_usable(usage: TreeUsage) -> bool {
     usage.peak_memory <= NEGLIGIBLE_PEAK
 }

@@ -40,8 +40,8 @@ thread_local! {
     static IDLE_WATCHDOGS: RefCell<Vec<(WatchdogKind, WatchdogHandle)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The kind of tree that a watchdog can run. It cannot regain the variables, priority or network access that it has
-/// dropped.
+/// The kind of tree that a watchdog can be reused for. A watchdog cannot regain the environment variables, priority or
+/// network access that it gave up for an earlier tree.
 #[derive(Clone, Copy, PartialEq)]
 enum WatchdogKind {
     Unsandboxed { is_low_priority: bool },
@@ -70,10 +70,10 @@ impl WatchdogHandle {
             return Ok(WatchdogHandle { link, process: None });
         };
         command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
-        // In its own process group, the watchdog gets neither Ctrl-C nor a KILL meant for its owner's group. If it is
-        // given no group here, it starts a new session. A new session is avoided unless the watchdog must detach from a
-        // terminal, because Linux may share the CPU among sessions regardless of `nice`. A low-priority watchdog lowers
-        // its whole session.
+        // The watchdog must leave its owner's process group, so that it gets neither Ctrl-C nor a KILL meant for that
+        // group. Either it gets its own group here, or it starts a new session by itself. Prefer a group, because Linux
+        // may share the CPU among sessions regardless of `nice`. A session is needed only for a sandbox, to detach from
+        // a terminal, or for low priority, which is applied to the whole session.
         if let Some(sandbox) = sandbox {
             sandbox.clear_variables(&mut command);
         } else if !options.is_low_priority && (!options.is_detached || File::open("/dev/tty").is_err()) {
@@ -181,7 +181,8 @@ impl ProcessTree {
         if options.is_measured {
             super::budget::register(&shared);
         }
-        // Pids reported from inside a pid namespace refer to other processes out here.
+        // The first process's pid is also its process group id, unless it joins another group. In a pid namespace, the
+        // reported pid is unusable, because it means a different process outside.
         let leads_group = options.group.is_none() && !is_nested;
         let waiter = TreeWaiter {
             shared: Arc::clone(&shared),
@@ -266,7 +267,8 @@ impl ProcessTree {
 
     fn send_request(&self, request: &WatchdogRequest) {
         if let Some(socket) = &self.shared.state().socket {
-            // This fails if the watchdog hangs or is gone. Its lease, or the thread that waits, then ends the tree.
+            // This fails if the watchdog hangs or is gone. The tree is then stopped when its lease expires, or by the
+            // thread that waits for it.
             let _ = rustix::net::send(socket, &encode_line(request), SendFlags::DONTWAIT);
         }
     }
@@ -293,7 +295,8 @@ pub struct TreeWaiter {
     /// Whether the first process is still running.
     has_first: bool,
     end: Option<io::Result<TreeExit>>,
-    /// Keeps a measured tree's output pipes open, so that its exit wakes the owner once instead of also once per pipe.
+    /// Extra write ends of a measured tree's output pipes. They keep the pipes from reaching EOF, so that the tree's
+    /// exit wakes this process only once, and not also for each pipe.
     _outputs: Vec<OwnedFd>,
 }
 
@@ -324,8 +327,9 @@ impl TreeWaiter {
         }
     }
 
-    /// Like [`TreeWaiter::wait`], but meanwhile writes `input` and passes data from both `outputs` to `on_output`,
-    /// which returns when it next wants to be called without data. The watchdog is kept for the next tree.
+    /// Like [`TreeWaiter::wait`], but meanwhile writes `input`, and passes data from both `outputs` to `on_output`.
+    /// That callback may return a time, at which it is called with `None` if no data has arrived. The watchdog is kept
+    /// for the next tree.
     pub fn communicate(
         mut self,
         mut input: Option<(PipeWriter, &[u8])>,

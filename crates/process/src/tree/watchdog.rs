@@ -31,8 +31,8 @@ use crate::sandbox::ActiveSandbox;
 /// The interval for polling processes whose exit causes no notification, and for repeating KILL.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long to wait after KILL for a tree without a lease. A tree with a lease is awaited until it exits, so that the
-/// lease stays held.
+/// How long to wait for processes to exit after KILL, if the tree has no lease. With a lease there is no timeout, so
+/// that the lease is not released while a process still runs.
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves the owner's requests until it disconnects. `children` becomes readable when a child exits; it is `None` if
@@ -126,7 +126,8 @@ impl TreeWatchdog {
                 survivors = tree.members.running();
                 // Do not reuse this watchdog: the survivors would be mistaken for members of the next tree.
                 self.has_owner = false;
-                // The owner then sees immediately that this watchdog accepts no more requests.
+                // Shut down the reading side, so that the owner sees immediately that this watchdog accepts no more
+                // requests.
                 let _: io::Result<()> = self.link.socket.shutdown(std::net::Shutdown::Read);
                 break;
             }
@@ -269,8 +270,9 @@ impl TreeWatchdog {
     }
 }
 
-/// Gives this watchdog and its future children the lowest priority that the system allows. It is called repeatedly,
-/// because Linux may share the CPU among sessions first, and allows only ten changes of session weights a second.
+/// Gives this watchdog and its future children the lowest priority that the system allows. This includes the scheduling
+/// weight of their session, because Linux may share the CPU among sessions first. Linux allows only ten changes of
+/// session weights a second, so this function is called repeatedly.
 fn lower_priority() {
     const SESSION: &str = "/proc/self/autogroup";
     let _ = rustix::process::setpriority_process(None, 19);
@@ -280,7 +282,8 @@ fn lower_priority() {
 }
 
 fn build_command(start: &StartRequest, is_process: bool) -> Command {
-    // A command under a lease must die even if both its owner and its watchdog are killed.
+    // A command under a lease must die even if both its owner and its watchdog are killed. So start it through a
+    // wrapper that asks the kernel to kill it when the watchdog dies.
     let wrapper = if is_process && start.options.lease.is_some() { self_command(EXEC_WRAPPER) } else { None };
     let mut words = start.argv.iter();
     let mut command = match wrapper {
@@ -355,7 +358,8 @@ impl WatchedTree {
     }
 
     fn on_first_exit(&mut self, status: Option<i32>) {
-        // A command interrupted by a shutdown may exit with any code, even 0, without having finished its work.
+        // If the watchdog itself got TERM, the system is shutting down. Report the command as killed by TERM, because
+        // it may exit with any code, even 0, without having finished its work.
         let was_terminated = self.options.is_measured && take_term();
         self.status = if was_terminated { Some(Signal::TERM.as_raw()) } else { status };
         self.first_pidfd = None;
@@ -380,7 +384,8 @@ impl WatchedTree {
             self.draining = Some(draining);
             return;
         }
-        // Many programs abort their graceful shutdown on a second TERM.
+        // Do not repeat a TERM that was forwarded recently, because many programs abort their graceful shutdown on a
+        // second one.
         if self.forwarded_term_at.is_some_and(|at| now < at + self.options.grace) {
             self.deadlines.last_sent = Some(StopSignal::Term);
         }

@@ -65,12 +65,14 @@ pub(super) fn use_watchdogs() {
 pub(super) fn self_command(mode: &str) -> Option<Command> {
     let path = if cfg!(target_os = "linux") { PathBuf::from("/proc/self/exe") } else { env::current_exe().ok()? };
     let mut command = crate::loader::command(&path);
-    // With another name, the watchdog survives when all processes of this program are killed by their name.
+    // Give the watchdog a different process name, so that it survives if someone kills all processes of this program by
+    // name.
     command.arg0("process-guard").arg(mode);
     (USES_WATCHDOGS.load(Ordering::Relaxed) && path.exists()).then_some(command)
 }
 
-/// Returns the exit code, or `None` if standard input is not a socket to an owner.
+/// Runs `work` on the socket that is this process's standard input, and returns the exit code. `None` if standard input
+/// is not a Unix socket.
 fn run_as_watchdog(work: impl FnOnce(UnixStream) -> io::Result<()>) -> Option<i32> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
     socket.local_addr().ok()?;
@@ -120,8 +122,8 @@ pub(crate) fn try_namespaces() -> io::Result<()> {
 
 /// Sets this process up as a watchdog. Returns a socket that becomes readable whenever a child exits.
 fn prepare() -> io::Result<UnixStream> {
-    // This fails if the owner has put the watchdog in its own process group. The watchdog then keeps the terminal, as
-    // the owner intends.
+    // Start a new session. This fails if the process that started the watchdog made it a process group leader. The
+    // watchdog then keeps the terminal, as intended.
     let _ = rustix::process::setsid();
     // The watchdog must outlive its tree. It handles these signals instead of ignoring them, because its children would
     // inherit an ignored signal.
@@ -144,7 +146,8 @@ fn prepare() -> io::Result<UnixStream> {
 fn exec_command(mut args: impl Iterator<Item = OsString>) -> Option<i32> {
     let watchdog: i32 = args.next()?.to_str()?.parse().ok()?;
     let program = args.next()?;
-    // If the system refuses, the owner still stops the command when the watchdog dies.
+    // Ask the kernel to kill the command when the watchdog dies. If that fails, the process that started the watchdog
+    // still stops the command.
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
     if rustix::process::getppid().is_none_or(|parent| parent.as_raw_nonzero().get() != watchdog) {

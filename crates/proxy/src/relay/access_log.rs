@@ -117,7 +117,8 @@ impl AccessLog {
     }
 }
 
-/// Warns once, because the cause would repeat with every request.
+/// Warns that lines of the access log are being lost. It warns only once, because the cause would repeat with every
+/// request.
 fn warn_of_loss(cause: &str) {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| log::warn!("lines of the access log are lost: {cause}; further losses are not reported"));

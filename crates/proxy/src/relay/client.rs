@@ -29,10 +29,12 @@ use super::transfer::ProxiedRequest;
 /// and the client may lose the response.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// When the proxy stops, a connection that was used this recently may still send one more request.
+/// The idle timeout of client connections while the proxy is shutting down. It lets a recently used connection send one
+/// more request.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The delay before the first probe. It doubles for each further probe.
+/// The delay before the first probe: a response byte that is sent early, to detect a disconnected client. It doubles
+/// for each further probe.
 const FIRST_PROBE_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) struct ClientConn {
@@ -43,11 +45,11 @@ pub(super) struct ClientConn {
     phase: ClientPhase,
     /// When the phase began or output was last written.
     since: Instant,
-    /// The number of probes sent since output was last written.
+    /// The number of probes (response bytes sent early, to detect a disconnected client) since output was last written.
     probes: u8,
-    /// Whether the probes were the first bytes of the status line, which must then not be sent again.
+    /// Whether the bytes sent early as probes were the start of the status line, which must then not be sent again.
     probed_status_line: bool,
-    /// Whether the client is in the event loop's list for this turn.
+    /// Whether the client is in the event loop's list of clients to process in this iteration.
     pub(super) is_scheduled: bool,
 }
 
@@ -240,8 +242,8 @@ impl ClientConn {
         let exchange = &mut transfer.exchange;
         match failure {
             None => {}
-            // Reset the connection if the truncated response could look complete. That includes a probe inside a
-            // chunked body: some clients would mistake its zero for the final chunk.
+            // Reset the connection if the truncated response could look complete. That is also the case if a `0` was
+            // sent early, as a probe, inside a chunked body: some clients would mistake it for the final chunk.
             Some(_) if exchange.may_miss_truncation() || (self.probes > 0 && !self.probed_status_line) => {
                 return self.set_phase(ClientPhase::Aborted, cx);
             }
@@ -308,7 +310,8 @@ impl ClientConn {
         !self.socket.is_shut_down() && (self.output.unsent() > 0 || !self.socket.writable)
     }
 
-    /// The byte of the next probe, and when it is due.
+    /// The next probe and when it is due. A probe is a predictable byte of the response, sent early to detect a
+    /// disconnected client.
     fn next_probe(&self) -> Option<(u8, Instant)> {
         let ClientPhase::Transfer(transfer) = &self.phase else { return None };
         if !self.socket.read_closed || self.has_output() {
@@ -340,7 +343,8 @@ impl ClientConn {
     pub(super) fn expire(&mut self, cx: &mut LoopContext) -> io::Result<()> {
         let due_probe = self.next_probe().filter(|(_, due)| *due <= cx.now);
         if let (Some((byte, _)), ClientPhase::Transfer(transfer)) = (due_probe, &self.phase) {
-            // The probe bypasses the output buffer, because it must not move the backend's deadline.
+            // Send the probe directly. Through the output buffer, it would count as progress and extend the backend's
+            // timeout.
             let mut probe = Buffer { bytes: vec![byte], sent: 0 };
             self.socket.send(&mut probe)?;
             self.probes += u8::from(probe.sent > 0);

@@ -25,8 +25,8 @@ use crate::RoutingTable;
 
 const EVENTS_PER_TURN: usize = 256;
 
-/// The minimum time between two deadline sweeps, which visit every client. It is also the pause after accepting has
-/// failed, and how soon the queue notices a backend that has become healthy.
+/// The minimum time between two checks of all clients' deadlines. It is also the pause after a failed `accept`, and the
+/// time within which queued requests notice that a backend has become healthy.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(20);
 
 /// The source of a poll event. Clients and backends carry their key.
@@ -69,11 +69,13 @@ pub(super) enum ProxyMail {
         ticket: u64,
         grant: PickResult,
     },
-    /// Shut down by this deadline. The first loop forwards it to the others after its last accepted connection.
+    /// Shut down by this deadline. The first event loop, which accepts connections, forwards this message to the others
+    /// after it has handed out its last connection.
     Stop(Instant),
 }
 
-/// A loop's mailbox. It needs no limit, because each message stands for an open socket.
+/// The channel through which other threads send messages to an event loop. It needs no size limit, because each message
+/// corresponds to an open socket, and those are limited.
 pub(super) struct ProxyMailbox {
     sender: Sender<ProxyMail>,
     receiver: Receiver<ProxyMail>,
@@ -317,7 +319,8 @@ impl EventLoop {
         }
     }
 
-    /// Returns whether the client stays scheduled.
+    /// Writes a client's pending data. Returns whether the client has more work, and so must be processed again in the
+    /// next iteration.
     fn write(&mut self, key: usize) -> bool {
         let Some(client) = self.clients.get_mut(key) else { return false };
         if client.write(&mut self.cx).is_err() {

@@ -134,7 +134,8 @@ impl HttpExchange {
 
     /// Decides whether to keep the client's connection alive, and returns the matching `Connection` header.
     pub(super) fn connection_header(&mut self) -> &'static str {
-        // The client may never send the rest of its body, so the start of the next request would be unknown.
+        // Close the connection if the request body is incomplete. The client may never send the rest, so the proxy
+        // could not tell where the next request starts.
         self.client_keep_alive &= self.is_request_done();
         match (self.client_keep_alive, self.is_http_10) {
             (false, _) => CLOSE,
@@ -185,8 +186,9 @@ impl HttpExchange {
 
     /// Chooses the framing of the response body for the client, and writes the matching headers.
     fn frame_response(&mut self, head: &ResponseHead<'_>, out: &mut Vec<u8>) -> BodyCopier {
-        // Some servers stop parsing HTTP after an upgrade request, even if they decline it. A server that responds
-        // early may mistake the rest of the request for a new one.
+        // Do not reuse the backend connection after an upgrade request, because some servers stop parsing HTTP even if
+        // they decline it. Nor reuse it if the response came before the request was complete: the server may mistake
+        // the rest for a new request.
         self.backend_keep_alive = head.keep_alive && !self.wants_websocket && self.is_request_done();
         if self.is_tunnel() {
             put!(out, headers::UPGRADE);

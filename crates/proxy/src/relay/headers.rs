@@ -110,7 +110,7 @@ pub(super) struct RequestOrigin {
 }
 
 impl RequestOrigin {
-    /// `request_id` is used unless a trusted proxy has sent one.
+    /// Determines where a request comes from. It gets the id `request_id`, unless a trusted proxy has sent an id.
     pub(super) fn of(head: &Head<'_>, peer: &ClientPeer, proxies: &[IpNet], request_id: SmolStr) -> RequestOrigin {
         let is_trusted = |ip: IpAddr| proxies.iter().any(|net| net.contains(&ip));
         let mut origin =
@@ -148,7 +148,8 @@ pub(super) fn write_length(length: Length, out: &mut Vec<u8>) {
     }
 }
 
-/// Changes `Host` in a request from [`write_request`], which has it on its second line.
+/// Replaces the `Host` header of a request that [`write_request`] has written. That function always puts it on the
+/// second line.
 pub(super) fn replace_host(request: &mut Vec<u8>, host: &str) {
     let mut lines = request.split_inclusive(|byte| *byte == b'\n').map(<[u8]>::len);
     if let Some((start, length)) = lines.next().zip(lines.next()) {

@@ -46,8 +46,8 @@ impl PickRequest {
 /// A client: the index of its event loop, and its key there.
 pub(super) type ClientKey = (usize, usize);
 
-/// Groups requests by route, pinned backend, hashed address and failed backends. If the first in a group must wait, so
-/// must the rest.
+/// The key that groups waiting requests: their route, sticky backend, client address (for `ip_hash`) and the backends
+/// that have already failed. If the first request in a group must wait, so must the rest.
 type WaitClass = (String, Option<u64>, Option<IpAddr>, Vec<u64>);
 
 pub(super) struct WaitQueue {
@@ -93,7 +93,7 @@ impl WaitQueue {
     pub(super) fn serve(&self, table: &RoutingTable, now: Instant) -> Vec<(ClientKey, u64, PickResult)> {
         let mut waiting = self.lock();
         let mut served = Vec::new();
-        // The classes that may still advance, by the number of their first ticket.
+        // The groups of requests whose first request may still get a backend, ordered by that request's ticket number.
         let mut open: SortedMap<_, _> =
             waiting.classes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
         while let Some((_, class)) = open.pop_first() {

@@ -27,7 +27,8 @@ pub(super) struct Socket {
     pub(super) read_closed: bool,
     /// Whether the connection was reset or refused.
     pub(super) failed: bool,
-    /// Whether a write failed with a reset. The system reports that only once, so reading would see an orderly end.
+    /// Whether a write failed because the connection was reset. The system reports a reset only once, so without this
+    /// flag a later read would look like a normal EOF.
     was_reset: bool,
     /// Whether the write side has been shut down.
     shut_down: bool,
@@ -102,7 +103,8 @@ impl Socket {
         Ok(SocketInput::Bytes(Cow::Owned(std::mem::take(&mut self.buffered))))
     }
 
-    /// Puts back unused input. `needs_more` means that it is an incomplete head.
+    /// Puts back unused input. `needs_more` means that it is an incomplete HTTP header section, which cannot be
+    /// processed until more arrives.
     pub(super) fn put_back(&mut self, rest: &[u8], needs_more: bool) {
         if !rest.is_empty() {
             self.buffered = rest.to_vec();

@@ -40,8 +40,9 @@ pub(super) struct ProxiedRequest {
     is_replayable: bool,
     /// Whether a pooled connection has failed, so that only new ones are used.
     avoids_pool: bool,
-    /// Whether the sticky backend accepted this request and then failed. The fault may be limited to one page, so the
-    /// session stays on that backend until its health checks fail.
+    /// Whether to leave the client's sticky cookie unchanged, although another backend serves the retry. Set if the
+    /// sticky backend accepted this request and then failed. The fault may be limited to one page, so the session stays
+    /// on that backend until its health checks fail.
     keeps_cookie: bool,
     /// Why the previous attempt failed.
     last_failure: Option<ProxyFailure>,
@@ -70,7 +71,7 @@ struct BackendAttempt {
     is_established: bool,
     /// Whether the connection was reused and has received nothing since. The backend may already have closed it.
     may_be_stale: bool,
-    /// Held until the first byte of a response arrives on a new connection.
+    /// Marks a new backend connection as waiting for a response. It is dropped when the first byte arrives.
     waiting: Option<UnansweredGuard>,
     /// Whether all of `outgoing` has been sent.
     is_flushed: bool,
@@ -137,7 +138,8 @@ impl ProxiedRequest {
         Ok(())
     }
 
-    /// Handles the queue's choice of a backend for this request. A choice made for an earlier request is dropped.
+    /// Handles the backend that the wait queue has chosen for ticket `number`. The choice is ignored if that ticket
+    /// belonged to an earlier request of this client.
     pub(super) fn on_granted(
         &mut self,
         number: u64,

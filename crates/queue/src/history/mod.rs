@@ -24,7 +24,8 @@ use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceN
 /// ones.
 pub const RINGS: [(&str, usize); 4] = [("jobs", 10_000), ("events", 10_000), ("attempts", 1000), ("guests", 10_000)];
 
-/// How far the sequence numbers jump at each restart. It exceeds the number of records that a crash can lose.
+/// How far the records' sequence numbers jump at each restart. This exceeds the number of records that a crash can
+/// lose, so no number is reused.
 const SEQ_GAP: u64 = 1_000_000_000;
 
 /// The maximum length of a record's text, in characters.
@@ -69,7 +70,8 @@ pub enum RecordPayload {
     Guest(Box<mutirao_wire::guests::GuestView>),
 }
 
-/// The records of each ring, oldest first, each with the name of its node.
+/// The records of each of the history's ring buffers, oldest first. Each comes with the name of the worker or peer that
+/// it concerns.
 pub type HistoryRecords = [Vec<(HistoryRecord, Option<Arc<str>>)>; RINGS.len()];
 
 /// Converts a time on the node's clock to milliseconds.
@@ -120,7 +122,7 @@ impl History {
             for (mut record, name) in stored.into_iter().rev() {
                 let (seq, at) = ring.front().map_or((u64::MAX / 2, millis(now)), |next| (next.seq, next.at));
                 if record.seq < seq {
-                    // The wall clock may have been set back.
+                    // Keep the times in order, even if the wall clock was set back between two records.
                     record.at = record.at.min(at);
                     history.seq = history.seq.max(record.seq + SEQ_GAP / 2);
                     if let (Some(node), Some(name)) = (&record.node, name) {
@@ -167,8 +169,8 @@ impl History {
         ring.push_back(HistoryRecord { seq: self.seq, at: millis(now), node, payload, text });
     }
 
-    /// Records an event. `loan` is the loan that the event starts or ends; events in between are attributed to their
-    /// worker's open loan.
+    /// Records an event. Pass `loan` if the event starts or ends a loan. Other loan events of a worker are attributed
+    /// to that worker's current loan.
     pub fn add_event(
         &mut self,
         kind: EventKind,

@@ -51,8 +51,8 @@ impl History {
         }
     }
 
-    /// The neighbours that have recently connected to this master, each with the view to show if it is now
-    /// disconnected. `uptime` is this master's uptime.
+    /// The neighbours that have recently connected to this master. Each comes with the `NeighbourView` to show in case
+    /// it is no longer connected. `uptime` is this master's uptime.
     pub fn inbound_neighbours(&self, uptime: Duration, now: Time) -> impl Iterator<Item = (&ServerId, NeighbourView)> {
         let mut seen = SortedSet::new();
         self.rings[1].iter().rev().filter_map(move |record| {

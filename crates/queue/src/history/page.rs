@@ -78,7 +78,7 @@ impl History {
         (entry, facts)
     }
 
-    /// The facts of an entry from [`History::page`].
+    /// The structured details (facts) of an entry that [`History::page`] returned.
     pub fn facts_of(&self, entry: &HistoryEntry) -> Option<Facts> {
         let mut rings = self.rings[1..3].iter();
         let record = rings.find_map(|ring| ring.get(ring.binary_search_by_key(&entry.seq, |it| it.seq).ok()?))?;

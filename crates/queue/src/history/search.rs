@@ -29,7 +29,7 @@ const REQUEST_ID_PREFIX: &str = "history-";
 /// A master that has not answered.
 #[derive(Debug)]
 pub struct PendingPeer {
-    /// The master's id and link. `None` if no answer can arrive.
+    /// The master's id, and the link on which its answer is expected. `None` if no answer can arrive.
     pub link: Option<(ServerId, LinkId)>,
     pub unreached: Unreached,
 }
@@ -77,8 +77,8 @@ impl HistorySearch {
     }
 
     fn merge(&mut self, now: Time) -> HistoryAnswer {
-        // Unreached masters keep their cursor positions. The others temporarily get the largest possible position, to
-        // reserve space in the answer for the real one.
+        // Masters that did not answer keep their cursor positions. For the others, use `u64::MAX` for now, so that the
+        // size computed for the answer leaves room for any real position.
         let mut cursor = self.query.before.take().unwrap_or_default();
         for page in &self.pages {
             cursor.set(&page.master, u64::MAX);

@@ -51,7 +51,8 @@ fn find(history: &History, fields: &str) -> Vec<u64> {
     page(history, 0, &query).entries.iter().map(|entry| entry.seq).collect()
 }
 
-/// Runs a search on the first of `known` masters. Masters without an entry in `masters` never answer.
+/// Runs a search from master 0 in a cluster of `known` masters. `masters` holds the histories of those that answer; the
+/// rest never do.
 fn search(masters: &[History], known: usize, query: &HistoryQuery) -> HistoryAnswer {
     let unreached = Unreached { name: "n".repeat(64), address: "127.0.0.1:1".parse().unwrap(), reason: String::new() };
     let peers = (1..known).map(|n| PendingPeer { link: Some((id(n), LinkId(n as u64))), unreached: unreached.clone() });

@@ -178,8 +178,8 @@ impl Queue {
         }
     }
 
-    /// Pops a batch whose jobs on this master may have changed. Call it after each input until it returns `None`,
-    /// because it also drops empty records.
+    /// Pops a batch whose jobs on this master may have changed, and drops the batch's record if that is now empty. Call
+    /// it after each input until it returns `None`, or empty records would accumulate.
     #[inline]
     pub fn next_changed_batch(&mut self, now: Time) -> Option<BatchName> {
         let (name, placeholder) = self.batches.pop_changed()?;

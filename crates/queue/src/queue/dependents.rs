@@ -55,8 +55,8 @@ impl Queue {
             for number in unpinned {
                 if self.retention.unpin(number) {
                     self.add_to_index(number);
-                    // Unpinned jobs are already overdue for expiry, but no deadline may be due directly after a tick,
-                    // so pause expiry for a millisecond.
+                    // The unpinned jobs are already overdue for expiry. A state machine must not report a deadline that
+                    // is already due after a tick, so postpone expiry by a millisecond.
                     self.retention.pause_until(now + Duration::from_millis(1));
                 }
             }
@@ -86,7 +86,7 @@ impl Queue {
         }
     }
 
-    /// Lets the dependents of a batch start with fewer dependency jobs than there were at their submission.
+    /// Lets the jobs that depend on this batch start even if it now has fewer jobs than when they were submitted.
     pub(super) fn allow_fewer_dependencies(&mut self, name: &BatchName, now: Time) {
         for number in self.batches().dependents(name) {
             if self.batches_mut().waive_job_count(number) {

@@ -1,6 +1,5 @@
 //! Tracks the queue's disk writes: those in flight, and those postponed until a failing disk recovers.
 //!
-//! Here, a *batch* of writes is a number of them that are sent together.
 //! Here, a *batch* is a group of writes that are sent together, not a batch of jobs.
 //!
 //! A slow disk does not cause jobs to be refused. They keep waiting, and their clients are told why.
@@ -49,9 +48,11 @@ pub(super) enum WriteKind {
     Remove,
     /// Stores a job's changed options, or a batch's counts of expired jobs.
     Rewrite,
-    /// Records a running attempt. This helps after a restart, but nothing waits for the write.
+    /// Records a running attempt with its worker, so that after a restart the job is held back for that worker. Nothing
+    /// waits for this write.
     Hint,
-    /// Records that the first attempt may have started. Only its assignment waits for the write.
+    /// Records that a job's first attempt may have started. Only the sending of that attempt to its worker waits for
+    /// this write.
     Start,
 }
 

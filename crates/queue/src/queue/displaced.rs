@@ -69,7 +69,7 @@ impl Queue {
         self.rewrite(number, now);
     }
 
-    /// Deletes a job that was displaced from its batch, and returns its file set.
+    /// Deletes a job that `--update` had removed from its batch but kept for restoring. Returns its file set.
     pub(super) fn discard(&mut self, number: JobNumber, now: Time) -> Option<SetName> {
         let job = self.remove_job(number, "the job was discarded")?;
         self.send_remove(number, now);

@@ -17,9 +17,12 @@ use super::state_machine::{Queue, TICK_BATCH};
 const UNSETTLED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Queue {
-    /// Records that a waiting client has received a job's result. If no results are kept, the job is removed now, with
-    /// three exceptions: a job with a key stays briefly, because a repeated SUBMIT would rerun it; persisted jobs are
-    /// removed in bulk later; and jobs of a batch stay.
+    /// Records that a waiting client has received a job's result. If the queue is configured to keep no results, the
+    /// job is removed now, with three exceptions:
+    ///
+    /// - A job with an idempotency key stays briefly, because a repeated SUBMIT would otherwise rerun it.
+    /// - Persisted jobs are removed later, in bulk.
+    /// - Jobs of a batch stay.
     pub fn on_result_delivered(&mut self, number: JobNumber) {
         if self.config.keep_results > 0 || self.is_durable() {
             return;
@@ -34,7 +37,8 @@ impl Queue {
         }
     }
 
-    /// The percentages of the size and count retention limits that are in use, excluding displaced results.
+    /// The percentages of the retention limits on size and on count that are in use. Results that `--update` has
+    /// removed from their batch are not counted.
     pub fn retention_usage(&self) -> (u64, u64) {
         self.retention
             .usage(&self.config, self.table.retained_bytes().saturating_sub(self.table.subtotals.displaced_bytes))
@@ -50,7 +54,8 @@ impl Queue {
                 continue;
             }
             if self.disk.failure().is_some() || !self.is_settled(number) {
-                // A job's completion must be reported before the job is removed.
+                // A job may be removed only after its completion has been reported, which requires its final state to
+                // be durable. Try again later.
                 self.retention.pause_until(now + UNSETTLED_RETRY_DELAY);
                 break;
             }

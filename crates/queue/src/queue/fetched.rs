@@ -41,7 +41,8 @@ impl Queue {
     /// Records that a client has fetched a job's outputs.
     pub fn mark_fetched(&mut self, number: JobNumber, now: Time) {
         let Some(job) = self.table.get(number).filter(|job| job.ok_result().is_some()) else { return };
-        // For a job without a batch or files, the mark is not worth an extra write.
+        // Persist the "fetched" flag only for a job with a batch or files. For others, it is not worth an extra disk
+        // write.
         let is_stored = job.options().is_some_and(|options| options.batch.is_some() || options.files.is_some());
         if self.retention.mark_fetched(job.retention_class(), job.since, number) && is_stored {
             self.table.change_untracked(number, |job| job.extras.get_or_insert_default().stored.is_fetched = true);
@@ -51,7 +52,7 @@ impl Queue {
         }
     }
 
-    /// Persists the fetched marks that are due.
+    /// Persists the flags that mark results as fetched, if their write is due.
     pub(super) fn store_fetched(&mut self, now: Time) {
         for number in self.retention.take_unstored(now) {
             if self.contains(number) && !self.disk.is_failing() {

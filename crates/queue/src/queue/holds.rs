@@ -37,8 +37,8 @@ pub(super) const PERSIST_AFTER: Duration = Duration::from_millis(250);
 /// The maximum hold for an attempt whose worker is unknown. Workers reconnect within this time.
 const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
-/// How many extra attempts a job gets if its worker simply fails to return after a restart, for example because it has
-/// found another master.
+/// How many attempts beyond its limit a job gets if its worker never reconnects after this master restarts. The worker
+/// need not have crashed: it may have found another master.
 const EXTRA_ATTEMPTS_IF_MISSING: u32 = 2;
 
 /// The maximum number of running attempts persisted at a time, so that they do not delay other writes for long.
@@ -160,7 +160,8 @@ impl Queue {
         self.add_to_index(number);
     }
 
-    /// In a lab, the worker for which a job is held back. Replication reports such a job as still running.
+    /// The worker for which a job is held back, because it may still be running the job. Replication reports such a job
+    /// as running. Always `None` outside a lab.
     pub(super) fn awaited_worker(&self, number: JobNumber) -> Option<&ServerId> {
         if self.grace_policy == GracePolicy::Strict { None } else { self.holds.jobs.get(&number)?.worker.as_ref() }
     }
@@ -205,9 +206,10 @@ impl Queue {
         let Some(worker) = worker.filter(|_| process != Some(WorkerProcessHistory::Same)) else { return };
         let Some(job) = self.table.get(number) else { return };
         let nth = job.attempt;
-        // A power cut during the first attempt must not bury a job, however few attempts it has. But a job that crashes
-        // its machine must eventually stop. So `nth` includes uncounted attempts, because the log does not record why
-        // they were not counted.
+        // Up to attempt number `tolerated`, losing the worker does not bury the job. So a power cut during the first
+        // attempt never does, however few attempts the job has, but a job that keeps crashing its machine is eventually
+        // stopped. For that, `nth` must include uncounted attempts, because the job log does not record why they were
+        // not counted.
         let tolerated = if process == Some(WorkerProcessHistory::New) {
             1
         } else {
@@ -240,7 +242,8 @@ impl Queue {
             self.table.change_untracked(number, |job| job.is_worker_stored = true);
             self.send_unawaited(number, WriteKind::Hint, now);
             if self.grace_policy == GracePolicy::Growing {
-                // The job's backup needs the attempt's age to know how long to wait.
+                // Tell the master that holds the job's replica. It needs the attempt's age to decide how long to wait
+                // before it runs the job itself.
                 self.mark_for_replication(number);
             }
         }

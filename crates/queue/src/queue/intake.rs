@@ -44,7 +44,8 @@ impl Queue {
         }
         let name_bytes = name_bytes_of(&service, &method);
         let options = stored.as_ref().map(|it| &it.options);
-        // The master's default timeout, however long, does not restrict which workers a job may use.
+        // A job's timeout restricts which workers it may use only if it differs from the master's default, however long
+        // that is.
         let own_timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
         let submit = Submit { timeout: own_timeout, ..Submit::new(service, method, params) };
         let needs = Needs::for_job(&submit, options);
@@ -91,7 +92,8 @@ impl Queue {
                 }
             }
             StoredState::Ended(end) => {
-                // The log does not record whether the final state has been replicated.
+                // The job log does not record whether a replicated job's final state reached the other master. So
+                // clients see the job as unfinished until that is confirmed.
                 let shown = match &end.worker {
                     _ if !job.is_replicated() => end.status,
                     Some(_) => JobStatus::Running,
@@ -153,7 +155,8 @@ impl Queue {
             if self.table.get(number).and_then(Job::displaced_from).is_none() {
                 return Ok(SubmitResult::Known(number));
             }
-            // A displaced job must not deduplicate a new submission with the same key.
+            // The key belongs to a job that `--update` has removed from its batch. Discard that job, so that the new
+            // submission is not treated as its duplicate.
             self.discard(number, now);
         }
         // Skip these checks for a replica, which may arrive before the replicas of its dependencies.
@@ -261,7 +264,8 @@ impl Queue {
         Ok(())
     }
 
-    /// The other user whose job already has this submission's key, unless both jobs are known to do the same work.
+    /// If another user's job already has this submission's idempotency key, returns that user. `None` if both jobs are
+    /// in the same batch, or are known to do the same work.
     pub fn conflicting_key_owner(&self, submit: &Submit, options: &JobOptions) -> Option<&str> {
         let job = self.table.get(*self.keys.get(submit.key.as_deref()?)?)?;
         let known = job.options()?;

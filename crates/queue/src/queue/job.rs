@@ -93,7 +93,7 @@ pub(super) struct FinalState {
     pub(super) status: JobStatus,
     /// The status that clients see. It remains the previous status until the final state is durable.
     pub(super) shown: JobStatus,
-    /// The job finished on another master, and has not been counted here yet.
+    /// The job finished on another master, and has not been added to this master's job counts yet.
     pub(super) is_from_replica: bool,
     /// The worker that ran the final attempt.
     pub(super) worker: Option<ServerId>,
@@ -126,10 +126,11 @@ pub(super) struct JobExtras {
     /// persisted.
     pub(super) progress: Option<(u32, Json)>,
     pub(super) retry_history: Option<Box<RetryHistory>>,
-    /// The job was retried with changes (revised), so its spec must be written along with its state until the revision
-    /// is durable.
+    /// The job was retried with changed options, and the change is not durable yet. Until it is, the job's spec must be
+    /// written along with its state.
     pub(super) is_revision_unstored: bool,
-    /// The file set from before an unpersisted revision, which would be needed again after a crash.
+    /// The file set that the job had before it was retried with new inputs. It is kept until that change is durable,
+    /// because a crash would undo the change.
     pub(super) replaced_files: Option<Box<ServiceName>>,
 }
 
@@ -161,7 +162,8 @@ pub struct Job {
     pub(super) failure_reason: Option<Box<str>>,
     /// The number of attempts started so far.
     pub(super) attempt: u32,
-    /// The number of attempts per round. A job that is retried manually after using them up gets another round.
+    /// The number of attempts that the job may use before it is buried, called a round. A manual retry after that
+    /// grants another round.
     pub(super) attempts: u32,
     /// The number of attempts that do not count towards the limit, for example because they were preempted. Saturates
     /// at 255.
@@ -390,13 +392,14 @@ impl Job {
         self.reset_start_state();
     }
 
-    /// Skips whole rounds of attempts, until at least `nth` numbers are used.
+    /// Advances the attempt number to at least `nth`, rounded up to a multiple of `attempts`, so that the job has a
+    /// full set of attempts left.
     pub(super) fn begin_round_after(&mut self, nth: u32) {
         self.attempt = nth.next_multiple_of(self.attempts).saturating_add(self.uncounted.into());
         self.reset_start_state();
     }
 
-    /// Resets the bookkeeping for the start of an attempt, once the job has moved on from it.
+    /// Resets the fields that track how the job's last attempt was started, once that attempt is no longer current.
     pub(super) fn reset_start_state(&mut self) {
         self.start_record = StartRecord::Missing;
         self.assignment = AssignmentState::Sent;
@@ -409,9 +412,11 @@ impl Job {
         self.start_record == StartRecord::Stored && self.is_settled()
     }
 
-    /// Whether the running attempt needs exclusive use of its worker, to determine whether this job crashes workers. A
-    /// single lost worker does not trigger this while attempts remain, because exclusive use leaves many slots idle. A
-    /// job may also need all the memory after an OOM kill.
+    /// Whether the running attempt must have its worker to itself. There are two reasons:
+    ///
+    /// - To find out whether the job crashes workers. This takes two lost workers, or one if the job is on its last
+    ///   attempt, because exclusive use leaves many slots idle.
+    /// - To give the job all the worker's memory after an OOM kill.
     #[inline]
     pub fn is_exclusive(&self) -> bool {
         self.worker_losses > 1
@@ -488,7 +493,8 @@ impl Job {
         if has_setup { mutirao_conventions::time_limits::max_setup_time(self.timeout()) } else { Duration::ZERO }
     }
 
-    /// The retry delay after attempt `nth` failed. It doubles with each attempt of a round.
+    /// The retry delay after attempt `nth` failed. It doubles with each attempt, and starts again from `first` when a
+    /// manual retry grants a new set of attempts.
     pub(super) fn retry_delay(&self, first: Duration, nth: u32) -> Duration {
         let doublings = self.counted_attempts(nth).saturating_sub(1) % self.attempts;
         Backoff::new(first, MAX_RETRY_DELAY).delay(doublings.min(20))
@@ -561,8 +567,8 @@ impl Job {
     /// Encodes the final attempt's worker, duration and other details as the lines of [`JobEnd::worker`].
     fn encode_last_run(&self, end: &FinalState) -> Option<Box<str>> {
         let worker = end.worker.as_ref().map(ServerId::as_str);
-        // Omit the cause code if the reason implies it. The code may need an empty line before it, which earlier
-        // releases misread as a failed earlier attempt.
+        // Omit the cause code if it can be derived from the reason text. Storing it may require an empty line before
+        // it, which earlier releases misread as the failure of an earlier attempt.
         let cause = self.end_cause();
         let is_implied =
             self.failure_reason.as_ref().is_none_or(|why| message_text::end_cause(end.status, why) == cause);

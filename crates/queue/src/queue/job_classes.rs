@@ -92,7 +92,7 @@ pub struct JobClasses {
     workloads: SortedMap<ServiceName, SortedMap<WorkloadKey, WorkloadId>>,
     /// The most recently acquired workload.
     last_used: WorkloadId,
-    /// The number of workloads with large needs: several slots, declared memory or named resources.
+    /// The number of workloads whose jobs need several slots, a declared amount of memory, or named resources.
     large_workloads: usize,
 }
 

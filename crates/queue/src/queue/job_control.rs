@@ -116,8 +116,8 @@ impl Queue {
             job.is_unreported = false;
             job.resumable = false;
             job.failure_reason = None;
-            // Replication orders states by attempt count, so this state needs a higher count than the final state that
-            // it replaces.
+            // Skip an attempt number, without counting it. Replication keeps the state with the higher attempt number,
+            // so the old final state would otherwise win over this one.
             if job.is_replicated() {
                 job.mark_uncounted(job.attempt.saturating_add(1));
             }

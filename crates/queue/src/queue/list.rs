@@ -15,7 +15,8 @@ use super::signed_time::SignedTime;
 /// The maximum number of jobs scanned for a non-empty page. Scanning this many takes a fraction of a millisecond.
 const SCAN_LIMIT: usize = 10_000;
 
-/// How many jobs a listing examines while it has found none, so that each page makes progress.
+/// The maximum number of jobs scanned while the page is still empty. It is high so that a listing rarely returns an
+/// empty page.
 const EMPTY_SCAN_LIMIT: usize = 1_000_000;
 
 /// Larger results are omitted from listings of the newest jobs, because clients poll those frequently.

@@ -127,7 +127,8 @@ pub enum QueueNotice {
     /// All changes to this job are durable, such as its result, a failed attempt, or being buried or retried. The node
     /// answers the waiting clients, and lets the farm send the ACK to the worker.
     Settled(JobNumber),
-    /// The attempt's number is durable, so it no longer delays the assignment to the worker.
+    /// The start of this attempt has been persisted, so its assignment to the worker no longer has to wait for the
+    /// disk.
     Stored { attempt: Attempt, worker: ServerId },
     /// The job that used this file set has been removed.
     FilesUnused(ServiceName),

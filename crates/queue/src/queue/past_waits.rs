@@ -54,7 +54,8 @@ impl PastWait {
 pub(super) struct StallRecord {
     next_check: Time,
     was_busy: bool,
-    /// The most recent wait reason other than busy workers, and when it stopped applying.
+    /// The most recent wait reason other than busy workers, and when it stopped applying (`None` while it still
+    /// applies).
     last: Option<(PastWait, Option<SignedTime>)>,
 }
 

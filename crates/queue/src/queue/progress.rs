@@ -16,8 +16,8 @@ impl Job {
 }
 
 impl Queue {
-    /// Records the latest attempt's output so far. The final report of a stopped attempt arrives after the job has
-    /// finished, and replaces its result.
+    /// Records the output that a job's latest attempt has produced so far. If the job has already been cancelled or
+    /// buried, this is the stopped attempt's final report, and it replaces the job's result.
     pub fn on_progress(&mut self, AttemptProgress { attempt, result }: AttemptProgress, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let is_match = |job: &&Job| job.attempt == attempt.attempt && job.attempt > 0;

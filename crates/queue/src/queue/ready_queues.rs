@@ -117,7 +117,8 @@ impl ReadyQueues {
     ) -> usize {
         let own = key(usize::from(priority), since);
         let queues = self.service_queues(service, include).flat_map(|(_, queue)| queue.waiting.iter().enumerate());
-        // Convert the key back into a waiting-since time for each priority.
+        // For each priority, compute since when a job of that priority must have waited to be as urgent as this one,
+        // and count the jobs that have waited longer.
         queues.map(|(priority, waiting)| waiting.rank(&(own.after(PRIORITY_STEP * priority as u32), number))).sum()
     }
 

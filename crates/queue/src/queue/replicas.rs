@@ -58,9 +58,10 @@ pub(crate) enum MergeResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum AttemptParity {
     All,
-    /// The job is contested: its backup may have taken it over without this master's knowledge.
+    /// Only odd numbers. This master is the job's primary, but has been out of contact with the master that holds the
+    /// replica, which may have taken the job over.
     Odd,
-    /// The job is a replica.
+    /// Only even numbers, because the job is a replica of another master's job.
     Even,
 }
 
@@ -86,7 +87,8 @@ impl Job {
         self.extras.as_ref().is_some_and(|extras| extras.stored.original.is_some())
     }
 
-    /// Whether the job is replicated and has files. An attempt's outputs go only to the master that assigned it.
+    /// Whether the job is replicated and has files. The outputs of such a job's attempt reach only the master that
+    /// assigned that attempt.
     pub(super) fn has_replicated_files(&self) -> bool {
         self.is_replicated() && self.options().is_some_and(|options| options.files.is_some())
     }
@@ -130,12 +132,13 @@ impl Queue {
         self.replicas.restore_history = restore_history;
     }
 
-    /// Whether a job may be missing because this master's stored state predates it, rather than because it was removed.
+    /// Whether a job that this master does not know may have been lost when its state was restored from an older backup
+    /// or snapshot, rather than removed on purpose.
     pub(crate) fn may_have_lost(&self, id: &JobId) -> bool {
         let RestoreHistory { restored, highest, .. } = self.replicas.restore_history;
         match self.ids.number_of(id) {
-            // If the disk was rolled back to a snapshot, the only evidence is a job id that the stored state has never
-            // issued.
+            // A rollback to a disk snapshot is not recorded as a restore. Its only sign is a job id from an earlier
+            // boot that is higher than any in the stored state.
             Some(number) => number.boot() < restored || (number.boot() != self.boot() && Some(number) > highest),
             None => restored > 0,
         }
@@ -149,8 +152,8 @@ impl Queue {
         self.table.get(number).is_some_and(Job::is_replicated)
     }
 
-    /// The age of a restored replica whose last attempt may still be running. This is an upper bound on that attempt's
-    /// age.
+    /// If the job is a replica whose last attempt may still be running from before a restart, returns the time since
+    /// the job was accepted. That is an upper bound on the attempt's age.
     pub(crate) fn age_if_started(&self, number: JobNumber, now: Time) -> Option<Duration> {
         let job = self.table.get(number)?;
         (job.is_unconfirmed && job.is_replica()).then(|| SignedTime::at(now).since(job.accepted))
@@ -178,7 +181,7 @@ impl Queue {
         self.table.get(number).is_some()
     }
 
-    /// The origin of a job, if it is a replica.
+    /// The master that a replica came from, and the job's id there. `None` if the job is not a replica.
     pub(crate) fn original(&self, number: JobNumber) -> Option<&Original> {
         self.table.get(number)?.extras.as_ref()?.stored.original.as_ref()
     }

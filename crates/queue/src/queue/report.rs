@@ -196,7 +196,8 @@ impl<'q> QueueReport<'q> {
         })
     }
 
-    /// The displaced jobs that have no dependents and can be evicted, with their file sets, roughly oldest first.
+    /// The jobs that `--update` has removed from their batch and that no other job depends on, with their file sets,
+    /// roughly oldest first. They may be deleted to free space.
     pub fn evictable(self) -> impl Iterator<Item = (SetName, JobId)> {
         let unneeded = self.retention.displaced().filter(move |number| !self.batches.is_awaited(*number));
         unneeded

@@ -57,8 +57,8 @@ impl Queue {
         job.state == JobState::Delayed && job.attempt == 0 && !is_parked && !self.batches().is_blocked_at_gate(number)
     }
 
-    /// The scheduling options that BATCH lists for a job. `None` if they cannot be changed here, as for a parked
-    /// replica.
+    /// The scheduling options that BATCH lists for a job. `None` if this master cannot change them, for example because
+    /// the job is a replica for which another master is responsible.
     pub(super) fn scheduling_info(&self, number: JobNumber, job: &Job) -> Option<SchedulingInfo> {
         let has_capacity = self.ready_queues.remaining_capacity(None) > Some(MAX_READY_QUEUES / 4 * 3);
         (has_capacity && self.can_reschedule(number, job) && !self.replicas.parked.contains_key(&number)).then(|| {

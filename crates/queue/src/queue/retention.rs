@@ -33,9 +33,10 @@ const SWEEP_DELAY: Duration = Duration::from_millis(2);
 /// How many times longer buried jobs are kept than others.
 const BURIED_AGE_FACTOR: u32 = 10;
 
-/// Fetched results expire first only while they make up more than 1/`FETCHED_RESERVE` of the retained results.
-/// Otherwise, once unfetched results have filled the limit, each new result would expire before a repeated request or
-/// the next pipeline step could use it.
+/// Results that a client has fetched are evicted before unfetched ones, but only while they make up more than
+/// 1/`FETCHED_RESERVE` of all retained results. Without this reserve, once unfetched results had filled the limit, each
+/// new result would be evicted as soon as it was fetched, before a repeated request or the next pipeline step could use
+/// it.
 const FETCHED_RESERVE: u64 = 100;
 
 /// How long the flags that mark results as fetched are buffered before they are persisted together.
@@ -67,7 +68,8 @@ pub(super) struct RetentionIndex {
     pinned: BTreeSet<JobNumber>,
     /// No job is removed before this time, because the disk must recover first.
     paused_until: Time,
-    /// The jobs whose fetched mark is not persisted yet, and when to write it.
+    /// The jobs whose results have been fetched, but whose flag that says so is not persisted yet. `store_at` is when
+    /// to write the flags.
     unstored: Vec<JobNumber>,
     store_at: Option<Time>,
 }
@@ -80,7 +82,8 @@ impl RetentionIndex {
 
     /// Removes a job that is being retried or deleted.
     pub(super) fn remove(&mut self, class: RetentionClass, since: SignedTime, number: JobNumber) {
-        // A job without options has nowhere to store a flag, so only this index knows that it was fetched.
+        // If the job is not in `class`, it is in `Fetched`. A job without options has nowhere to store its "fetched"
+        // flag, so the caller cannot know that it was moved there.
         if !self.classes[class as usize].remove(&(since, number)) {
             self.classes[RetentionClass::Fetched as usize].remove(&(since, number));
         }
@@ -109,7 +112,8 @@ impl RetentionIndex {
         if self.store_at.take_if(|at| *at <= now).is_some() { std::mem::take(&mut self.unstored) } else { Vec::new() }
     }
 
-    /// The results displaced from their batches, except those pinned by a dependent job.
+    /// The jobs that `--update` has removed from their batches but kept for restoring, except those that a dependent
+    /// job still needs.
     pub(super) fn displaced(&self) -> impl Iterator<Item = JobNumber> {
         self.classes[RetentionClass::Displaced as usize].iter().map(|(_, number)| *number)
     }
@@ -150,7 +154,8 @@ impl RetentionIndex {
         ended
     }
 
-    /// The position after which no retention class has much more than `count` jobs. `None` if all have fewer.
+    /// A position in completion order from which to list the most recently finished jobs: after it, no retention class
+    /// has much more than `count` jobs. `None` if every class has fewer than `count`.
     pub(super) fn start_of_last(&self, count: usize) -> Option<(SignedTime, JobNumber)> {
         self.classes.iter().filter_map(|class| class.start_of_last(count)).max().copied()
     }
@@ -211,8 +216,9 @@ impl RetentionIndex {
         [ended, batch, buried].into_iter().flatten().min_by_key(|(due, number, _)| (*due, *number))
     }
 
-    /// `bytes` and the job count, each as a percentage of its limit. Fetched jobs without a batch are not counted,
-    /// because any busy master is at the limit for those.
+    /// Returns how full the retention limits are, as two percentages: `bytes` of the size limit, and the job count of
+    /// the fullest count limit. Fetched jobs without a batch are not counted, because any busy master is at the limit
+    /// for those.
     pub(super) fn usage(&self, config: &QueueConfig, bytes: u64) -> (u64, u64) {
         let percent = |used: u64, limit: u64| used.saturating_mul(100).checked_div(limit).unwrap_or(0);
         let single = percent(self.count(&[RetentionClass::Ended]), config.keep_results);

@@ -79,13 +79,14 @@ impl Queue {
     pub(super) fn as_submitted(&self, job: &Job, timeout: Duration) -> Submit {
         let service = self.classes.service(job.class).clone();
         let method = self.classes.method(job.class).clone();
-        // The master's default timeout, however long, does not restrict which workers a job may use.
+        // A job's timeout restricts which workers it may use only if it differs from the master's default, however long
+        // that is.
         let timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
         Submit { timeout, ..Submit::new(service, method, job.params()) }
     }
 
-    /// Applies a revision to a job that is in no index. The caller then sets and persists its next state.
-    /// `has_unfinished_jobs`: the job counts as unfinished in its ready queue.
+    /// Applies a revision (the changed limits or inputs of a retry) to a job that is in no index. The caller then sets
+    /// and persists the job's next state. `is_open` means that the job counts as unfinished in its ready queue.
     pub(super) fn revise(&mut self, number: JobNumber, revision: Revision, is_open: bool) {
         let Some(job) = self.table.get(number) else { return };
         let before = job.class;
@@ -127,7 +128,8 @@ impl Queue {
         });
         self.classes.release(before, &mut self.events);
         if was_final {
-            // If the job's final state never became durable, its dependency gate still lists it.
+            // Remove the job from its dependency gate before it joins again. It is still listed there if its final
+            // state never became durable.
             self.batches_mut().notify_gates(number, false);
             self.batches_mut().join_gate(number);
         }

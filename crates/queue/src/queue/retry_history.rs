@@ -27,7 +27,8 @@ pub struct RetryHistory {
     pub lost_lenders: u8,
     pub recalls: u8,
     pub(super) outages: super::unreachable_attempts::OutageHistory,
-    /// The attempt that was allowed to start after its files had arrived.
+    /// The number of the last attempt that was given permission to start its command, after its input files had
+    /// arrived.
     pub(super) confirmed_attempt: u32,
     pub was_taken_over: bool,
     pub oom_retry: Option<OomRetry>,
@@ -89,7 +90,7 @@ impl Queue {
     pub fn resume_undecided(&mut self, number: JobNumber, now: Time) -> Option<Outcome> {
         let UndecidedFailure { attempt, worker, took, detail, retry, .. } = self.job(number)?.undecided()?.clone();
         let result = self.table.change(number, |job| {
-            // This makes the attempt count again when it is resumed below.
+            // With this flag set, `resume` below makes the attempt count towards the attempt limit again.
             job.is_unconfirmed = true;
             job.failure_reason = None;
             job.extras.as_mut()?.progress.take().map(|(_, result)| result)

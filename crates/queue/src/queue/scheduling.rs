@@ -21,8 +21,8 @@ pub enum SchedulingEvent {
     Created { workload: WorkloadId, has_batch: bool, is_command: bool },
     /// A workload was removed with its last job. `is_last`: the queue is empty now.
     Removed { workload: WorkloadId, is_last: bool },
-    /// A job was submitted or manually retried, so the workload now has this many `unfinished` jobs. For jobs
-    /// other than commands, only the first is reported.
+    /// A job was submitted or manually retried, so the workload now has this many `unfinished` jobs. If the workload's
+    /// jobs are not commands, this is reported only when `unfinished` is 1.
     JobAdded { workload: WorkloadId, unfinished: u64, at: Time },
     /// A workload without unfinished jobs got one, for whatever reason.
     Reopened(WorkloadId),
@@ -50,7 +50,8 @@ impl SchedulingEvents {
         if unfinished > 1 && !classes.is_command(class) {
             return;
         }
-        // Only a workload's first job and its peak count matter, so retrying a million jobs logs just two events.
+        // Merge consecutive events of one workload. The scheduler needs only the first job and the highest count, so
+        // retrying a million jobs logs just two events.
         match self.0.back_mut() {
             Some(SchedulingEvent::JobAdded { workload: last, unfinished: peak, .. })
                 if *last == workload && (2..unfinished).contains(peak) =>

@@ -174,7 +174,8 @@ impl<'a> QueueShares<'a> {
         usage.0.get(user).and_then(|(_, queues)| queues.get(queue.map_or("", QueueName::as_str))).copied().unwrap_or(0)
     }
 
-    /// The job classes whose jobs need only a free slot: how many could start, and when the oldest started waiting.
+    /// For each job class with jobs that wait only for a free slot: the class, how many of its jobs could start within
+    /// their queue's limit, and when the oldest started waiting.
     pub fn startable(self) -> impl Iterator<Item = (JobClassId, u64, Time)> {
         self.ready_queues.heads().filter_map(move |(class, _)| {
             let (count, since) = self.ready_queues.backlog(class)?;

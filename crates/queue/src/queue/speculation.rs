@@ -35,13 +35,15 @@ struct SpeculativeAttempt {
 /// The running jobs that are eligible for speculative execution, and their speculative attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SpeculativeAttempts {
-    /// The isolated guests, each with the last attempt number that was assigned.
+    /// The jobs that run on a borrowed slot in a sandbox without network access, each with the last attempt number that
+    /// was assigned to it.
     guests: SortedMap<JobNumber, u32>,
     running: SortedMap<JobNumber, SpeculativeAttempt>,
 }
 
 impl SpeculativeAttempts {
-    /// The jobs that run as isolated guests, oldest first.
+    /// The jobs that run on a borrowed slot in a sandbox without network access, and so can safely be duplicated.
+    /// Oldest first.
     #[inline]
     pub fn guests(&self) -> impl Iterator<Item = JobNumber> {
         self.guests.keys().copied()
@@ -88,15 +90,16 @@ impl Queue {
         &self.speculation
     }
 
-    /// Marks a running job as an isolated guest, which may get a speculative attempt.
+    /// Records that a job runs on a borrowed slot in a sandbox without network access, so that it may get a speculative
+    /// attempt.
     pub fn allow_speculation(&mut self, number: JobNumber) {
         if let Some((attempt, _)) = self.running_attempt(number) {
             self.speculation.guests.insert(number, attempt);
         }
     }
 
-    /// Starts a speculative attempt for an isolated guest. Its assignment can be sent
-    /// immediately.
+    /// Starts a speculative attempt on `worker`, for a job that is already running on a borrowed slot. Its assignment
+    /// can be sent immediately.
     pub fn speculate(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
         let job = self.table.get(number)?;
         let attempt = self.speculation.guests.get(&number)?.checked_add(SPECULATIVE_STEP)?;
@@ -165,8 +168,8 @@ impl Queue {
         is_ok.then(|| Attempt { job_id: attempt.job_id.clone(), attempt: nth })
     }
 
-    /// Replaces a guest that will not finish in time with the job's speculative attempt. Returns false if there is
-    /// none.
+    /// Gives up a job's attempt on a borrowed slot, which will not finish in time, in favour of its speculative
+    /// attempt. Returns false if the job has none, or saves checkpoints.
     pub fn replace_guest(&mut self, number: JobNumber, now: Time) -> bool {
         // Speculative attempts save no checkpoints, so a checkpointing job is safer with a regular retry.
         !self.has_checkpoint(number) && self.promote(number, now)

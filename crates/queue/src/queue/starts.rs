@@ -37,7 +37,8 @@ const MAX_RESERVED: usize = 2048;
 /// Reservations are topped up after this many job starts, even if some remain.
 const REFILL_INTERVAL: usize = MAX_RESERVED / 4;
 
-/// How long an assignment may be held back before it is sent. The attempt's time limit starts after that.
+/// Extra time that is added to an attempt's deadline while its assignment has not been sent to the worker yet. The real
+/// time limit starts when it is sent.
 const MAX_GATE_WAIT: Duration = Duration::from_secs(24 * 3600);
 
 /// How long an attempt may continue after the last sign that its files are being transferred.
@@ -64,9 +65,10 @@ pub(super) struct StartReservations {
     previous: usize,
     /// The class of the most recently started job.
     last_class: Option<JobClassId>,
-    /// The jobs that were reserved since the last call of [`Queue::expire_reservations`].
+    /// The jobs whose first attempt was persisted in advance (reserved) since the last call of
+    /// [`Queue::expire_reservations`].
     recent: Vec<JobNumber>,
-    /// The jobs that were reserved in the period before.
+    /// The jobs that were reserved one period earlier than those in `recent`.
     older: Vec<JobNumber>,
     /// The jobs whose limits were raised while they were running; see [`Queue::jobs_with_raised_limits`].
     pub(super) raised_limits: mutirao_sorted::SortedSet<JobNumber>,
@@ -103,8 +105,8 @@ impl Queue {
             return None;
         }
         let mut params = job.params.clone()?;
-        // A job that asks for one slot is sent without needs, because any worker can run it. So the thread limit goes
-        // into its parameters.
+        // A job that explicitly asks for one slot is sent to the worker without its resource needs, because any worker
+        // can run it. So its limit of one thread must go into its parameters.
         if job.options().is_some_and(|options| options.needs.has_explicit_single_slot()) {
             params = with_one_thread(&params).filter(|params| params.as_str().len() <= MAX_JSON_BYTES)?;
         }
@@ -174,32 +176,35 @@ impl Queue {
         })
     }
 
-    /// Restoring a backup may erase the record of some attempts. Returns an attempt number above all of those, or 0 if
-    /// the job is newer than the last restore. The boot count at the restore serves as that number, because it is large
-    /// enough and differs for each restore.
+    /// An attempt number above any that the job may have used before this master was restored from a backup, which can
+    /// erase the record of attempts. Returns 0 if the job was submitted after the last restore.
+    ///
+    /// The master's boot count at the restore serves as that number, because it is large enough and differs for each
+    /// restore.
     #[inline]
     pub(super) fn first_unused_attempt(&self, number: JobNumber, job: &Job) -> u32 {
         let restored = self.replicas.restore_history.restored;
         if restored == 0 {
             return 0;
         }
-        // A job recovered from its backup has a new number, but its id still shows the boot in which it was submitted.
+        // A job that was recovered from its replica on another master has a new number, but its id still shows the boot
+        // in which it was submitted.
         let original = job.extras.as_ref().and_then(|extras| extras.stored.original.as_ref());
         let first = original.and_then(|original| self.ids.parse(&original.job_id)).unwrap_or(number);
         if first.boot() < restored { restored } else { 0 }
     }
 
-    /// Whether clients might be unable to get the files of an attempt that is not running here. If so, its worker may
-    /// not continue it, and its result is ignored.
+    /// Whether this master might be unable to serve the output files of attempt `nth`, which it does not list as
+    /// running. If so, the attempt's worker may not continue it, and its result is ignored.
     pub(super) fn may_lack_outputs(&self, number: JobNumber, job: &Job, nth: u32) -> bool {
         let Some(set) = job.options().and_then(|options| options.files.as_ref()) else { return false };
         // Clients are served only the files of the latest attempt.
         let is_superseded = nth < job.attempt;
-        // The job's other master may have assigned this attempt, and then has its files. This master can still see the
-        // attempt if it lent the slot.
+        // For a replicated job, the other master may have assigned this attempt, and then receives its files. The
+        // attempt can still be reported here if this master lent the slot on which it runs.
         let may_be_remote = job.is_replicated() && !(nth == job.attempt && job.resumable);
-        // The worker may have uploaded the files after the backup was made, so the restore may have erased them. An
-        // optional file set holds only long console output, which does not justify a rerun.
+        // If this master was restored from a backup, files that the worker uploaded after the backup are gone. Ignore
+        // that for an optional file set, which holds only long console output and does not justify a rerun.
         let may_be_erased = nth < self.first_unused_attempt(number, job) && !is_optional(set.as_str());
         is_superseded || may_be_remote || may_be_erased
     }
@@ -255,8 +260,9 @@ impl Queue {
         self.table.get(number)?.running()
     }
 
-    /// Records that a job was started on a borrowed slot. A lender does not report when an exclusive attempt begins, so
-    /// it counts as running as soon as its assignment may be sent to the lender.
+    /// Records that a job was started on a borrowed slot. An attempt that needs a worker to itself normally waits until
+    /// that worker is idle, but a lender does not report when that happens. So the attempt counts as running as soon as
+    /// its assignment may be sent to the lender.
     #[inline]
     pub fn on_assigned_to_lender(&mut self, number: JobNumber) {
         self.table.change_shown(number, |job| {
@@ -285,8 +291,8 @@ impl Queue {
     /// Persists a new job's first attempt in advance, if the job is likely to start immediately.
     #[inline]
     pub(super) fn reserve_new(&mut self, number: JobNumber, class: JobClassId, now: Time) {
-        // A job of a different class may have no suitable worker, and a reservation would needlessly delay it after a
-        // restart.
+        // Reserve only for the class of the most recently started job. A job of another class may have no suitable
+        // worker, and after a restart its reservation would hold it back as if it might be running.
         if self.starts.last_class == Some(class) && self.ready_queues.len() < self.starts.expected(now) as u64 {
             self.reserve(number, now);
         }

@@ -32,8 +32,8 @@ use super::{FinishResult, QueueNotice, SchedulingEvent};
 /// is due immediately.
 pub(super) const TICK_BATCH: usize = 1000;
 
-/// Once a job has this many uncounted attempts, an attempt that its worker hands back does count. Otherwise a job that
-/// stops its own worker would run for ever.
+/// An attempt that its worker returns unfinished normally does not count towards the attempt limit. It does count once
+/// the job has this many uncounted attempts. Otherwise a job that stops its own worker would be retried for ever.
 pub(super) const MAX_HANDED_BACK: u8 = 100;
 
 /// How an attempt failed.
@@ -41,7 +41,7 @@ pub(super) const MAX_HANDED_BACK: u8 = 100;
 pub enum AttemptFailure<'a> {
     /// This worker reported the failure.
     Reported(&'a ServerId),
-    /// The attempt timed out, or was handed back too often.
+    /// The attempt timed out, or workers have returned the job unfinished too often.
     TimedOut,
     /// The worker was lost, but may still be running the attempt. `is_shared`: something other than this job may have
     /// caused the loss.
@@ -229,7 +229,8 @@ impl Queue {
     ) -> FinishResult {
         let nth = attempt.attempt;
         let Some(job) = self.table.get(number) else { return FinishResult::Late };
-        // The final attempt is not treated as retryable, so the job ends as NOK and keeps its output.
+        // With `retry_on_exit`, retry a failed command unless this was its last attempt. The job then ends as NOK
+        // instead of being buried, and keeps its output.
         let will_retry = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.attempt_limit();
         let (status, result, reason) = match outcome {
             Outcome::Ok(result) => (JobStatus::Ok, Some(result), None),
@@ -244,7 +245,8 @@ impl Queue {
             Outcome::Failed { detail, result, .. } => {
                 let counts = match &job.state {
                     JobState::Running(_) => job.is_run_by(nth, worker),
-                    // The record of the attempt's start may have been lost in a restart.
+                    // Accept a failure from an attempt that is newer than any known, because the record of its start
+                    // may have been lost in a restart.
                     _ => nth > job.attempt,
                 };
                 if !counts {
@@ -432,7 +434,8 @@ impl Queue {
         );
         self.out.log(LogLevel::Debug, text);
         if last {
-            // Attempt numbers that were skipped after a restore were not real attempts.
+            // When reporting the number of attempts, leave out the numbers that were skipped after this master was
+            // restored from a backup.
             let skipped = self.first_unused_attempt(number, job).next_multiple_of(job.attempts);
             let counted = job.counted_attempts(nth).saturating_sub(skipped).max(1);
             let attempts = if counted == 1 { "1 attempt".to_owned() } else { format!("{counted} attempts") };

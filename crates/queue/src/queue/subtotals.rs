@@ -1,6 +1,7 @@
 //! Job counts by batch, queue and owner. They are updated incrementally, so reading them needs no scan of the jobs.
 //!
-//! A row exists as long as one of its jobs is kept. Jobs without options have no row.
+//! A batch, queue or owner has a row as long as one of its jobs is kept. A job that was submitted without `JobOptions`
+//! has none of the three, and so is counted in no row.
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::time_requirement::TimeRequirement;
@@ -18,7 +19,7 @@ use super::table::{JobTable, STATUSES, column};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct SubtotalRow {
     pub(super) jobs: [u64; STATUSES],
-    /// The job counts by client-visible status.
+    /// The job counts by the status that clients see, which may lag behind the actual status until a change is durable.
     pub(super) shown: [u64; STATUSES],
     pub(super) first_accepted: SignedTime,
     /// The count and total milliseconds of the known durations of finished jobs.
@@ -59,7 +60,8 @@ pub(super) struct Subtotals {
     pub(super) named: [u64; STATUSES],
     /// Like `named`, but by client-visible status.
     pub(super) named_shown: [u64; STATUSES],
-    /// The total size of the results that updates have displaced from their batches.
+    /// The total size of the successful jobs that `--update` has removed from their batches, and that are kept for
+    /// reuse.
     pub(super) displaced_bytes: u64,
     /// The slots that each user occupies. `None` outside a lab.
     pub(super) user_usage: Option<UserUsage>,
@@ -115,7 +117,7 @@ impl Subtotals {
         }
     }
 
-    /// Moves a job between columns of the client-visible counts, when its actual status has not changed.
+    /// Moves a job from status column `from` to `to` in the counts that clients see. Its actual status has not changed.
     #[inline]
     pub(super) fn shift_shown(&mut self, job: &Job, from: usize, to: usize) {
         let Some(options) = job.options() else { return };
@@ -152,7 +154,7 @@ pub(super) fn counts_by(count: impl Fn(JobStatus) -> u64) -> JobCounts {
     }
 }
 
-/// Whether a query asks for this name.
+/// Whether `name` passes the query's name filter and comes after its pagination cursor.
 pub(super) fn matches_query(query: &NamesQuery, name: &ServiceName) -> bool {
     query.name.as_ref().is_none_or(|only| only == name) && Some(name) > query.after.as_ref()
 }
@@ -169,14 +171,14 @@ impl JobTable {
 }
 
 impl Queue {
-    /// Whether a user has reached their quota: their unfinished jobs take up at least as many job entries, bytes or
-    /// ready queues as remain free.
+    /// Whether a user has reached their quota. A user may use less of a resource than remains free, where the resources
+    /// are the number of jobs, their total size, and the number of ready queues.
     pub fn is_quota_reached(&self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
         let Some(row) = self.table.user_row(user) else { return false };
         let open = [None, Some(JobStatus::Delayed), Some(JobStatus::Queued), Some(JobStatus::Running)];
         let open: u64 = open.into_iter().map(|status| row.jobs[column(status)]).sum();
-        // Ready queues are not counted per user, but a user has no more of them than unfinished jobs, and no more than
-        // exist in total.
+        // Ready queues are not counted per user, so use an upper bound: the user's number of unfinished jobs, or the
+        // total number of ready queues if that is lower.
         let needs = Needs::for_job(submit, Some(options));
         let time = TimeRequirement::for_job(submit.timeout, &submit.params, Some(options));
         let free_queues = self.ready_queues.remaining_capacity(self.classes.find(

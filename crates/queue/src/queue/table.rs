@@ -44,7 +44,8 @@ impl JobPage {
         status.map_or(all, |status| self.by_status[column(Some(status))])
     }
 
-    /// A bitmap of the jobs that clients might see with this status.
+    /// A bitmap of the jobs that clients might see with this status: those that have it, and those whose client-visible
+    /// status lags behind their actual one.
     fn listed_mask(&self, status: Option<JobStatus>) -> u64 {
         self.accepted_mask(status) | self.lagging
     }
@@ -91,7 +92,8 @@ pub(super) const fn column(status: Option<JobStatus>) -> usize {
     }
 }
 
-/// Sets the bit of a job in [`JobPage::lagging`].
+/// Sets or clears a job's bit in [`JobPage::lagging`], according to whether clients see a status other than its actual
+/// one.
 #[inline]
 fn update_lagging(lagging: &mut u64, slot: usize, job: &Job) {
     *lagging = *lagging & !(1 << slot) | u64::from(job.shown_status() != job.status()) << slot;

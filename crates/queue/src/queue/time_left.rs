@@ -1,6 +1,8 @@
-//! Handles jobs that were interrupted because their worker's lifetime expired. Such attempts do not count, but the job
-//! then requires a worker with more time left, and eventually one without a time limit. Each [`TimeRequirement`] has
-//! its own ready queue, so no job blocks one that needs less time.
+//! Handles jobs that were interrupted because their worker reached its time limit, as at the end of a Slurm allocation.
+//! The interrupted attempt does not count towards the job's limit. The job then requires a worker with more time left,
+//! and after repeated interruptions one without a time limit.
+//!
+//! Each [`TimeRequirement`] has its own ready queue, so no job blocks one that needs less time.
 
 use std::time::Duration;
 
@@ -52,7 +54,8 @@ impl Queue {
         self.set_time_limit_losses(number, Some(losses), now);
     }
 
-    /// Records a checkpoint. A job that keeps saving new checkpoints may outlast any number of workers.
+    /// Records a checkpoint. A new one resets the job's count of interruptions by workers' time limits, so a job that
+    /// keeps making progress may be interrupted any number of times.
     pub(super) fn record_checkpoint(&mut self, number: JobNumber, digest: u32, now: Time) {
         if self
             .table
@@ -68,7 +71,8 @@ impl Queue {
         }
     }
 
-    /// Buries this attempt's job if it needs a worker without a time limit. Call it if there is none to wait for.
+    /// Buries (gives up on) this attempt's job if it needs a worker without a time limit. Call it only if no such
+    /// worker can be expected.
     pub fn bury_if_too_long(&mut self, attempt: &Attempt, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         // A checkpointing job is not buried, because its final checkpoint may still be in transit.
@@ -76,15 +80,15 @@ impl Queue {
             !job.has_checkpoint() && job.state == JobState::Queued && self.classes.time(job.class).needs_unlimited
         };
         if self.table.get(number).is_some_and(is_too_long) {
-            // Reset the record, because the user may have longer allocations by the time of a retry.
+            // Forget the job's interruptions, because the user may retry it once workers have longer time limits.
             self.set_time_limit_losses(number, None, now);
             let why = Some((Cause::Outlasted, OUTLASTED_REASON.into()));
             self.end(number, FinalState::new(JobStatus::Buried, None, None), attempt.attempt, why, None, now);
         }
     }
 
-    /// Sets and persists a job's record of interruptions. A waiting job moves to the ready queue for its new time
-    /// requirement, and keeps its urgency.
+    /// Sets and persists the record of how workers' time limits have interrupted a job. A waiting job moves to the
+    /// ready queue for its new time requirement, and keeps its scheduling priority.
     fn set_time_limit_losses(&mut self, number: JobNumber, losses: Option<TimeLimitLosses>, now: Time) {
         self.table.change(number, |job| job.extras.get_or_insert_default().stored.cut_short = losses);
         self.rewrite(number, now);

@@ -132,7 +132,8 @@ impl QueueReport<'_> {
     fn span(&self, number: JobNumber, job: &Job, state: AttemptState, now: SignedTime) -> Option<AttemptSpan> {
         let worker = match &job.state {
             JobState::Running(run) => &run.worker,
-            // An odd-numbered attempt of a replica was run by its primary, which lists it.
+            // The master that holds a job's replica uses even attempt numbers. An odd-numbered attempt therefore ran on
+            // the job's original master, and belongs in that master's timeline.
             JobState::Ended(_) if job.is_replica() && !job.attempt.is_multiple_of(2) => return None,
             JobState::Ended(end) => end.worker.as_ref()?,
             _ => return None,
@@ -231,8 +232,8 @@ impl QueueReport<'_> {
                 break;
             }
             let job = self.table.get(number);
-            // The disk writes in order, so later results are not durable either. Pending replication does not delay the
-            // list.
+            // Stop at the first result that is not on disk yet. Writes complete in order, so later results are not on
+            // disk either. A result that is only waiting for replication is listed.
             if job.is_some_and(|job| job.shown_status() != job.status() && (job.writes > 0 || job.postponed)) {
                 page.answer.more = had_more;
                 break;

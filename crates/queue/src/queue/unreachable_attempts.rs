@@ -38,17 +38,19 @@ struct UnreachableAttempt {
     started_at: SignedTime,
     /// How long the attempt is known to have run.
     age: Duration,
-    /// The values of [`Job::uncounted`] and `AFTER_SEEN` while the attempt was running.
+    /// The job's [`Job::uncounted`] and `AFTER_SEEN` (the digest of its dependencies' outputs) while this attempt was
+    /// running. They are saved in case the attempt is reinstated.
     uncounted: u8,
     after_seen: Option<ServiceName>,
 }
 
-/// A job's unreachable attempts, and its losses due to outages.
+/// A job's attempts on unreachable workers, and how many of its attempts were lost to network or power outages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct OutageHistory {
     attempts: Vec<UnreachableAttempt>,
     pub(super) outage_losses: u8,
-    /// The highest number of a replacement attempt that was stopped in favour of an older one.
+    /// The highest number of an attempt that was started to replace an unreachable one, and was stopped when that one
+    /// returned.
     highest_replacement: u32,
 }
 
@@ -130,12 +132,13 @@ impl Queue {
         now: SignedTime,
     ) -> Duration {
         let Some(worker) = ServerId::new(worker) else { return Duration::ZERO };
-        // Running attempts in a restored backup are long out of date, so do not wait for them.
+        // If the master's state was restored from a backup, the attempts that it lists as running are long out of date.
+        // Do not wait for them.
         if self.grace_policy == GracePolicy::Strict || job.attempt < self.first_unused_attempt(number, job) {
             return Duration::ZERO;
         }
-        // The log does not record why attempts were uncounted. Estimate the outage losses, so that a job that crashes
-        // its master still runs out of attempts.
+        // The job log records how many attempts did not count towards the limit, but not why. Estimate how many were
+        // lost to outages, so that a job that keeps crashing its master still runs out of attempts.
         job.retry_history_mut().outages.outage_losses =
             if job.has_checkpoint() { job.uncounted / MAX_OUTAGE_LOSSES } else { job.uncounted };
         job.add_unreachable(job.attempt, worker, begun, now.since(begun));
@@ -152,7 +155,8 @@ impl Queue {
         self.grace_policy == GracePolicy::Growing && self.table.change(number, count) == Some(true)
     }
 
-    /// Stops waiting for an attempt from before a restart, because its lender has abandoned it.
+    /// Stops waiting for an attempt that was running on a borrowed worker before this master restarted, because the
+    /// lender has abandoned it.
     pub fn stop_waiting(&mut self, attempt: &Attempt, worker: &ServerId, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let is_last = self.table.get(number).is_some_and(|job| job.attempt == attempt.attempt);
@@ -173,7 +177,8 @@ impl Queue {
             if run.started < unreachable.started_at || is_ahead {
                 return false;
             }
-            // A speculative attempt shares the number of the guest attempt that it duplicates, and is stopped below.
+            // If the numbers are equal, the running attempt is a speculative duplicate of the returning one, and
+            // `end_speculation` below stops it.
             if job.attempt != unreachable.attempt {
                 let attempt = Attempt { job_id: self.id(number), attempt: job.attempt };
                 let reason =
@@ -183,8 +188,8 @@ impl Queue {
             self.record_span(number, AttemptState::Cancelled, now);
             self.end_speculation(number);
         }
-        // After a restart, the attempt's age is derived from the stored state's timestamp, so that state is not
-        // rewritten.
+        // If the stored state already names this worker, do not write it again. Its timestamp must stay unchanged,
+        // because the attempt's age is derived from it after a restart.
         let is_stored = self.awaited_worker(number) == Some(worker);
         self.table.change(number, |job| {
             let last = job.attempt;
@@ -199,7 +204,8 @@ impl Queue {
         self.resume(number, unreachable.attempt, worker, now);
         self.table.change(number, |job| {
             job.is_worker_stored = is_stored;
-            // The job's queue position must not be based on the time at which its hold would have expired.
+            // While the job was held for its worker, `since` was the end of the grace period. Reset it, so that the job
+            // keeps its place if it is queued again.
             job.since = job.since.min(unreachable.started_at);
             if let JobState::Running(run) = &mut job.state {
                 run.started = unreachable.started_at;

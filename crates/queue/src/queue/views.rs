@@ -106,7 +106,7 @@ impl Queue {
         key.starts_with(prefix).then_some(*number)
     }
 
-    /// The parameters of a job, whose command may name files of its dependencies.
+    /// A job's parameters. For a shell job they hold the command, which may refer to files of the job's dependencies.
     pub fn params_of(&self, number: JobNumber) -> Option<Json> {
         self.table.get(number).map(Job::params)
     }

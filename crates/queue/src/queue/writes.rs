@@ -135,7 +135,8 @@ impl Queue {
         }
     }
 
-    /// Persists a job's changed options or a batch's expiry counts, as a [`WriteKind::Rewrite`].
+    /// Writes a job to disk again after its options have changed, as a [`WriteKind::Rewrite`]. If `number` belongs to a
+    /// batch's counts of expired jobs, writes those instead.
     pub(super) fn rewrite(&mut self, number: JobNumber, now: Time) {
         if !self.is_durable() {
             return;
@@ -148,7 +149,8 @@ impl Queue {
         }
     }
 
-    /// The spec of a job with options, for rewriting it with a second `Put`. The delay field carries the job's age.
+    /// Rebuilds a job's spec, so that a second `Put` can replace the stored one. The spec's `delay` field is reused for
+    /// the job's age. `None` if the job has no options.
     fn spec_of(&self, number: JobNumber, now: Time) -> Option<JobSpec> {
         let job = self.table.get(number)?;
         let age_on_arrival = self.original(number).map(|original| original.age).unwrap_or_default();

@@ -61,19 +61,21 @@ impl Replicator {
         let unsent: Vec<JobNumber> =
             partner.unsent.iter().copied().take(if had_changes { COPY_MAX_JOBS } else { 0 }).collect();
         let mut started = SortedSet::new();
-        // A file transfer does not name its receiver, so it waits for an answer that confirms which master is at the
-        // address.
+        // A file transfer goes to an address without checking which master is there. So send files only once an answer
+        // has confirmed that this partner is at the address.
         let is_confirmed = partner.remote_session.is_some() && partner.failing.is_none();
         let mut must_confirm = false;
         for number in unsent {
-            // A job that is handed back to its primary must be parked here before it is reported as waiting.
+            // Review the job first. If its original master is taking it back, scheduling it here must stop before that
+            // master is told that the job is waiting.
             if self.unreviewed.contains(&number) {
                 self.review(number, queue);
             }
             let Some(partner) = self.partners.get_mut(id) else { return };
             let Some(shared) = partner.jobs.get(&number).copied() else { continue };
             if partner.is_legacy && self.jobs[&number].has_newer_options {
-                // Skipping the job is safe: upgrading the partner starts a new session, which resends all jobs.
+                // The partner is too old for this job's options. Skipping the job is safe, because all jobs are resent
+                // when the partner restarts after an upgrade.
                 partner.unsent.remove(&number);
                 continue;
             }
@@ -176,7 +178,8 @@ impl Replicator {
             answer.iter().flat_map(|answer| &answer.indirect).filter_map(|job| queue.number(job)).collect();
         for number in &in_flight.jobs {
             partner.advance(*number, SyncStage::InFlight, if is_stored { SyncStage::Synced } else { SyncStage::Dirty });
-            // A backup sends a job's spec only when the primary requests it.
+            // If the partner holds this master's replica and reports it missing, resend the job's spec. If the roles
+            // are reversed, the spec is resent only on request (`wanted`, below).
             let is_backup = self.jobs.get(number).is_some_and(|job| job.backups.contains(id));
             partner.jobs.entry(*number).and_modify(|job| {
                 job.is_indirect = indirect.contains(number);
@@ -306,8 +309,10 @@ impl Replicator {
         self.incoming.insert(master, incoming);
     }
 
-    /// If a newly stored job was recovered from its backup after a restore, registers the sender as its backup again.
-    /// The backup may be running the job, so it stays parked until its state is merged.
+    /// Handles a job that this master lost when its state was restored from an old snapshot, and that the holder of its
+    /// replica has now sent back. Registers that sender as the job's backup again.
+    ///
+    /// The backup may be running the job, so it is not scheduled here until its state has been merged.
     pub(super) fn reclaim_job(&mut self, number: JobNumber, queue: &Queue) {
         let Some(original) = queue.original(number).filter(|original| original.master == self.own_id) else { return };
         let senders = self.partners.iter_mut().filter(|(_, partner)| partner.address == original.address);
@@ -326,7 +331,8 @@ impl Replicator {
         if job.primary.as_ref() != Some(from) {
             return;
         }
-        // Start a new session with the other masters that rely on this replica, so that they resend the job.
+        // Other masters that sent this job still assume that it is stored here. Change the session number for each of
+        // them, which makes them resend the job.
         for partner in job.other_senders.iter().filter(|id| *id != from) {
             self.seq += 1;
             self.partners.entry(partner.clone()).and_modify(|partner| partner.session = self.seq);
@@ -337,7 +343,8 @@ impl Replicator {
     /// Advances each pending request as its writes become durable, and answers those that are complete.
     pub(super) fn store_incoming(&mut self, queue: &mut Queue) {
         let is_stored = |jobs: &[JobNumber], queue: &Queue| -> Result<bool, String> {
-            // A missing job either failed to be written or has already expired.
+            // A job that is not in the queue has either expired or failed to be written. While the disk is healthy,
+            // assume that it expired, and skip it.
             let mut kept = jobs.iter().filter(|number| queue.contains(**number) || queue.disk().is_failing());
             kept.try_fold(true, |all, number| Ok(queue.is_stored(*number).map_err(str::to_owned)? && all))
         };
@@ -361,8 +368,8 @@ impl Replicator {
     fn merge(&mut self, from: &ServerId, number: JobNumber, mut replica: JobCopy, queue: &mut Queue) {
         let (Some(job), Some(partner)) = (self.jobs.get_mut(&number), self.partners.get_mut(from)) else { return };
         if partner.ignores_revisions {
-            // This partner sends no revision, so assume the current one. It must have received the job after its last
-            // revision, because a job cannot be revised while such a partner holds it.
+            // This partner is too old to report the job's revision (the changes made by `RETRY`), so assume the current
+            // one. That is safe, because a job cannot be revised while such an old partner holds it.
             replica.revision = queue.revision(number);
         }
         job.has_newer_options |= replica.revision.is_some();
@@ -390,9 +397,9 @@ impl Replicator {
             // More replicas may follow, so let the other restored jobs wait longer for their backups.
             self.startup_deadline = self.startup_deadline.map(|until| until.max(self.now + self.interval));
         }
-        // If two results conflict, the backup's wins, because it may have been reported to clients while the primary
-        // was away. Once the primary is in sync, its result wins. Masters that are each other's backup break the tie by
-        // id.
+        // Decide whether the sender's result wins a conflict. A backup's result wins, because clients may have seen it
+        // while the primary (the job's original master) was away. The primary's result wins only once it has received
+        // this master's state. If each master is the other's backup, the lower id wins.
         let is_synced = partner.is_synced(number);
         let wins_tie = match (replica.from_backup, is_primary) {
             (true, _) => true,
@@ -400,7 +407,8 @@ impl Replicator {
             _ => !job.backups.contains(from) || *from < self.own_id,
         };
         match queue.merge(number, replica, wins_tie, self.now) {
-            // Unless the sender is in sync, an older state may still be in flight to it, so it needs the update too.
+            // Pass the new state on to the other masters that hold the job. Include the sender unless it is in sync,
+            // because an older state may still be in flight to it.
             MergeResult::Applied => self.mark_dirty(number, Some(from).filter(|_| is_synced)),
             MergeResult::Ahead if is_synced => partner.set_stage(number, SyncStage::Dirty),
             _ => {}

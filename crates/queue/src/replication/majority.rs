@@ -61,7 +61,8 @@ impl Replicator {
     }
 
     fn rejoin(&mut self, queue: &mut Queue, now: Time) {
-        // Allow time for a request sent during the partition to time out, since it blocks the next one.
+        // Allow time for a `COPY` request that was sent during the partition to time out. Only one may be in flight per
+        // partner, so the next cannot be sent before then.
         self.majority.rejoin_deadline = Some(now + REQUEST_TIMEOUT + self.timeout);
         for job in self.jobs.values_mut() {
             job.awaits_report = job.primary.is_some() || !job.backups.is_empty() || job.is_unclaimed;

@@ -80,9 +80,10 @@ struct ReplicatedJob {
     backups: Vec<ServerId>,
     /// Other masters that have also sent this job, which happens when two masters have run it concurrently.
     other_senders: Vec<ServerId>,
-    /// The job was restored from disk, and no backup has reported or stored it since.
+    /// The job was loaded from disk at startup, and no other master has since reported on it or stored its replica.
     is_unclaimed: bool,
-    /// The other master has not reported on the job since this master lost contact with the majority.
+    /// The master that shares this job has not reported its state since this master lost contact with the majority of
+    /// its group. The job must not start until then.
     awaits_report: bool,
     /// A master that shares the job has been out of contact with this one, so both may have run it.
     is_contested: bool,
@@ -115,7 +116,7 @@ pub struct Replicator {
     candidates: Vec<(ServerId, Address)>,
     /// The time at which restored jobs stop waiting for their backups.
     startup_deadline: Option<Time>,
-    /// When to retry finding a backup for jobs that have none.
+    /// When to try again to find a master for the jobs that have no replica yet.
     next_backup_search: Option<Time>,
     majority: majority::MajorityContact,
     /// The jobs that are waiting for an attempt on an unresponsive master, with their deadlines.
@@ -265,7 +266,8 @@ impl Replicator {
     }
 
     fn track(&mut self, number: JobNumber, is_restored: bool, queue: &Queue) {
-        // A job recovered from its backup after a restore lists this master as its origin, and has no primary.
+        // If this master lost one of its own jobs and got it back from the replica, the job's recorded origin is this
+        // master itself. It is then not a replica, and has no primary.
         let original = queue.original(number).filter(|original| original.master != self.own_id);
         if let Some(original) = original {
             let stage = if is_restored { SyncStage::Dirty } else { SyncStage::Synced };
@@ -327,7 +329,8 @@ impl Replicator {
     }
 
     fn live_primary<'j>(&self, job: &'j ReplicatedJob) -> Option<&'j ServerId> {
-        // A primary that was downgraded and restored cannot take back a job with options that version 0.1 would ignore.
+        // A primary (the job's original master) that was downgraded to version 0.1 cannot take back a job with options
+        // that it would ignore. Treat it like a lost one.
         let can_run = |partner: &ReplicationPartner| !(partner.is_lost || job.has_newer_options && partner.is_legacy);
         job.primary.as_ref().filter(|id| can_run(&self.partners[*id]))
     }
@@ -365,7 +368,8 @@ impl Replicator {
         let primary = self.live_primary(job).cloned();
         let waits = primary.is_none() && job.is_unclaimed && self.startup_deadline.is_some();
         let is_held = self.is_held(number);
-        // Even without a majority, it is safe to replicate a job that no other master has yet.
+        // A job that is held for lack of a majority normally gets no new backup. It is safe to choose one, however, if
+        // no other master has the job yet.
         let may_move = !is_held || (job.primary.is_none() && job.backups.is_empty() && !job.is_unclaimed);
         let lacks_backup = primary.is_none() && !waits && self.usable_backup(job).is_none();
         if job.primary.is_some() {
@@ -451,7 +455,8 @@ impl StateMachine for Replicator {
             let is_lost = !partner.is_lost && partner.last_seen + self.timeout <= now;
             partner.is_lost |= is_lost;
             if is_lost && !partner.jobs.is_empty() {
-                // A new session number tells the partner that its jobs may have been started here.
+                // Change the session number. When the lost partner returns, this tells it that its jobs may have been
+                // started here.
                 self.seq += 1;
                 partner.session = self.seq;
                 let taken =
@@ -476,8 +481,8 @@ impl StateMachine for Replicator {
                 self.unreviewed.extend(partner.jobs.keys());
             }
         }
-        // Drop lost partners that share nothing. If one returns, the new session makes it resend the jobs that it still
-        // holds.
+        // Forget unresponsive partners that share no jobs with this master. If one returns, it sees a new session
+        // number, and resends the jobs that it still holds.
         self.partners.retain(|id, it| {
             let is_idle = it.jobs.is_empty() && it.pushes.is_empty() && it.in_flight.is_none();
             !(it.is_lost && is_idle && !self.incoming.contains_key(id))

@@ -65,7 +65,7 @@ pub(super) struct ReplicationPartner {
     pub(super) failing: Option<(Time, Time)>,
     /// Requests have kept failing for the whole timeout, although the partner may still be alive.
     pub(super) is_unreachable: bool,
-    /// The partner's last answer showed that it would ignore newer job options.
+    /// The partner's last answer showed that it runs version 0.1, which ignores newer job options.
     pub(super) is_legacy: bool,
     /// The partner's last message showed that it would ignore changes made by `RETRY`.
     pub(super) ignores_revisions: bool,
@@ -101,7 +101,8 @@ impl ReplicationPartner {
         }
     }
 
-    /// Whether the partner can currently store replicas, so that jobs may wait for it.
+    /// Whether the partner can currently store replicas. Only then is reporting a job's state delayed until the partner
+    /// has it.
     pub(super) fn is_usable(&self) -> bool {
         !self.is_lost && !self.is_unreachable && self.refusal.is_none()
     }

@@ -28,8 +28,9 @@ const MAX_RESERVED: usize = 4096;
 #[derive(Default)]
 pub(crate) struct LabBatchNames {
     pub(crate) is_lab: bool,
-    /// The owner of each batch that was just marked as open, and when that reservation expires. The core knows no owner
-    /// while the mark waits for the disk, or while an update replaces the only job.
+    /// The owner of each batch whose submission has just begun, and when that entry expires. It covers two gaps in
+    /// which the core does not know the owner: until the record that the batch is open reaches the disk, and while
+    /// `--update` replaces the batch's only job.
     reserved: SortedMap<BatchName, (String, Time)>,
 }
 
@@ -147,7 +148,8 @@ fn resolve_job(resolver: &BatchNameResolver<'_>, options: &mut JobOptions) -> Re
     }
     if let Some(name) = batch.take() {
         let (stored, owner) = resolve_write_target(resolver, &name)?;
-        // Name the queue after the batch as the user typed it, so that a limit on that queue applies to all users.
+        // The job's queue defaults to the batch's name. If the stored name has an owner prefix, use the name without
+        // it, so that a limit on that queue applies to all users.
         if full_name(&owner, &name).as_ref() == Some(&stored) {
             queue.get_or_insert(name);
         }
@@ -157,7 +159,8 @@ fn resolve_job(resolver: &BatchNameResolver<'_>, options: &mut JobOptions) -> Re
     let Some(after) = after else { return Ok(()) };
     let aliases =
         after.names.iter().map(|name| BatchAlias { batch: resolver.resolve_for_read(name), name: name.clone() });
-    // Without an alias, a job would find its user's own batch only under the short name.
+    // Record which stored batch each dependency name means. Also do so for a name with an owner prefix that resolves to
+    // itself, because otherwise the job would find its user's own batch only under the name without the prefix.
     after.aliases =
         aliases.filter(|alias| alias.batch != alias.name || alias.name.as_str().contains(SEPARATOR)).collect();
     for name in after.names.iter_mut().chain(&mut after.any) {
@@ -183,7 +186,8 @@ fn full_name_unavailable(name: &BatchName) -> ErrorAnswer {
     ErrorAnswer::new("", ErrorCode::BadField, detail + "; choose another name")
 }
 
-/// Jobs may be removed from another user's batch only if the request uses the batch's full name.
+/// Fails if the batch belongs to another user and the request did not give its full name, including the owner. This
+/// guards against removing that user's jobs by accident.
 fn require_full_name(
     resolver: &BatchNameResolver<'_>,
     name: &BatchName,
@@ -201,7 +205,8 @@ fn rename_mark(key: &mut String, name: &BatchName, stored: &BatchName) -> Result
     if key.len() > MAX_ID_BYTES { Err(full_name_unavailable(name)) } else { Ok(()) }
 }
 
-/// Adds the owner to an open-batch mark, so that all masters know whose batch it is before it has a job.
+/// Adds the owner to the shared value that marks a batch as still being submitted. All masters then know whose batch it
+/// is, even before it has a job.
 fn add_owner_to_mark(publish: &mut Publish, owner: &str) {
     if let Publish { key, value: Some(value), offset: 0, more: false, .. } = publish {
         let mut gaps = Gaps::default();

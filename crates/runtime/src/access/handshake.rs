@@ -37,7 +37,8 @@ const MISSING_PROOF: &str =
 
 const WRONG_SECRET: &str = "it was made with a secret that the node does not have";
 
-/// The progress of a connection's handshake. `Bits` is the fingerprint of its secret, unless it uses a token.
+/// The progress of a connection's handshake. The `Option<Bits>` fields hold the fingerprint of the secret being used,
+/// or `None` if a token is used instead.
 #[derive(Default)]
 pub(crate) enum AuthHandshake {
     #[default]
@@ -45,8 +46,8 @@ pub(crate) enum AuthHandshake {
     /// This node has connected to an address of `--allow-open`. It sends a challenge only if a native node answers
     /// there, because other programs would not understand it.
     Optional,
-    /// This node has connected and waits for the other side's proof. Without a deadline, the connection works without
-    /// the proof.
+    /// This node has connected, sent a challenge, and waits for the peer's proof until the given deadline. If there is
+    /// no deadline, the proof is optional and the connection is already usable.
     Challenged(Box<Challenge>, Option<Time>, Option<Bits>),
     /// This node has answered a challenge with this nonce, and will grant these rights once the caller's proof arrives.
     Answered(Box<Challenge>, String, Rights, Option<Bits>),
@@ -148,7 +149,8 @@ impl AccessGate<'_> {
         let is_open = self.rights(slot) == Rights::Open;
         let secret =
             self.access.authority.secret.as_ref().filter(|_| neighbour.is_none()).map(|secret| secret.current());
-        // If the connection works without the proof, there is no risk in retrying a previously refused token.
+        // Without a deadline, the connection stays usable even if this handshake fails. It is then safe to offer the
+        // newest token, even if that was refused before.
         let token =
             self.access.credentials_for(neighbour).0.map(|it| if until.is_none() { it.newest() } else { it.token() });
         let (key, claims) = match (&secret, &token) {
@@ -216,8 +218,8 @@ impl AccessGate<'_> {
             }
             (AuthHandshake::Challenged(_, None, _), Some(Body::Error(error))) if error.task == "AUTH" => {
                 access.handshake = AuthHandshake::None;
-                // Only `Unauthorized` means that the token was refused. Other errors mean that a neighbour accepts this
-                // token only on a new connection.
+                // Only `Unauthorized` means that the token was refused. Any other error means that a neighbour cannot
+                // switch to this token on an open connection, but would accept it on a new one.
                 if error.code == ErrorCode::Unauthorized {
                     self.on_token_result(slot, Err(&quote(&error.detail, 200)));
                 }

@@ -71,8 +71,8 @@ pub(super) struct ConnectionAuth {
     /// The fingerprint of the secret with which the peer has authenticated.
     proved: Option<Bits>,
     pub(super) handshake: AuthHandshake,
-    /// The revocations received while a master does not yet know whether it has connected to its own cluster. `None`
-    /// otherwise.
+    /// Revocations from the peer that are not applied yet, because this master does not know whether the peer belongs
+    /// to its own cluster. `None` once it does, and on connections that need no such check.
     deferred_revocations: Option<Revocations>,
     credentials: renewal::PresentedCredentials,
 }
@@ -200,7 +200,8 @@ impl AccessGate<'_> {
         };
         let rights = self.rights(slot);
         let now = wall_clock().as_secs();
-        // The checks below must see these messages without their extra fields.
+        // Detach the optional extra fields from these messages, because the checks below match only the bare message
+        // types.
         let extra = if matches!(message.body.bare(), Body::Cancel(_) | Body::Result(_) | Body::HeartbeatAnswer(_))
             || !message.body.facts().is_empty()
         {
@@ -399,7 +400,8 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         }
         Body::Submit(_) | Body::SubmitWith(_) => body.as_submit().map_or(Ok(()), |submit| {
             method(&submit.service, &submit.method)?;
-            // The jobs in a dependency batch may change, so they are checked only when their outputs are sent.
+            // Check access only to the dependencies that are named by job id. The jobs in a batch may still change, so
+            // access to them is checked when their outputs are sent.
             let after = if let Body::SubmitWith(with) = body { with.options.after.as_ref() } else { None };
             let ids = after.iter().flat_map(|after| &after.names).filter_map(|name| JobId::new(name.as_str()));
             ids.map(JobRef::Id).try_for_each(|id| job(&id))?;
@@ -422,8 +424,8 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
         Body::Retry(retry) => {
             job(&retry.job)?;
-            // New inputs could contain a new program, which would get the dependencies' outputs with the submitter's
-            // rights.
+            // New input files could replace the job's program, which would then read the dependencies' outputs with the
+            // original submitter's rights. So the caller needs the same rights.
             let after = node.options_of(&retry.job).and_then(|options| options.after.as_ref());
             let has_other_rights = after.is_some_and(|after| after.methods != rights.method_patterns());
             if retry.files.is_some() && has_other_rights && !rights.has_all_methods() {

@@ -96,8 +96,8 @@ pub(super) fn permits(caller: Option<&NeighbourClaims>, body: &Body) -> Result<(
         Body::Slots(_) | Body::Error(_) | Body::Hello => Ok(()),
         Body::Auth(auth) if matches!(&**auth, Auth::Challenge { claims: Some(it), .. } if is_renewal(it)) => Ok(()),
         Body::Auth(auth) if caller.is_some() && matches!(**auth, Auth::Prove { .. }) => Ok(()),
-        // This also refuses other uses of AUTH. Otherwise a caller could switch to another kind of token, and its
-        // connection would keep the first token's permission to use slots.
+        // Everything else fails this check, including other AUTH messages. Otherwise a neighbour could switch to
+        // another kind of token, and keep the first token's permission to use slots.
         _ => Rights::Neighbour(None).require(Permission::Node),
     }
 }

@@ -20,17 +20,19 @@ use crate::event_loop::subjects::AccessGate;
 use crate::expiry::most_urgent_of_each;
 use crate::sockets::connection::ConnectionPhase;
 
-/// How often all connections are checked. No timer is needed, because the sampler wakes the loop.
+/// How often the credentials of all connections are checked. No timer is needed, because the thread that samples the
+/// machine's load wakes the event loop regularly.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delay before a refused token is retried. The peer may have received the matching secret by then.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// A caller that disconnects within this many seconds before its credential expires was probably dropped for that
-/// reason.
+/// If a caller disconnects at most this many seconds before its credential expires, the expiry is assumed to be the
+/// cause.
 const LAPSE_SECONDS: u64 = 10;
 
-/// How many seconds after its expiry the credential of a dropped caller is still listed.
+/// If a caller was disconnected because its credential expired, the credential stays in the list of expiry times for
+/// this many seconds.
 const LISTED_SECONDS: u64 = 3600;
 
 /// The maximum number of caller credentials that are tracked.

@@ -80,7 +80,7 @@ pub(super) fn authorise(
         // Clients need these requests to find masters and services. They reveal nothing about other users.
         Body::AuthQuestion | Body::Usage(_) | Body::Call(_) | Body::Calls | Body::WhereTo { .. } => {}
         Body::Nodes(_) | Body::NodesOffering(_) | Body::MembersQuestion | Body::ElectQuestion => {}
-        // Changing a setting needs another permission.
+        // Users may read settings. A request to change one needs a higher permission, and is refused above.
         Body::Settings(_) => {}
         // `may_receive` filters the events.
         Body::Events => {}
@@ -103,7 +103,8 @@ pub(super) fn authorise(
         }
         Body::Batches(query) => {
             query.name = stored(&query.name)?;
-            // The stored names of a user's batches are adjacent, so `translate_answer` only has to truncate the page.
+            // Start the listing at the user's name prefix. All the user's batches have that prefix and so sort
+            // together, and `translate_answer` only has to cut off the other users' batches that follow.
             query.after = Some(user.stored_name(query.after.as_ref().map_or("", ServiceName::as_str))?);
         }
         Body::Batch(query) => {
@@ -228,7 +229,8 @@ fn resolve_own_job(user: &UserClaims, job: &mut JobRef, node: CoreView<'_>) -> R
     Err(ErrorAnswer { retry: false, ..ErrorAnswer::new("", ErrorCode::NotFound, detail) })
 }
 
-/// Translates the key of a user's open-batch mark to the key that the master stores.
+/// Translates the key of the shared value that marks a user's batch as still being submitted, from the user's form to
+/// the one that the master stores.
 fn stored_mark(user: &UserClaims, key: &str) -> Result<String, ErrorAnswer> {
     let rest = key.strip_prefix(OPEN_PREFIX).unwrap_or(key);
     let (batch, run) = rest.split_at(rest.find(':').unwrap_or(rest.len()));
@@ -282,7 +284,8 @@ pub(super) fn translate_answer(answer: &mut Body, user: Option<&UserClaims>) {
             page.batches.retain_mut(|batch| user.shown_name(&batch.name).map(|name| batch.name = name).is_some());
             page.more &= page.batches.len() == all;
         }
-        // `authorise` refuses `TIMELINE` for a user.
+        // These answers need no translation. A user never gets a `TimelineAnswer`, because `authorise` refuses the
+        // request.
         (Body::JobsAnswer(_) | Body::BatchesAnswer(_) | Body::TimelineAnswer(_), _) => {}
         (work_request!() | cluster_request!() | node_message!() | plain_answer!(), _) => {}
     }

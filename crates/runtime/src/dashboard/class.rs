@@ -133,7 +133,7 @@ fn accept(listener: &TcpListener, server: &Arc<ClassServer>) {
 struct ClassConnection<'a> {
     server: &'a ClassServer,
     ip: IpAddr,
-    /// When the request or the next valid report must be complete.
+    /// The time by which the HTTP request, or the next valid status report, must have arrived in full.
     deadline: Time,
     events: Option<Receiver<Arc<str>>>,
 }

@@ -29,8 +29,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 /// Collecting continues this long after the last viewer has left, for clients that poll.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// To limit the bandwidth of viewers, one publication is skipped after a patch for each this many bytes in it, up to
-/// [`MAX_SKIPPED`].
+/// Limits the bandwidth of viewers. After a patch (a state update) is sent, one later update is skipped for every
+/// `BYTES_PER_SECOND` bytes in it, up to [`MAX_SKIPPED`].
 const BYTES_PER_SECOND: usize = 4000;
 const MAX_SKIPPED: usize = 2;
 
@@ -93,7 +93,8 @@ impl DashboardPublisher<'_> {
         self.update_viewer(slot);
     }
 
-    /// Handles `GET /lab`. The masters are queried immediately, so that a command sees the effect of the previous one.
+    /// Handles `GET /lab`. The masters are polled immediately, so that the response reflects any change that the user
+    /// has just made.
     pub(crate) fn request_presence(&mut self, link: LinkId) {
         let dashboard = self.dashboard.get_or_insert_default();
         dashboard.presence_requests.push(link);
@@ -171,7 +172,8 @@ impl DashboardPublisher<'_> {
         self.next_query(master, request, QueryPurpose::Dashboard)
     }
 
-    /// Handles a master's answer to a survey, or its absence. Returns the next query for that master.
+    /// Handles a master's answer to a query for slowly changing data, such as batches and queues. `answer` is `None` if
+    /// the query failed. Returns the next query for that master.
     pub(crate) fn on_survey_answer(&mut self, master: ServerId, answer: Option<Body>) -> Option<DashboardQuery> {
         let request = self.dashboard.as_mut()?.collector.on_survey_answer(&master, answer);
         self.next_query(master, request, QueryPurpose::Survey)

@@ -81,7 +81,8 @@ impl GossipSocket {
             SocketAddr::V4(to) if self.is_ipv6 => (to.ip().to_ipv6_mapped(), to.port()).into(),
             to => to,
         };
-        // No member reads gossip on the discovery port, but a classroom program might.
+        // Never send to the discovery port. No cluster member expects gossip there, and a student's program might be
+        // listening on it.
         to.port() != DISCOVERY_PORT && self.socket.send_to(bytes, to).is_ok()
     }
 }

@@ -30,9 +30,9 @@ use crate::event_loop::scheduler::LoopScheduler;
 use crate::event_loop::timers::TimerOwner;
 use crate::{Settings, random};
 
-/// While jobs wait for a slot, the completion records of commands are collected for this long and stored together. The
-/// next job does not wait for that, and one sync per completion would be a large part of what a short command costs the
-/// master.
+/// While jobs are waiting for slots, the records of finished commands are buffered for this long and written together.
+/// This does not delay the next job. Syncing the disk for each record would be a large part of the master's cost for a
+/// short command.
 const END_BATCH_DELAY: Duration = Duration::from_millis(10);
 
 fn is_end_of_command(write: &JobWrite) -> bool {
@@ -81,7 +81,9 @@ impl NodeStores {
         }
         let (peers, expected) = master_dir.map(PeersStore::open).unzip();
         startup.expected_masters(expected.unwrap_or_default());
-        // Without a state directory, a stored group lives in the embedding program's store, which cannot be archived.
+        // A master may archive its consensus group to join another, but only if it has never run with a secret or
+        // encryption. Without a state directory, allow it only if no group is stored, because the embedding program's
+        // store cannot be archived.
         if master_dir.map_or(!startup.has_stored_group(), |dir| !mutirao_store::group::was_protected(dir)) {
             startup.may_be_exercise();
         }
@@ -114,7 +116,7 @@ impl NodeStores {
         Ok(())
     }
 
-    /// Records that a restored master has caught up with its group.
+    /// Records that this master, whose state was restored from a backup, has caught up with its group.
     pub(crate) fn record_caught_up(&self) {
         if let Some(Err(error)) = self.dir.as_ref().map(mutirao_store::jobs::mark_caught_up) {
             log::warn!(

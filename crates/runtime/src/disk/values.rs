@@ -28,7 +28,8 @@ impl ValueSaver {
         Ok(ValueSaver { wants_table: store.as_ref().is_some_and(ValueStore::wants_table), store, ..Default::default() })
     }
 
-    /// Queues a write. Returns its result for the core if no thread will report it.
+    /// Queues a write. Normally returns `None`, and the writer thread reports the result later. If there is no such
+    /// thread, returns the input that reports the result to the core.
     pub(crate) fn save(
         &mut self,
         batch: ValueBatch,

@@ -79,7 +79,8 @@ impl NodeControls {
         });
     }
 
-    /// Stops waiting for a revoked neighbour. Its jobs here are ended, and the jobs that it was running are restarted.
+    /// Tells the core that a neighbour's access was revoked, so that it does not wait for a reconnection. The
+    /// neighbour's jobs on this cluster are ended, and this cluster's jobs that were running there are restarted.
     pub fn revoke_neighbour(&self, name: String) {
         self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::NeighbourRevoked(name)));
     }

@@ -83,8 +83,8 @@ impl Reactor {
         }
     }
 
-    /// Tells the core how many plain heartbeats the sessions have answered. Doing this before every other input keeps
-    /// the core's count current without any per-heartbeat cost.
+    /// Tells the core how many heartbeats the connections have answered by themselves. This is called before every
+    /// other input, so the core's count stays current without an input for each heartbeat.
     #[inline]
     pub(super) fn pass_heartbeats(&mut self) {
         let count = std::mem::take(&mut self.core.heartbeats);
@@ -162,8 +162,8 @@ impl Reactor {
                 CoreOutput::StoreCourseState(state) => self.disk.store_course_state(state, &self.scheduler),
                 CoreOutput::StoreCredit(totals) => {
                     self.disk.store_credit(totals);
-                    // Lending credit is stored repeatedly while guests run. Store the list of guests at the same time,
-                    // so that it is recent after a crash.
+                    // The totals of lent slot time are saved repeatedly while guests run. Use the occasion to save the
+                    // list of guests too, so that it is recent after a crash.
                     if self.access.batch_names.is_lab {
                         self.disk.store_guests(self.core.view());
                     }

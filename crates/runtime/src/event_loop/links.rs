@@ -183,7 +183,8 @@ impl Reactor {
             self.queries.on_link_closed(connection.link, self.scheduler.now);
         }
         self.web.connections -= usize::from(connection.http.is_some());
-        // Learn the dialect of the last input: the core may have closed the connection because of it.
+        // Record the protocol dialect of the last message before the connection is dropped, because that message may be
+        // why the core closed it.
         if connection.learn_dialect(&mut self.sockets.dialects) {
             self.disk.store_dialects(&self.sockets.dialects);
         }

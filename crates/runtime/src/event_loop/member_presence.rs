@@ -1,5 +1,5 @@
-//! Reads a lab's members from the files in the lab directory, and passes them to the dashboard, which answers `GET
-//! /lab`.
+//! Periodically reads the list of a lab's members from the lab directory, and passes it to the dashboard, which answers
+//! `GET /lab`.
 
 use std::time::Duration;
 use std::{io, thread};
@@ -15,7 +15,8 @@ use super::reactor::Reactor;
 
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The interval grows by [`READ_INTERVAL`] per this many circle members, because their files take time to read.
+/// The time between reads grows by [`READ_INTERVAL`] for every this many members that belong to a circle of labs,
+/// because their files take time to read.
 const MEMBERS_PER_INTERVAL: usize = 5;
 
 const MAX_WAITING: usize = 256;
@@ -26,7 +27,8 @@ impl NodeControls {
         self.0.inspect(|node, _| node.identity().server_id.clone())
     }
 
-    /// Calls `read` on a new thread, every few seconds and for each request. Fails if the thread cannot be started.
+    /// Starts a thread that loads the lab's members by calling `read`, every few seconds and for each `GET /lab`
+    /// request. Fails if the thread cannot be started.
     pub fn serve_presence(&self, mut read: impl FnMut() -> LabPresence + Send + 'static) -> io::Result<()> {
         let (sender, requests) = bounded(MAX_WAITING);
         let mailbox = self.0.clone();

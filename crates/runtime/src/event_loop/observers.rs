@@ -31,7 +31,8 @@ pub(super) struct Observers {
     registry_at: Time,
     /// How many more periodic registry updates to skip, unless an event occurs.
     registry_skips: usize,
-    /// How many more unscheduled registry updates a live watcher gets, and when the next one is due.
+    /// How many extra registry updates remain after the latest change, for a watcher that displays live state.
+    /// `live_at` is when the next one is due.
     live_left: u8,
     live_at: Time,
 }
@@ -89,8 +90,8 @@ impl Observers {
             watcher.agreement_is_used();
         }
         for (event, lines) in self.events.drain(..) {
-            // After a lost quorum, even a watcher that is not live gets node names, so that it can list the missing
-            // voters.
+            // `named_event` adds the names of nodes. Watchers that display live state get it for most events. All
+            // watchers get it for a lost quorum, so that they can list the missing voters.
             if event.kind == EventKind::QuorumLost || (watcher.is_live() && event.kind != EventKind::JobEnded) {
                 watcher.named_event(&event, node.event_entry(&event));
             } else {

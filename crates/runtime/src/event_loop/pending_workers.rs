@@ -7,8 +7,8 @@ use mutirao_core::{AllocationBacklog, CoreInput, LoginAnnouncement};
 use super::controls::NodeControls;
 
 impl NodeControls {
-    /// Returns the backlog for the announced workers, and which of the workers with these `names` are connected. Waits
-    /// for the next turn. `None` if the node has ended.
+    /// Announces the workers that a Slurm login node can start. Returns the queued work that they could run, and which
+    /// of the workers in `names` are connected. Blocks until the next loop iteration. `None` if the node has ended.
     pub fn expect_workers(&self, announcement: LoginAnnouncement, names: Vec<String>) -> Option<AllocationBacklog> {
         let (sender, receiver) = bounded(1);
         self.0.run_on_loop(move |reactor| {

@@ -51,7 +51,8 @@ impl Poller {
         Ok(())
     }
 
-    /// Takes the pending signals. Returns `Some` if they request a stop, with `true` if they may also force it.
+    /// Takes the pending signals. `None` if no stop was requested. Otherwise the value says whether the signal forces
+    /// an immediate exit if the node is already stopping, which SIGHUP does not.
     pub(super) fn take_signals(&mut self) -> Option<bool> {
         self.signals.as_mut().and_then(os::Signals::pending)
     }
@@ -79,8 +80,8 @@ impl Poller {
         timeout: Option<Duration>,
         scheduler: &mut LoopScheduler,
     ) -> io::Result<()> {
-        // Poll briefly only after messages for the core. Requests that the sessions answer themselves are handled more
-        // cheaply in larger bursts.
+        // Busy-poll only after messages that reached the core. Requests that connections answer by themselves, such as
+        // heartbeats, are cheaper to handle after a sleep, when several have accumulated.
         let is_busy = std::mem::take(&mut self.expects_more) && timeout != Some(Duration::ZERO);
         let begun = if is_busy { scheduler.clock.now() } else { scheduler.now };
         if !(is_busy && self.poll_briefly(events, begun, &mut scheduler.clock)?) {
@@ -97,7 +98,8 @@ impl Poller {
     fn poll_once(&mut self, events: &mut Events, timeout: Option<Duration>) -> io::Result<()> {
         match self.poll.poll(events, timeout) {
             Ok(()) => Ok(()),
-            // A signal interrupted the wait. It has its own event.
+            // A signal interrupted the wait. No action is needed here, because the next poll reports the signal as an
+            // event.
             Err(error) if error.kind() == ErrorKind::Interrupted => {
                 events.clear();
                 Ok(())
@@ -106,8 +108,8 @@ impl Poller {
         }
     }
 
-    /// Polls for events for a short time instead of sleeping, if that is likely to help. Returns whether there are
-    /// any, the alarm included.
+    /// Busy-polls for a short time instead of sleeping, if recent waits were short. Returns whether any event arrived,
+    /// including that of the deadline timer.
     fn poll_briefly(&mut self, events: &mut Events, begun: Time, clock: &mut LoopClock) -> io::Result<bool> {
         let until = begun + self.busy_poll.spin_duration();
         if until == begun {

@@ -198,7 +198,8 @@ impl Reactor {
         Ok(self.shutdown.poll_exit(&mut self.sockets, buffer, self.scheduler.now))
     }
 
-    /// The poll timeout for this iteration. `None` waits for the next event, which may be the alarm.
+    /// The poll timeout for this iteration. `None` means no timeout, in which case the alarm (a timer registered with
+    /// the poller) ends the wait at the next deadline.
     fn timeout(&mut self) -> Option<Duration> {
         let min_wait = self.poller.min_wait(self.scheduler.now);
         if self.has_work_left() || !self.poller.mailbox.may_sleep() {
@@ -213,7 +214,8 @@ impl Reactor {
         let next = if min_wait.is_zero() { next } else { next.max(self.scheduler.now + min_wait) };
         let timeout = self.poller.alarm.arm(next, self.scheduler.now);
         let Some(held_until) = self.sockets.held_until() else { return timeout };
-        // Held-back output is not urgent: a rough timeout is enough, without setting the alarm.
+        // Output that is delayed to coalesce writes needs no precise wake-up. Use the poll timeout for it, and avoid
+        // resetting the alarm timer.
         let held = held_until.since(self.scheduler.now);
         Some(timeout.map_or(held, |timeout| timeout.min(held)))
     }

@@ -29,7 +29,8 @@ impl Reactor {
         if (connection.session.is_full() || connection.deferred_input.is_some()) && event.is_error() {
             return self.close(slot, "the connection broke while answers were pending");
         }
-        // The connection is flushed below, so outputs of the core need not queue it.
+        // Set the flag in advance, so that new output does not add the connection to the flush list.
+        // `write_after_reading` takes care of flushing it.
         connection.dirty = true;
         let to_end = event.is_read_closed() || event.is_error();
         self.sockets.messages_read = 0;
@@ -54,7 +55,8 @@ impl Reactor {
         }
     }
 
-    /// Whether a short HTTP response is pending. Writing all of them in a row is cheaper than alternating with reads.
+    /// Whether this is an HTTP connection with only a short response pending. Such responses are written together at
+    /// the end of the iteration, which is cheaper than alternating reads and writes.
     #[inline]
     fn has_short_response(&mut self, slot: usize) -> bool {
         self.sockets.connections.get(slot).is_some_and(|it| it.http.is_some() && it.out.pending() <= SMALL_BUFFER)
@@ -82,7 +84,8 @@ impl Reactor {
         if let Some(held) = connection.deferred_input.take() {
             self.decode(slot, &held, &mut spent);
         }
-        // Any EOF event has already been consumed, so keep reading even after a short read.
+        // The socket's EOF event may have arrived during the pause, and will not be repeated. So keep reading even
+        // after a short read.
         self.read(slot, true, buffer);
         self.write_after_reading(slot);
     }
@@ -137,8 +140,8 @@ impl Reactor {
         while !input.is_empty() {
             let length = next_chunk_len(input);
             let mut rest = &input[..length];
-            // The rest of the chunk as UTF-8, set once a job or call has been decoded. More are likely to follow, and
-            // validating them all at once is cheaper.
+            // Fast path for jobs and calls: once one has been decoded, `jobs` holds the rest of the chunk as a string.
+            // More are likely to follow, and one UTF-8 check for all of them is cheaper.
             let mut jobs = None;
             loop {
                 let Some(connection) = self.sockets.connections.get(slot) else { return };
@@ -355,8 +358,8 @@ impl Reactor {
         if connection.learn_dialect(&mut self.sockets.dialects) {
             self.disk.store_dialects(&self.sockets.dialects);
         }
-        // A native master does not identify itself when answering a legacy heartbeat, so reconnect. Otherwise such a
-        // peer would never take part in elections.
+        // The peer has answered a heartbeat in a classroom dialect. It may still be a native master, which does not
+        // identify itself in that dialect. Reconnect to find out, or it would never take part in elections.
         if ends_probe && self.core.view().config().role == mutirao_wire::Role::Master {
             self.writer().disconnect_later(slot, "reconnecting to check whether the peer is a mutirao master");
         }
@@ -364,8 +367,10 @@ impl Reactor {
 }
 
 /// The length of the next chunk to feed to a session: whole lines, about [`INPUT_CHUNK_BYTES`] in total. This bounds
-/// the output that the session generates by itself. A longer line has a single answer and is passed whole, unless it
-/// may contain many objects without newlines.
+/// the output that the session generates by itself.
+///
+/// A line longer than that normally gets a single answer, and so is passed whole. It is split only if it may contain
+/// several JSON objects.
 fn next_chunk_len(input: &[u8]) -> usize {
     let Some(head) = input.get(..INPUT_CHUNK_BYTES) else { return input.len() };
     if let Some(end) = memchr::memrchr(b'\n', head) {

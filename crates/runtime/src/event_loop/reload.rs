@@ -14,7 +14,7 @@ use crate::ProtocolConfig;
 
 /// The settings of a worker that can change while it runs jobs.
 pub struct WorkerReload {
-    /// The name with which the worker acknowledges a pause.
+    /// The worker's name, which it uses to acknowledge the machine owner's request to pause lending.
     pub name: String,
     /// Only the slots and the grace period are applied.
     pub worker: WorkerConfig,

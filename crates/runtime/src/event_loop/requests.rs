@@ -69,7 +69,8 @@ impl Reactor {
     fn serve_task(&mut self, slot: usize, link: LinkId, at: Option<&ServerId>, request: Body) {
         let turn = Turn::ANY;
         let mut message = Message::plain(request);
-        // `admit` is skipped when access control is off, but a proxy may still report its certificate.
+        // Record the caller here as well as in `admit`, which is skipped when access control is off. A proxy may report
+        // its certificate's expiry even then.
         self.gate().record_caller(slot, &message.body);
         if !self.announce_to_core(slot) || (self.access.is_active && !self.admit(slot, Some(turn), &mut message)) {
             return;
@@ -92,7 +93,8 @@ impl Reactor {
             + &credentials
     }
 
-    /// Announces the HTTP servers that have registered here, and polls those that are due.
+    /// Tells the core if the list of HTTP servers that have registered with this node has changed, and starts the load
+    /// polls that are due.
     pub(crate) fn maintain_servers(&mut self) {
         if let Some(servers) = self.http().changed_servers() {
             self.pass_core_input(servers);

@@ -13,8 +13,8 @@ use super::mailbox::MailboxSender;
 use super::reactor::Reactor;
 use super::timers::Timers;
 
-/// How long an idle thread waits for another step. Each job with files has two steps, and may take less time than
-/// starting threads.
+/// How long an idle background thread waits for more work before it exits. Threads are reused because each job with
+/// files needs two background tasks, and starting threads could take longer than the job.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type BackgroundStep = Box<dyn FnOnce() + Send>;

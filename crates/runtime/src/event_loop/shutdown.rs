@@ -119,8 +119,8 @@ impl Shutdown {
                     return None;
                 }
             }
-            // The deadline has passed, but no output is lost, so do not warn. A worker may have overrun it to save
-            // checkpoints.
+            // The deadline has passed, but all output was written, so do not warn. A worker may have missed the
+            // deadline because it was saving checkpoints.
             ShutdownStage::Flushing(_) if sockets.are_all_flushed() => {}
             ShutdownStage::Requested(_) | ShutdownStage::Flushing(_) => {
                 log::warn!(

@@ -1,10 +1,11 @@
 //! The policy under which the owner lends this machine, and the thread that applies it to a worker.
 //!
-//! Once a second the thread checks the pause, the time of day and the load, and measures the guests. It wakes the event
-//! loop only if its verdict or the free cores have changed, guests run, or the owner waits for an answer.
-//!
 //! A *pause* is the owner's request to suspend lending, which the worker acknowledges by writing a file. The *verdict*
 //! is the reason, if any, why the machine may not be lent now.
+//!
+//! Once a second the thread checks for a pause, reads the time of day and the load, and measures the guests. It wakes
+//! the event loop only if the verdict or the number of free cores has changed, if guests are running, or if a pause is
+//! awaiting acknowledgement.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,7 +111,7 @@ impl LendingPolicy {
     }
 
     fn sample(&self, host: &mut HostSample, others: &mut ExternalLoadMeter) -> Option<LendingBlock> {
-        // While the file cannot be read, the last request stays in force.
+        // If the pause file cannot be read, keep the pause state that was last read.
         if let Some(Ok(pause)) = self.pauses.as_ref().map(PauseDir::read) {
             host.pause = pause;
         }
@@ -160,8 +161,8 @@ impl LendingPolicy {
                     not_lent,
                     is_desktop: self.owners.is_some(),
                 };
-                // If the answer cannot be written, the next iteration retries. Meanwhile the owner is told that this
-                // worker does not respond.
+                // If the worker's acknowledgement file cannot be written, the next iteration retries. Meanwhile the
+                // owner is told that this worker does not respond.
                 if answered.as_ref() != Some(&answer) && dir.answer(&answer).is_ok() {
                     answered = Some(answer);
                 }

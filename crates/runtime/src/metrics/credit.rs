@@ -8,8 +8,8 @@ use mutirao_wire::credit::CreditTotals;
 use super::page::MetricValue::{Gauge, TotalSeconds};
 use super::page::MetricsPage;
 
-/// The maximum number of peers that get time series. The others are omitted rather than summed, because that sum is a
-/// counter and would fall when one of them gets its own series.
+/// The maximum number of peers that get their own time series. The others are omitted. Summing them into one series
+/// would not work: that counter would fall whenever one of them got its own series.
 const MAX_PEERS: usize = 100;
 
 pub(super) fn add_to(page: &mut MetricsPage, mut account: Vec<CreditTotals>) {

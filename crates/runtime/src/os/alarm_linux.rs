@@ -16,8 +16,8 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-/// An alarm that is set too early is normally left to fire. It is moved if it is more than this far from both now and
-/// the wanted time, because that costs an idle node less than waking.
+/// When the next deadline moves later, the timer is normally left to fire early. It is reset only if it would fire more
+/// than this long from now, and more than this long before the deadline. An idle node then saves a needless wake-up.
 const POSTPONE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// A timer that wakes one poller.

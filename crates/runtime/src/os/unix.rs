@@ -65,8 +65,9 @@ impl Signals {
         Ok(Signals(signals))
     }
 
-    /// Returns `Some` if a shutdown signal has arrived since the last call. The value says whether it forces an
-    /// immediate exit as a repeated request. SIGHUP does not, because service managers send it together with SIGTERM.
+    /// Returns `Some` if a shutdown signal has arrived since the last call. The value says whether the signal forces an
+    /// immediate exit if the node is already stopping. SIGHUP does not, because service managers send it together with
+    /// SIGTERM.
     pub(crate) fn pending(&mut self) -> Option<bool> {
         let mut request = None;
         for signal in self.0.pending() {

@@ -34,8 +34,8 @@ pub(crate) struct SocketConnection {
     pub(crate) out: SendBuffer,
     /// When something was last received or sent.
     pub(crate) last_active: Time,
-    /// When pending output last made progress. In [`ConnectionPhase::Finishing`] and [`ConnectionPhase::Lingering`]
-    /// also when that phase began.
+    /// When pending output was last written, or when the connection entered [`ConnectionPhase::Finishing`] or
+    /// [`ConnectionPhase::Lingering`] if that was later.
     pub(crate) last_progress: Time,
     /// When the connection's timer fires, which is no later than [`SocketConnection::deadline`].
     pub(crate) timer_at: Time,
@@ -63,11 +63,12 @@ pub(crate) struct SocketConnection {
     pub(crate) reported_slow: bool,
     /// The connection carries an `EVENTS` stream.
     pub(crate) streams_events: bool,
-    /// The client watches shared values. These may never change, so only a probe reveals that the client is gone.
+    /// The client has subscribed to changes of shared values. Nothing may be sent to it for a long time, so only a
+    /// liveness probe reveals that it has gone.
     pub(crate) watches_values: bool,
     /// The connection will be flushed at the end of this loop iteration.
     pub(crate) dirty: bool,
-    /// The pending output is held back for a moment.
+    /// Writing the pending output is delayed briefly, to coalesce it with later output.
     pub(crate) held_back: bool,
     /// The connection will be read again in the next loop iteration.
     pub(crate) needs_reread: bool,
@@ -103,7 +104,7 @@ pub(crate) enum Overdue {
     Nothing,
     /// The connection must be closed immediately, for this reason.
     Stuck(&'static str),
-    /// The other end of an outbound connection has not proved the secret.
+    /// The peer of an outbound connection has not proved in time that it knows the cluster secret.
     Proof,
     Idle,
     /// The session's deadline, for example for the rest of a line.
@@ -167,7 +168,8 @@ impl SocketConnection {
         })
     }
 
-    /// The input that reports the end of the connection, if the core knows it or waits for it.
+    /// The input that tells the core that this connection has ended: `LinkClosed` if the core was using it, or
+    /// `LinkRefused` if the core was still waiting for it to open. Otherwise `None`.
     pub(crate) fn link_ended(&self, reason: &str) -> Option<Input> {
         let link = self.link;
         if self.in_core {
@@ -177,7 +179,8 @@ impl SocketConnection {
             .then(|| Input::LinkRefused { link, reason: reason.to_owned() })
     }
 
-    /// Whether the first answer has just arrived to a heartbeat in an unconfirmed dialect.
+    /// Whether the peer has just given its first answer on this link, to a heartbeat that was sent in a guessed
+    /// classroom dialect.
     #[inline]
     pub(crate) fn has_answered_dialect_probe(&self, dialects: &DialectMemory) -> bool {
         self.outbound.as_ref().is_some_and(|outbound| {
@@ -258,7 +261,8 @@ impl SocketConnection {
         self.http.as_ref().map_or_else(|| self.session.is_waiting(), |session| session.is_waiting())
     }
 
-    /// When pending output must have made progress. Output that has not been offered to the socket yet has no deadline.
+    /// The time at which the connection is closed unless more of its pending output is written. There is no deadline
+    /// until a write has blocked.
     pub(crate) fn write_deadline(&self) -> Time {
         let timeout = if self.has_job_output { READER_DEADLINE } else { WRITE_DEADLINE };
         if self.write_blocked && self.out.pending() > 0 { self.last_progress + timeout } else { Time::FAR }
@@ -279,8 +283,8 @@ impl SocketConnection {
         }
     }
 
-    /// When to probe a peer that has half-closed the connection and awaits a response, such as a lease. Only sending
-    /// data reveals whether its process has exited.
+    /// When to check whether a peer is still alive, if it has half-closed the connection and is waiting for a response,
+    /// such as the grant of a lease. Only sending data reveals whether its process has exited.
     pub(crate) fn probe_deadline(&self) -> Time {
         let waits = self.peer_closed
             && (self.watches_values || self.is_waiting())
@@ -327,8 +331,8 @@ impl SocketConnection {
         }
     }
 
-    /// Whether the flush can be delayed briefly, because the pending output is not urgent and nothing depends on
-    /// writing it.
+    /// Whether the flush can be delayed briefly. The pending output must be small and not urgent, and the connection
+    /// must be neither closing nor blocked.
     pub(crate) fn can_defer_flush(&self) -> bool {
         let pending = self.out.pending();
         let is_healthy =

@@ -59,7 +59,7 @@ pub(crate) struct Dialer {
 struct ConnectAttempt {
     link: LinkId,
     address: Address,
-    /// The address through which `address` is currently reached.
+    /// The address that is actually dialled. It differs from `address` if a lab's master has moved to a new address.
     route: Address,
     timeout: Duration,
     /// Deadline of the whole attempt.

@@ -109,8 +109,8 @@ impl Sockets {
         }
     }
 
-    /// Ensures that the connection's timer does not fire too late. A timer that fires too early is armed again then,
-    /// so that answering a request does not have to move it.
+    /// Moves the connection's timer earlier if its deadline requires that. The timer is never moved later: it fires
+    /// early and is then rearmed, so answering a request needs no timer update.
     pub(super) fn arm_timer(&mut self, slot: usize, scheduler: &mut LoopScheduler) {
         let Some(connection) = self.connections.get(slot) else { return };
         let wanted = connection.deadline();

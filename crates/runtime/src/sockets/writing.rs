@@ -42,7 +42,8 @@ impl MessageWriter<'_> {
         }
     }
 
-    /// Lets the session of a link write `message`, if there is one, or the answers that were waiting for their turn.
+    /// Calls `write` with a link's session and send buffer. `message` is what `write` sends, or `None` if it only
+    /// releases answers that were queued to keep them in request order.
     fn write_to(&mut self, link: LinkId, message: Option<&Message>, write: impl FnOnce(&mut Session, &mut Vec<u8>)) {
         let Some(slot) = self.sockets.connections.find(link) else { return };
         let Some(connection) = self.sockets.connections.get(slot) else { return };
@@ -80,8 +81,8 @@ impl MessageWriter<'_> {
         write(&mut connection.session, connection.out.buffer(&mut self.sockets.pool));
         if connection.out.pending() > before {
             connection.last_active = self.scheduler.now;
-            // A native worker continues without this acknowledgement, and its next assignment will probably follow
-            // immediately.
+            // The acknowledgement of a native worker's result may be delayed. The worker does not wait for it, and it
+            // can probably share a write with the worker's next assignment.
             let may_wait = matches!(message, Some(Message { body: Body::StatusAck(ack), .. }) if ack.attempt.is_some());
             connection.on_output_added(before, may_wait);
         }
@@ -174,8 +175,8 @@ impl Sockets {
         }
     }
 
-    /// Flushes a connection that has much pending output. Returns whether its input must wait. `spent` counts the bytes
-    /// written for it in this turn.
+    /// Flushes a connection that has much pending output. Returns whether processing of its input must pause. `spent`
+    /// accumulates the bytes written to the connection in this loop iteration.
     #[cold]
     pub(crate) fn flush_backlog(&mut self, slot: usize, spent: &mut usize, now: Time) -> io::Result<bool> {
         let Some(connection) = self.connections.get(slot) else { return Ok(true) };
@@ -207,8 +208,8 @@ impl Sockets {
         self.congested
     }
 
-    /// Updates the congestion state of connections that carry job output. Returns inputs that report slow readers to a
-    /// master's core, so that workers pause those jobs.
+    /// Updates the congestion state of the connections that carry job output. Returns an input for each client that has
+    /// fallen behind or caught up, so that a master can have workers pause or resume the jobs.
     pub(crate) fn check_congestion(&mut self) -> Vec<Input> {
         let mut inputs = Vec::new();
         self.congested = false;

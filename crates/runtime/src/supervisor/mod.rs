@@ -55,7 +55,7 @@ pub(super) struct SupervisorReporter {
     stale: Receiver<TimestampedReport>,
 }
 
-/// A report, the display names for it, and the Unix time at which its data was collected.
+/// A report, the display names of the master and its workers, and the Unix time at which the data was collected.
 type TimestampedReport = (Box<MasterReport>, ReportNames, Duration);
 
 impl SupervisorReporter {
@@ -73,7 +73,8 @@ impl SupervisorReporter {
             let mut sender = ReportSender::new(supervisor.address, supervisor.tls);
             let mut line = Vec::new();
             while let Ok((mut master, mut names, taken)) = inbox.recv() {
-                // A name that was configured for the supervisor takes precedence.
+                // If a name was configured for reports to the supervisor, it replaces both the master's display name
+                // and its id.
                 names.master.take_if(|_| reporting.name.is_some());
                 master.server_id = reporting.name.clone().unwrap_or(master.server_id);
                 let report = Report { master: *master, machine: computer.measure(), taken, message_id: Uuid::new_v4() };

@@ -432,8 +432,8 @@ fn without_a_store_a_write_fails_and_without_services_a_run_does() {
     );
 }
 
-/// Services that print `pieces` pieces and then end a run, either immediately during the start (`now`) or on another
-/// thread (`later`).
+/// Fake services whose runs print `pieces` chunks of output and then end. A run of `now` does so inside the call that
+/// starts it, and a run of `later` on another thread.
 struct FakeServices {
     pieces: usize,
     ended: Sender<Duration>,

@@ -32,7 +32,7 @@ struct ForwardSafety {
     trusts_master: bool,
     /// The request came over TLS, and would be forwarded over a network without it.
     loses_encryption: bool,
-    /// The worker has a secret or a token, so a master that it trusts checks tokens.
+    /// The worker has a secret or a token. Its master then requires tokens too, and will check the caller's.
     is_protected: bool,
     has_token: bool,
     /// The caller presented a client certificate of this cluster.

@@ -31,8 +31,8 @@ const TIME_SLICE: Duration = Duration::from_millis(2);
 /// The budget of a pipelining connection before it must yield, in time and in response bytes.
 const PIPELINE_BUDGET: (Duration, usize) = (Duration::from_micros(200), 32 * 1024);
 
-/// The send buffer of a pipelining connection. By default the system would keep megabytes for each client that does not
-/// read.
+/// The size of the kernel's send buffer for a connection that pipelines requests. By default the system would keep
+/// megabytes for each client that does not read.
 const SEND_BUFFER: usize = 64 * 1024;
 
 #[derive(Clone, Copy)]
@@ -55,7 +55,8 @@ pub(crate) struct Web {
     slice_ends: Time,
     polls: polls::ServerPolls,
     pub(crate) lab: crate::event_loop::controls::LabRequests,
-    /// The members of the lab, and the channel through which `GET /lab` requests have them reloaded.
+    /// The lab's members, as last loaded. A `GET /lab` request is sent through `presence_requests` to the thread that
+    /// reloads them.
     pub(crate) presence: mutirao_dashboard::LabPresence,
     pub(crate) presence_requests: Option<crossbeam_channel::Sender<LinkId>>,
 }
@@ -105,7 +106,8 @@ impl HttpServer<'_> {
         Ok(())
     }
 
-    /// Queues a connection instead of reading it, if it needs a time slice and cannot have one now.
+    /// HTTP requests and TLS handshakes get a limited time in each loop iteration. If this connection needs that time
+    /// and cannot have it now, queues the connection and returns `true`. The caller must then not read it.
     #[inline]
     pub(crate) fn defer_if_no_slice(&mut self, slot: usize) -> bool {
         let Some(connection) = self.sockets.connections.get(slot) else { return false };
@@ -118,7 +120,8 @@ impl HttpServer<'_> {
         if waits {
             self.enqueue(slot, SliceQueue::Ready);
         } else if is_sliced && connection.http.is_none() {
-            // Refresh the cached clock. Handling a request does that anyway, but a handshake does not.
+            // Refresh the cached clock, so that time spent on TLS handshakes uses up the time slice. Handling an HTTP
+            // request refreshes it anyway.
             self.scheduler.clock.now();
         }
         waits
@@ -153,7 +156,8 @@ impl HttpServer<'_> {
         if begun.is_some_and(|begun| {
             self.scheduler.clock.last() > begun + PIPELINE_BUDGET.0 || connection.out.pending() > PIPELINE_BUDGET.1
         }) {
-            // If this fails, the connection only takes more memory.
+            // Limit the kernel's send buffer. An error can be ignored, because it only means that the connection uses
+            // more memory.
             let _ = SockRef::from(&*connection.stream.socket()).set_send_buffer_size(SEND_BUFFER);
             self.enqueue(slot, SliceQueue::Bulk);
             return None;

@@ -14,7 +14,8 @@ use crate::event_loop::subjects::QueryRelay;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum number of concurrent peer polls. More could delay heartbeats on the same links.
+/// The maximum number of `GET /cluster/nodes` requests that may be polling the masters at once. More could delay
+/// heartbeats on the same links.
 const MAX_PEER_POLLS: usize = 64;
 
 /// The peer polls that are waiting for responses.

@@ -66,7 +66,8 @@ impl HttpServer<'_> {
         self.respond(link, response);
     }
 
-    /// The input that tells the core which servers to announce, if they have changed.
+    /// Returns an input that gives the core the list of registered HTTP servers to announce, or `None` if the list has
+    /// not changed.
     pub(crate) fn changed_servers(&mut self) -> Option<CoreInput> {
         let servers = self.web.api.servers.to_announce(self.scheduler.now);
         if servers == self.web.polls.announced {

@@ -33,12 +33,12 @@ const MAX_RELAYED: usize = 64;
 pub(crate) enum QueryPurpose {
     /// The dashboard, which is polling this master.
     Dashboard(ServerId),
-    /// The dashboard, for its survey of this master.
+    /// The dashboard, which is querying this master for slowly changing data, such as its batches and queues.
     Survey(ServerId),
     /// The HTTP client on this link. Unless `shows_commands` is set, commands and their output are redacted, regardless
     /// of its permissions.
     Relay { client: LinkId, shows_commands: bool },
-    /// The peer poll with this number, and the key of the master being queried.
+    /// The `GET /cluster/nodes` request with this number. The string identifies the master being queried.
     PeerPoll(u64, String),
 }
 
@@ -128,8 +128,8 @@ impl QueryRelay<'_> {
         }
     }
 
-    /// Checks whether the request of an HTTP client may be forwarded to another master, and returns the link for it.
-    /// The client has the permission for the request. A refused client gets its response here.
+    /// Checks whether an HTTP client's request may be forwarded to another master, and returns the link to that master.
+    /// If not, sends the client an error. The caller must have checked the client's permission for the request itself.
     pub(crate) fn admit(
         &mut self,
         slot: usize,
@@ -160,8 +160,8 @@ impl QueryRelay<'_> {
             );
             return Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
         }
-        // Be conservative: the other master trusts this node, and this node cannot tell whether a remote job is a
-        // command.
+        // The other master trusts this node, so the client's right to run or see shell commands must be checked here.
+        // This node cannot tell whether a remote job is a command, so assume that any might be.
         let may_be_command = |submit: &Submit| submit.key.is_some() || submit.service.as_str() == "shell";
         let may_touch_commands = match request {
             Body::SubmitWith(with) => {

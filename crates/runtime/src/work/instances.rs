@@ -24,7 +24,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to retry downloading inputs before the instance counts as failed.
 pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The additional time to wait for a master that has only part of the inputs so far.
+/// How much longer than `FETCH_TIMEOUT` to keep retrying if the master itself does not have all the inputs yet.
 const MASTER_FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A process under a watchdog, which ends it if this process exits. Dropping the handle kills the process.
@@ -232,7 +232,8 @@ fn check_http(address: SocketAddr, path: &str) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
         status => status.ok().and_then(Result::ok),
     };
-    // Servers log an error if the client disconnects before the response is written.
+    // Briefly read the rest of the response, because servers log an error if the client disconnects before it is
+    // written.
     answer.get_mut().deadline = Some(Instant::now() + CHECK_TIMEOUT / 20);
     let _ = io::copy(&mut answer.take(64 << 10), &mut io::sink());
     match status {

@@ -9,8 +9,9 @@ use std::path::PathBuf;
 /// The state of a listening socket in `/proc/net/tcp`.
 const TCP_LISTEN: &str = "0A";
 
-/// Runs a health check, which counts only if no other program listens at the address before or after it. Testing once
-/// is not enough: the other program may begin to listen just before it answers, or exit just after.
+/// Runs a health check, and accepts its result only if no process outside the instance listens at the address. That is
+/// tested both before and after the check, because another program may start listening just before it, or exit just
+/// after.
 pub(super) fn check_if_owned(
     address: SocketAddr,
     members: &[i32],

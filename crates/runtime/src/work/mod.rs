@@ -61,8 +61,8 @@ impl Execution {
     pub(crate) fn run(&self, run: Run, core: &mut CoreDriver) -> Option<Outcome> {
         match &self.services {
             Some(services) if run.attempt.is_none() && core.view().is_inner_call(run.run) => services.run_inner(run),
-            // The end of a job may have to wait for its output and its files. A call has neither, so it may end
-            // immediately.
+            // A run without an attempt is a call, and may return its outcome directly. A job may not, because its
+            // completion may have to wait for its output and files.
             Some(services) if run.attempt.is_none() => return services.run_inline(run),
             Some(services) => services.run(run),
             None => {

@@ -5,8 +5,9 @@ use std::fs;
 use mutirao_group::apps::WorkerIncarnation;
 use mutirao_store::{DataDir, sessions};
 
-/// Starts a new worker session. Without a writable state directory, its number is derived from `random`, and app
-/// instances from a previous start only return once their leases expire.
+/// Chooses the session number that identifies this start of the worker. Without a writable state directory, the number
+/// is derived from `random` and earlier sessions are unknown. The app instances of a previous start are then restarted
+/// only once their leases expire.
 pub(crate) fn begin(dir: Option<&DataDir>, random: u64) -> WorkerIncarnation {
     let stored =
         dir.and_then(|dir| sessions::begin(dir).inspect_err(|why| log::debug!("no stored session: {why}")).ok());

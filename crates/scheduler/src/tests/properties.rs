@@ -1,5 +1,5 @@
-//! Properties that hold for any workers and jobs. The model keeps its own accounts, from the assignments that were
-//! sent.
+//! Property tests of the scheduler, with arbitrary workers and jobs. A model tracks the resources in use independently,
+//! from the assignments that the scheduler sends.
 
 use mutirao_wire::{QueueName, Share};
 use proptest::prelude::*;

@@ -25,7 +25,7 @@ impl Service for Query {
         self.call_json(method, &Json::of(params), context).map(|result| result.value())
     }
 
-    // Some classrooms use account numbers with more digits than a `Value` can hold.
+    // Work on the raw JSON text, because some classes use account numbers with more digits than a `Value` can hold.
     fn call_json(&self, _: &str, params: &Json, context: &Context) -> Result<Json, Failure> {
         let users = params.member("USER").unwrap_or_else(Json::null);
         let refused = || {

@@ -61,7 +61,8 @@ impl MemoryCache {
         Err(last_used)
     }
 
-    /// Stores a result. Returns false if the entry with this id is gone, or has the result of a later call.
+    /// Stores a result in the entry `id`, which `get` returned on a miss. Returns false if that entry has been removed
+    /// since, or already holds a result that expires later.
     pub(super) fn put(&mut self, key: &CacheKey, id: u64, result: &Json, expires: Instant) -> bool {
         let entry = self.entries.get_mut(key).filter(|entry| entry.id == id && entry.valid_at(expires).is_none());
         let Some(entry) = entry else { return false };

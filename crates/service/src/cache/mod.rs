@@ -28,7 +28,8 @@ pub use self::redis_connection::Redis;
 /// The maximum TTL of a cached result.
 pub(super) const MAX_CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 
-/// The depth to which parameters are normalised. Each level parses its text again, on the event loop.
+/// The nesting depth to which JSON parameters are normalised for the cache key. It is limited because each level is
+/// parsed separately, on the event loop.
 const NORMALISED_LEVELS: u8 = 8;
 
 /// Statistics of a cache since its start. Only calls of methods with a cache time count.
@@ -90,14 +91,15 @@ impl CacheFilter {
     }
 }
 
-/// Allows one call to store its result.
+/// Issued on a cache miss, and needed to store that call's result. It becomes invalid if the entry is invalidated or
+/// evicted first.
 pub(super) struct CacheTicket {
     key: CacheKey,
     /// The id of the call's entry in the memory cache.
     entry: u64,
     expires: Instant,
-    /// The Redis generations from before the call. `None` if Redis did not answer, in which case the result is not
-    /// stored there.
+    /// The version stamps (generations) that Redis had before the call, which reveal any later invalidation. `None` if
+    /// Redis did not answer, in which case the result is not stored there.
     snapshot: Option<GenerationSnapshot>,
 }
 
@@ -171,8 +173,8 @@ impl ResultCache {
     /// Invalidates entries, so that no later call on this node sees them. Returns the number of results removed from
     /// memory and, if Redis is configured, a function that waits up to a second for Redis to confirm.
     pub(super) fn invalidate(&self, filter: &CacheFilter) -> (usize, Option<impl FnOnce() -> bool>) {
-        // Invalidate Redis before memory. A call whose ticket survives the removal from memory then queries Redis only
-        // after the invalidation, so it cannot get a stale result.
+        // Queue the invalidation for Redis before clearing the memory cache. Any call that misses the memory cache
+        // after that then queries Redis after the invalidation, and so cannot get a stale result.
         let confirmed = self.redis.as_ref().map(|redis| redis.invalidate(filter));
         (self.memory().remove(filter, Instant::now()), confirmed)
     }

@@ -28,8 +28,8 @@ use super::{CacheFilter, CacheKey, MAX_CACHE_TIME};
 /// The number of slots that the cache uses in a Redis Cluster. All nodes must agree on it.
 const SHARDS: u8 = 16;
 
-/// The transaction of [`look_up`] as a single script, which a cluster can redirect. It also returns the server's
-/// `run_id`.
+/// A Lua script that does the same as the transaction in [`look_up`], and also returns the server's `run_id`. It is
+/// used with Redis Cluster, which can redirect a single script to the right server.
 const LOOKUP_SCRIPT: &str = "
     for n = 1, 4 do redis.call('SET', KEYS[n], ARGV[1], 'NX', 'PX', ARGV[n + 1]) end
     return {redis.call('MGET', unpack(KEYS, 1, 4)), redis.call('GET', KEYS[5]), redis.call('PTTL', KEYS[5]),
@@ -41,7 +41,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Calls bypass Redis while this many requests are queued.
 const MAX_QUEUED: usize = 256;
 
-/// The generations that Redis had before a call began, and the expiry time for its result.
+/// The version stamps (generations) that Redis had for an entry before a call began, and the expiry time for the call's
+/// result.
 pub(super) struct GenerationSnapshot {
     generations: String,
     /// When the result expires, in Unix milliseconds on the Redis clock, so that a delayed write cannot extend it.
@@ -158,7 +159,7 @@ impl RedisSession {
                 Err(RecvTimeoutError::Timeout) => self.check(),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            // Requests during an outage do not postpone the next attempt.
+            // While disconnected, do not let incoming requests postpone the next attempt to reconnect.
             if was_connected || due <= Instant::now() {
                 due = Instant::now() + CHECK_INTERVAL;
             }
@@ -253,7 +254,8 @@ fn look_up(link: &mut RedisConnection, key: &CacheKey, expires: Instant) -> Redi
     let prefix = prefix_of(link, key);
     let scopes = [0, 1, 2, 3].map(|parts| generation_key(&prefix, &key.path[..parts]));
     let entry = result_key(&prefix, key);
-    // An expired generation only causes misses. There are few broad scopes, so theirs can have a long TTL.
+    // The TTLs of the four generation keys: for everything, the service, the method and the parameters. If one expires,
+    // that only causes cache misses. There are few keys of the first three kinds, so they can be kept for long.
     let long = 30 * MAX_CACHE_TIME.as_millis() as u64;
     let ttls = [long, long, long, ttl.max(1)];
     type LookupReplies = (Vec<Option<String>>, Vec<u8>, i64, (u32, u32), String);

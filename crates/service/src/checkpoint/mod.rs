@@ -35,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time within which the death of a command is detected.
 const EXIT_DETECTION_TIME: Duration = Duration::from_millis(250);
 
-/// A checkpoint up to this size is backed up before SIGTERM, in case the command is killed while writing the next one.
+/// A checkpoint up to this size is copied before the command gets SIGTERM, in case the command is then killed while
+/// overwriting it.
 const MAX_BACKUP_BYTES: u64 = 64 << 20;
 
 const TERM: i32 = 15;
@@ -142,7 +143,7 @@ struct CheckpointState {
     is_denied: bool,
     /// The checkpoint paths that have never been seen to exist.
     unseen: Vec<PathBuf>,
-    /// The job's declared outputs. The next field holds the files that existed outside the checkpoint when the command
+    /// The job's declared outputs. `other_files` lists the files that existed outside the checkpoint when the command
     /// started.
     outputs: Vec<PathBuf>,
     other_files: HashMap<PathBuf, CheckpointEntry>,
@@ -182,7 +183,8 @@ impl Checkpoint {
         self.state().sandbox = sandbox.cloned();
     }
 
-    /// Whether the sandbox may have changed what a guest has computed so far. A rerun must not resume from that.
+    /// Whether the sandbox has blocked something that the guest tried to do, which may have changed its results. A
+    /// rerun must then not resume from this checkpoint.
     pub fn has_violations(&self) -> bool {
         let state = self.state();
         let violations = |sandbox: &SandboxSpec| {
@@ -216,9 +218,11 @@ impl Checkpoint {
     }
 
     /// If the running command's checkpoint is complete, calls `take` with it, or with an empty snapshot if the command
-    /// has written none. Returns the result if nothing changed in the meantime.
+    /// has written none. Returns the result of `take`, or `None` if the checkpoint was incomplete or changed during the
+    /// call.
     ///
-    /// `overdue` is how long a copy has been due. The longer it is, the shorter the required quiet period.
+    /// `overdue` is how long a copy has been due. The longer it is, the shorter the time for which the checkpoint must
+    /// have stayed unchanged.
     pub fn while_complete<T>(&self, overdue: Duration, take: impl FnOnce(&CheckpointSnapshot) -> T) -> Option<T> {
         let tree = self.state().tree.upgrade()?;
         let handlers = Vec::from_iter(tree.members().into_iter().filter_map(handles_term));
@@ -237,7 +241,8 @@ impl Checkpoint {
         if state.is_stopping || state.end.is_some() || tree.has_ended() {
             return None;
         }
-        // Invalidate an older local backup, so that it cannot replace this version on the master.
+        // This version is about to be uploaded. If the local backup copy is older, mark it as invalid, so that it
+        // cannot later replace this version on the master.
         state.has_recent &= !is_saved || snapshot == state.recent;
         state.last_complete = snapshot;
         Some(taken)
@@ -282,7 +287,8 @@ impl Checkpoint {
         // This also resumes the suspended processes.
         tree.stop(grace + EXIT_DETECTION_TIME);
         tree.wait(grace);
-        // Windows kills the command, so a closed file may still be half written.
+        // Accept the final state of the files as a checkpoint only on Unix. On Windows, stopping a command kills it, so
+        // even a closed file may be half written.
         if let Some(snapshot) = suspend_and_check(QUIET_PERIOD).filter(|_| cfg!(unix)) {
             self.state().last_complete = snapshot;
         }
@@ -385,7 +391,8 @@ fn has_open_for_writing(process: i32, top: &Path) -> bool {
     })
 }
 
-/// Whether a process has a handler for SIGTERM. `None` for one that only waits, such as the shell around a program.
+/// Whether a process has a handler for SIGTERM. `None` if that cannot be read, or for a mere wrapper or helper without
+/// a handler, such as the shell around a program.
 fn handles_term(process: i32) -> Option<bool> {
     let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);

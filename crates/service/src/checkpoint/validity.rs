@@ -14,7 +14,8 @@ use super::{Checkpoint, CheckpointEntry, CheckpointSnapshot, open_without_links}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckpointValidity {
     Valid,
-    /// The checkpoint looks like the empty file that `program > state` leaves if the program cannot run.
+    /// The command failed, and its checkpoint may be damaged: for example, `program > state` leaves an empty file if
+    /// the program cannot run.
     Suspect,
     /// The sandbox denied the command access to something, so all its checkpoints may be wrong.
     Invalid,

@@ -167,7 +167,8 @@ fn classify_object(fields: &SortedMap<String, &RawValue>, text: &str) -> ParsedO
         (None, Some(result)) => Outcome::Ok(json(result)),
         (Some(error), result) => Outcome::Failed {
             detail: serde_json::from_str(error).unwrap_or_else(|_| error.to_owned()),
-            // Default false: a program that answers has understood the request, and would give the same answer again.
+            // `RETRY` defaults to false: a program that answers has understood the request, and would give the same
+            // answer again.
             retry: field("RETRY") == Some("true"),
             result: result.map(json),
         },

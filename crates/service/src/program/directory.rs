@@ -36,7 +36,8 @@ pub(super) struct ManifestDirectory {
 
 #[derive(Debug, Default)]
 struct WatchedManifest {
-    /// The text of the file, or why it cannot be read. Each problem is reported only once.
+    /// The text of the file at the last scan, or the read error. It is kept so that the same problem is not reported
+    /// twice.
     text: Option<Result<String, String>>,
     /// Last valid manifest of this file.
     valid: Option<ValidManifest>,
@@ -53,7 +54,7 @@ struct ValidManifest {
 /// The result of scanning the manifest directory.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ManifestChanges {
-    /// All valid manifests. `true` if the manifest or its program is new or has changed.
+    /// All valid manifests, each with a flag that is true if the manifest or its program is new or has changed.
     pub(super) manifests: Vec<(ProgramManifest, bool)>,
     /// New problems.
     pub(super) warnings: Vec<String>,
@@ -138,7 +139,8 @@ impl ManifestDirectory {
         self.unused = unused;
     }
 
-    /// Repeats the check. If the directory cannot be read, this logs one warning.
+    /// Scans the directory again. Returns `None` if it cannot be read, and logs a warning only for the first failure in
+    /// a row.
     pub(super) fn rescan(&mut self) -> Option<ManifestChanges> {
         let changes = self.scan();
         if let (Err(error), false) = (&changes, self.is_unreadable) {
@@ -148,7 +150,7 @@ impl ManifestDirectory {
         changes.ok()
     }
 
-    /// Checks one manifest. Returns whether it is valid, and it or its program is new or has changed.
+    /// Checks one manifest. Returns true if it is valid and either the manifest or its program is new or has changed.
     fn check_manifest(&mut self, path: &Path, warnings: &mut Vec<String>) -> bool {
         let seen = self.seen.entry(path.to_owned()).or_default();
         let text = read(path).map_err(|error| format!("{}: {error}", path.display()));
@@ -200,8 +202,8 @@ fn format_paths(paths: &[&PathBuf]) -> Option<String> {
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// Whether a name is `x.TOML`, or `x.toml.txt`, as Windows may save a file that it displays as `x.toml`. Names such as
-/// `x.toml.bak` and `x.toml~` are deliberate.
+/// Whether a file looks like a misnamed manifest: `x.TOML`, or `x.toml.txt`, which Windows may display as `x.toml`.
+/// Names such as `x.toml.bak` and `x.toml~` do not count, because they are deliberate.
 fn is_nearly_toml(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     name.ends_with(".toml") || name.ends_with(".toml.txt")
@@ -336,7 +338,7 @@ mod tests {
             assert!(warning.contains(part), "{warning}");
         }
         assert!(directory.scan().unwrap().warnings.is_empty());
-        // After the first file is gone, the second one gets the name.
+        // Once `a.toml` is gone, `b.toml` may use the service name that both declared.
         fs::remove_file(dir.path().join("a.toml")).unwrap();
         let names = directory.scan().unwrap();
         assert_eq!(names.manifests[0].0.file, dir.path().join("b.toml"));

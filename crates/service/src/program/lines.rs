@@ -92,8 +92,8 @@ fn take_line(line: &mut Vec<u8>, is_truncated: bool) -> ProgramLine {
     let mut other_encoding = None;
     for chunk in bytes.utf8_chunks() {
         text += chunk.valid();
-        // A truncated line may end with an incomplete character. In Latin-1, each byte is the character with the same
-        // number.
+        // Decode invalid UTF-8 as Latin-1, where each byte equals its code point. Skip the end of a truncated line,
+        // which may just be an incomplete character.
         let is_end = is_truncated && text.len() + chunk.invalid().len() >= TRUNCATED_PREFIX_BYTES;
         if !chunk.invalid().is_empty() && !is_end {
             other_encoding = Some("Latin-1 or Windows-1252");
@@ -157,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns bytes in pieces of these sizes, repeatedly.
+    /// A reader that returns its bytes in chunks, cycling through a list of chunk sizes.
     struct Pieces<'a>(&'a [u8], Vec<usize>, usize);
 
     impl Read for Pieces<'_> {

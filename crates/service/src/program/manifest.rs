@@ -19,7 +19,8 @@ use toml::{Table, Value};
 use crate::cache::MAX_CACHE_TIME;
 use crate::child_command;
 
-/// Default limit for a line of output: the longest RESULT that fits on the wire, with the other fields.
+/// The default size limit for a line of a program's output. It allows for the longest `RESULT` that the protocol can
+/// carry, plus the answer's other fields.
 const DEFAULT_OUTPUT_LIMIT: usize = 64 * 1024;
 
 /// Describes the keys of a manifest.

@@ -30,7 +30,7 @@ pub(super) enum ProgramEvent {
     Line(Stream, ProgramLine),
     /// An output was closed.
     Closed(Stream),
-    /// The first process has ended.
+    /// The program's main process has ended. Its descendants may still be running.
     FirstEnded,
     /// All processes have ended.
     Ended,
@@ -39,7 +39,7 @@ pub(super) enum ProgramEvent {
 /// A running process.
 pub(super) struct ProgramProcess {
     pub(super) tree: ProcessTree,
-    /// The id of the first process.
+    /// The id of the program's main process.
     pub(super) id: u32,
     end: Receiver<io::Result<TreeExit>>,
     /// Dropped to close the standard input of the process.
@@ -51,7 +51,8 @@ pub(super) struct ProgramProcess {
     /// Whether the process has answered a request.
     pub(super) has_answered: bool,
     stderr: OutputTail,
-    /// The directory with the Python module, which is deleted with the process.
+    /// The temporary directory that provides the `mutirao` Python module to the program. It is deleted when this struct
+    /// is dropped.
     _module: Option<tempfile::TempDir>,
 }
 
@@ -131,7 +132,8 @@ impl ProgramProcess {
         self.stderr.push(b"\n");
     }
 
-    /// Kills the remaining processes. Returns a description of how the first one exited, and whether SIGTERM killed it.
+    /// Kills the remaining processes. Returns a description of how the main process exited, and whether SIGTERM killed
+    /// it.
     pub(super) fn end(self) -> (String, bool) {
         drop(self.events);
         drop(self.tree);

@@ -80,8 +80,8 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the first health check of a process, which may still be starting.
 const FIRST_HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A program that requests a call while this many lines are queued for it is not reading its stdin. Its requests and
-/// pending calls alone cannot reach this number.
+/// If a program requests a call while this many lines are queued for its stdin, it is assumed to have stopped reading.
+/// Its open requests and the answers to its pending calls cannot add up to this many.
 const MAX_UNWRITTEN: usize = 4096;
 
 /// The answer to a call that the program made to another service.
@@ -299,7 +299,7 @@ impl ProgramRunner {
                 self.last_other_line = None;
                 self.unreadable = Vec::new();
                 self.fail_at = None;
-                // A program that was down is checked immediately.
+                // If the program was down, run its health check immediately.
                 self.health_at = if self.is_up() { now + self.manifest.interval } else { now };
             }
             Err(error) => {
@@ -364,7 +364,8 @@ impl ProgramRunner {
             self.fail_unreadable();
         }
         if self.manifest.concurrency == 1 && self.in_flight.values().all(|it| it.running.is_none() && !it.is_health) {
-            // The program was kept alive for other requests, but none is left, so shorten the deadlines.
+            // Only stopped requests are left, so there is no reason to wait long for their answers. Shorten their
+            // deadlines.
             self.in_flight.values_mut().for_each(|pending| pending.deadline = pending.deadline.min(now + STOP_GRACE));
         }
         let overdue = self.in_flight.values().find(|pending| pending.running.is_none() && now >= pending.deadline);
@@ -399,9 +400,9 @@ impl ProgramRunner {
         }
     }
 
-    /// The next queued call from another service, if the program has capacity because it is waiting for a call of its
-    /// own. Requests that have ever made a call do not count as busy: in a single-threaded program, they may be on the
-    /// stack below the waiting one.
+    /// Takes the next queued call from another service, if the program is waiting for a call of its own and has spare
+    /// capacity. Requests that have ever made a call do not count towards the concurrency limit, because in a
+    /// single-threaded program they may be stuck on the stack below the request that is waiting.
     fn next_inner_call(&mut self) -> Option<Arc<ActiveRun>> {
         let waits = self.in_flight.values().any(|pending| pending.open_calls.is_some_and(|open| open > 0));
         let working = || self.in_flight.values().filter(|pending| pending.open_calls.is_none()).count();
@@ -561,7 +562,7 @@ impl ProgramRunner {
         let Some(running) = pending.running.clone() else { return };
         let why = running.stop_reason().unwrap_or(RunStopReason::Stopped);
         if pending.open_calls.is_some() {
-            // The request's inner calls now fail, so give the program time to notice.
+            // Stopping the run makes its inner calls fail. Give the program time to see those failures and answer.
             pending.deadline = pending.deadline.max(now + STOP_GRACE);
         }
         if pending.open_calls.is_some() || (why == RunStopReason::Stopped && is_shared) {
@@ -595,7 +596,7 @@ impl ProgramRunner {
                     self.stdout_closed_at = Some(Instant::now());
                 }
             }
-            // The watchdog stops the other processes.
+            // The main process has exited. The watchdog stops its descendants, so no TERM is needed here.
             ProgramEvent::FirstEnded if matches!(self.phase, ProgramPhase::Serving) => {
                 self.phase = ProgramPhase::Stopping { term_at: None, kill_at: Instant::now() + KILL_AFTER };
             }
@@ -664,11 +665,12 @@ impl ProgramRunner {
         }
         self.last_other_line = None;
         self.finish_request(pending, outcome);
-        // Drop earlier invalid answers, unless they name a different request: they were meant for this one.
+        // This valid answer supersedes earlier invalid ones that had the same id or none. Keep only those for other
+        // requests.
         self.unreadable.retain(|(other, _)| other.is_some_and(|other| other != id));
     }
 
-    /// Records an invalid answer. It fails the request soon, which would otherwise wait until its time limit.
+    /// Records an invalid answer. Its request is failed shortly afterwards, instead of being left to time out.
     fn on_invalid_answer(&mut self, id: Option<u64>, detail: String) {
         let known_id = id.filter(|id| (1..=self.last_id).contains(id));
         let waits = known_id.is_none_or(|id| self.in_flight.contains_key(&id)) && !self.in_flight.is_empty();
@@ -676,7 +678,8 @@ impl ProgramRunner {
             self.unreadable.push((known_id, detail));
             self.fail_at.get_or_insert(Instant::now() + CORRECTION_TIMEOUT);
         } else {
-            // Fail nothing, as some programs answer twice. If one always uses the same id, its requests time out.
+            // Fail no request for this surplus answer, because some programs answer twice. The drawback is that if a
+            // program always answers with the same id, its requests time out.
             self.last_other_line = Some(detail);
         }
     }

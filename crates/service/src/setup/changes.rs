@@ -32,7 +32,8 @@ pub(super) fn fingerprint(top: &Path, mut enter: impl FnMut(&Path)) -> io::Resul
     Ok(sum)
 }
 
-/// A hash of each entry below `top`, followed by a hash of the number of entries in each directory there.
+/// Returns each path below `top` with a hash of its metadata, and then each subdirectory again with a hash of its
+/// number of entries.
 pub(super) fn entry_hashes(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let mut entries = Vec::new();
     let mut counts = HashMap::new();

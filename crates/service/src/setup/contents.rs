@@ -198,7 +198,7 @@ pub(super) fn link(to: &Path, path: &Path) -> io::Result<()> {
 #[cfg(windows)]
 pub(super) fn link(to: &Path, path: &Path) -> io::Result<()> {
     if to.is_dir() {
-        // Real directories are copied, so this must be a symlink that the setup created.
+        // Callers copy real directories instead of linking them, so `to` must be a symlink that the setup created.
         return std::os::windows::fs::symlink_dir(to, path);
     }
     fs::hard_link(to, path).or_else(|_| fs::copy(to, path).map(drop))

@@ -21,9 +21,11 @@ pub struct JobCondaEnv {
     pub(crate) method: String,
     /// The bundle of packages. Set when the inputs have arrived.
     pub(crate) bundle: OnceLock<Arc<dyn LocalDataset>>,
-    /// A digest of the bundle that covers only the names of editable projects, not their contents.
+    /// A digest of the bundle that includes editable projects by name only, so that editing their code does not change
+    /// it.
     base: OnceLock<String>,
-    /// Holds the lease on the installation for a job that skipped fetching its inputs, until that job runs.
+    /// Keeps an existing installation from being evicted until the job runs. It is set if the job relies on that
+    /// installation and has skipped fetching its inputs.
     pub(super) reserved: Mutex<Option<SetupLease>>,
     /// The installation. Set before any command of the job starts.
     pub(crate) installed: OnceLock<CondaInstallation>,
@@ -84,7 +86,8 @@ impl SetupAccess {
     pub(super) fn ready_environment(&self, environment: &JobCondaEnv) -> Option<SetupLease> {
         let mut key = self.environment_key(environment);
         let mut table = self.setups.table();
-        // The family cannot be computed without the bundle, so look it up by version.
+        // `key.family` is derived from the bundle, which has not been fetched. Copy it from an installed directory with
+        // the same `key.version`.
         key.family =
             table.dirs.iter().find(|it| it.key.version == key.version && it.products().is_some())?.key.family.clone();
         let at = table.find(&run_once_spec(), &key)?;

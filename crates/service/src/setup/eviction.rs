@@ -12,7 +12,8 @@ use super::{MAX_DIRS, SetupCache, SetupEntry, contents};
 /// A directory is deleted when it has not been prepared for this long.
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// For this long after a job, more are likely to follow, so its directory is evicted only if the space is needed.
+/// For this long after a job has used a directory, similar jobs are likely to follow, so the directory is evicted only
+/// if its space is needed.
 const WARM_PERIOD: Duration = Duration::from_secs(600);
 
 /// The disk that holds the setup cache.
@@ -51,8 +52,8 @@ impl SetupCache {
         self.evict_while(Duration::ZERO, &|free, unused| free < bytes && free.saturating_add(unused) >= bytes);
     }
 
-    /// Evicts unused directories until they take no more space than is free, because other programs cannot ask this
-    /// cache to make room for them.
+    /// Evicts unused directories until their total size is at most the free disk space. This leaves room for other
+    /// programs, which cannot ask the cache to shrink.
     pub fn leave_headroom(&self) {
         self.evict_while(WARM_PERIOD, &|free, unused| free < unused);
     }
@@ -76,7 +77,7 @@ impl SetupCache {
         let mut unused = self.list_dirs();
         unused.retain(|(_, name)| !self.table().dirs.iter().any(|entry| *entry.name == *name && is_busy(entry)));
         while let Some(((age, _), name)) = unused.last() {
-            // An interrupted setup has no record of its size.
+            // Always evict the directory of an interrupted setup, since its size was never recorded.
             let is_abandoned = *age == Duration::MAX;
             let bytes = unused.iter().map(|((_, bytes), _)| *bytes).fold(0, u64::saturating_add);
             if !is_abandoned && !needs_space(self.disk.free_bytes(), bytes) {

@@ -52,7 +52,8 @@ const MAX_DIRS: usize = 64;
 const SUCCEEDED: &str = "succeeded";
 const VIOLATIONS_FILE: &str = "doubts.json";
 
-/// File timestamps advance within this time. Waiting for it makes any write by the first job detectable.
+/// An upper bound on the granularity of file timestamps. Waiting this long after a setup ensures that any write by the
+/// first job changes a timestamp, and so can be detected.
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_millis(12);
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -73,8 +74,8 @@ pub struct SetupCache {
 #[derive(Debug, Default)]
 struct SetupTable {
     dirs: Vec<SetupEntry>,
-    /// Recent runs whose directories were reassigned. If such a run returns, it does not take another run's directory,
-    /// so that two runs do not keep repeating their setups in turn.
+    /// Recent runs whose directories were given to other runs. If more jobs of a displaced run arrive, they do not take
+    /// another run's directory, or the two runs would keep evicting each other and repeating their setups.
     displaced: VecDeque<SetupKey>,
     /// Recent runs in which a job modified the setup directory. Their jobs no longer use a directory concurrently.
     unshared: VecDeque<SetupKey>,
@@ -119,7 +120,7 @@ enum SetupState {
 /// The roles that a job's files have for its setup. All paths except `source` are relative to the job's directory.
 #[derive(Debug, Default)]
 pub struct SetupJobFiles {
-    /// The setup's inputs and their parent directories. The next field is the digest of their contents.
+    /// The setup's inputs and their parent directories. `digest` is a hash of their contents.
     pub paths: HashSet<PathBuf>,
     pub digest: String,
     /// The datasets that are available in the setup's directory. The digest covers them.
@@ -128,7 +129,8 @@ pub struct SetupJobFiles {
     pub source: Option<PathBuf>,
     /// Paths that belong only to this job. The setup's products never replace them.
     pub own: HashSet<PathBuf>,
-    /// The job's declared outputs and its checkpoint. Anything that the setup created there counts as part of them.
+    /// The paths of the job's declared outputs and its checkpoint. Files that the setup created under these paths count
+    /// as the job's outputs or checkpoint.
     pub outputs: Vec<PathBuf>,
     /// The file that is the job's standard input.
     pub stdin: Option<PathBuf>,
@@ -142,7 +144,7 @@ pub struct SetupAccess {
     pub setups: Arc<SetupCache>,
     /// Identifies the master or neighbour, and the user.
     pub owner: String,
-    /// The run that the job belongs to, unless its setup specifies another.
+    /// The run (the set of jobs submitted together) that the job belongs to, unless its setup specifies another.
     pub run: String,
     /// The command of the job.
     pub spec: Arc<CommandSpec>,
@@ -174,8 +176,9 @@ impl SetupCache {
 }
 
 impl SetupAccess {
-    /// Leases the prepared directory of a resident command that can skip fetching its inputs, because its setup already
-    /// has them.
+    /// Leases an already prepared setup directory for a resident command (one whose process stays alive between jobs),
+    /// so that the job need not fetch its inputs. `None` if the job has inputs of its own, or the directory is not
+    /// ready.
     pub fn lease_without_inputs(&self) -> Option<SetupLease> {
         let CommandSpec { setup: Some(setup), resident: Some(resident), python, .. } = &*self.spec else { return None };
         if resident.has_inputs {
@@ -243,8 +246,8 @@ impl SetupAccess {
         }
     }
 
-    /// The cache key of a setup. For a resident command it omits inputs and variables, because that setup updates its
-    /// directory itself: Python's packages survive changes to the caller's modules and variables.
+    /// The cache key of a setup. For a resident command, the key omits inputs and variables, because its setup updates
+    /// the directory itself. Installed Python packages are thus kept when the caller's modules or variables change.
     fn key(
         &self,
         setup: &SetupSpec,
@@ -310,7 +313,7 @@ fn stored_fingerprint(root: &Path, version: &str) -> Option<u64> {
 }
 
 impl SetupTable {
-    /// The index of a directory that another job may use or wait for.
+    /// The index of a directory that is prepared, or being prepared, for this setup and that one more job may use.
     fn find(&self, setup: &SetupSpec, key: &SetupKey) -> Option<usize> {
         let is_unshared = self.unshared.contains(key);
         self.dirs.iter().position(|entry| entry.can_serve(setup, key) && !(is_unshared && entry.users > 0))
@@ -376,7 +379,8 @@ impl SetupLease {
         stored.is_some() && stored == changes::fingerprint(&self.dir(), |_| {}).ok()
     }
 
-    /// Like [`SetupLease::is_current`], for any inputs.
+    /// Whether the directory is unchanged since its last successful setup. Unlike [`SetupLease::is_current`], this
+    /// ignores which inputs that setup had.
     pub(crate) fn is_untouched(&self) -> bool {
         let record = fs::read_to_string(self.root().join(SUCCEEDED)).unwrap_or_default();
         changes::fingerprint(&self.dir(), |_| {}).is_ok_and(|found| record.ends_with(&format!(" {found}")))
@@ -384,7 +388,7 @@ impl SetupLease {
 
     /// Marks the directory as the most recently used, so that it is evicted last.
     pub(crate) fn touch(&self) {
-        // At worst, the setup has to run again.
+        // Ignore errors: at worst, the directory is evicted early and the setup has to run again.
         let _: io::Result<()> = contents::touch(&self.root());
     }
 
@@ -430,7 +434,8 @@ impl SetupLease {
         self.products.as_ref().map(|products| products.describe_change()).unwrap_or_default()
     }
 
-    /// Stops this run's jobs from sharing directories. Returns whether another job has used this one concurrently.
+    /// Stops this run's jobs from sharing directories. Returns whether another job has used this directory
+    /// concurrently.
     pub(crate) fn stop_sharing(&self) -> bool {
         let mut table = self.setups.table();
         remember(&mut table.unshared, self.key.clone());

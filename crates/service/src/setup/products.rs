@@ -21,7 +21,7 @@ use super::{SetupJobFiles, locked};
 /// The sibling directory of [`FILES`] that holds spare copies for later jobs.
 const SPARES: &str = "spares";
 
-/// The maximum number of bytes copied per slot.
+/// The maximum total size of the products that are copied for one job. Beyond it, the largest files are hard-linked.
 const MAX_COPIED_BYTES: u64 = 128 << 20;
 
 /// The changes that a setup has made to its directory.
@@ -33,18 +33,19 @@ pub(crate) struct SetupProducts {
     /// The inputs that the setup deleted, each before its parent directory.
     deleted: Vec<PathBuf>,
     environments: Vec<PathBuf>,
-    /// The files that are too large to copy, with their stamps.
+    /// The files that are too large to copy, each with a hash of its metadata.
     large: HashMap<PathBuf, u64>,
     pub(super) fingerprint: u64,
     /// The hashes from [`entry_hashes`], without their paths, to save memory: a package environment has very many
     /// files.
     entry_hashes: HashSet<u64>,
     watch: Mutex<ChangeWatcher>,
-    /// Unchanged copies for the next jobs, by their path in a job, each with its current location.
+    /// Unchanged copies of products, kept for later jobs. The key is the path in a job's directory, and each value
+    /// lists where the copies are stored, with their file stamps.
     spares: Mutex<HashMap<PathBuf, Vec<(PathBuf, CopyStamps)>>>,
 }
 
-/// The file stamps of one copy's entries, by their paths in a job.
+/// A metadata hash for each entry in a copy of a product, keyed by its path in the job's directory.
 type CopyStamps = HashMap<PathBuf, u64>;
 
 /// Whether a directory is a package environment. Its scripts contain its absolute path, so a copy would still refer to
@@ -126,8 +127,8 @@ impl SetupProducts {
             && (is_sandboxed || locked(&self.watch).is_unchanged(&self.dir, self.fingerprint))
     }
 
-    /// Formats a new or modified file, or else a directory from which one was deleted, as ` ("PATH")`. Empty if none is
-    /// found.
+    /// Names one change since the setup, formatted as ` ("PATH")`: a new or modified file, or else a directory from
+    /// which a file was deleted. Empty if no change is found.
     pub(crate) fn describe_change(&self) -> String {
         let changed = entry_hashes(&self.dir).into_iter().flatten().find(|(_, hash)| !self.entry_hashes.contains(hash));
         changed.map(|(path, _)| format!(" ({path:?})")).unwrap_or_default()
@@ -214,7 +215,8 @@ impl SetupProducts {
         FileStamp::of(found).digest(!self.large.contains_key(path))
     }
 
-    /// Saves an unchanged copy for the next job. If it was changed, deletes everything except what the job wrote.
+    /// Removes the copy of the product `top` from a job's directory. An unchanged copy is saved for the next job.
+    /// Otherwise, only the files that the job wrote are left in place.
     fn reclaim(&self, job: &Path, top: PathBuf, stamps: CopyStamps) -> io::Result<()> {
         let mut unchanged = Vec::new();
         let mut caches = Vec::new();
@@ -255,7 +257,8 @@ pub(crate) struct ProvidedProducts<'a> {
 impl Drop for ProvidedProducts<'_> {
     fn drop(&mut self) {
         for (top, stamps) in self.copies.drain(..).filter(|(top, _)| has_canonical_parent(&self.job.join(top))) {
-            // The job may have deleted the copy. Anything left behind counts as an output.
+            // Ignore errors, since the job may have deleted the copy. Any files that cannot be removed count as
+            // outputs.
             let _: io::Result<()> = self.products.reclaim(&self.job, top, stamps);
         }
     }

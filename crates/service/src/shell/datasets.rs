@@ -88,7 +88,7 @@ impl ShellService {
         }
     }
 
-    /// Fails if an in-place dataset has changed since the job started.
+    /// Fails if a dataset that is read in place, instead of being sent with the job, has changed since the job started.
     pub(super) fn check_datasets_in_place(&self, method: &str, spec: &CommandSpec) -> Result<(), Failure> {
         let Some((path, _)) = self.differing_dataset(method, spec) else { return Ok(()) };
         Err(Failure::refused(format!(

@@ -56,7 +56,7 @@ impl DenialScanner {
 #[derive(Default)]
 pub(super) struct HeldOutput {
     sandbox: Option<SandboxSpec>,
-    /// Whether the command has a violation, once that is known for certain.
+    /// Whether the command caused a sandbox violation. `None` until that is known for certain.
     pub(super) has_violation: Option<bool>,
     chunks: Vec<(Stream, Vec<u8>)>,
     bytes: usize,
@@ -73,7 +73,8 @@ impl HeldOutput {
 
     /// Holds these bytes, or passes them to `print` after all earlier ones.
     pub(super) fn forward_or_hold(&mut self, stream: Stream, bytes: &[u8], mut print: impl FnMut(Stream, &[u8])) {
-        // The watchdog deletes its record when the command ends, which can be before the last output is read.
+        // Assume a violation if the sandbox's home is gone: the watchdog deletes its record of violations when the
+        // command ends, which can be before the last output is read.
         let may_have_violation = |sandbox: &SandboxSpec| !sandbox.violations().is_empty() || !sandbox.home.exists();
         let holds = self
             .sandbox

@@ -43,8 +43,8 @@ use super::{Context, Failure, STOP_GRACE, Service, parse_params};
 /// The bash script that installs a software bundle. Its first lines say how it is used.
 pub const CONDA_INSTALLER: &str = include_str!("conda/install.sh");
 
-/// How long to delay reporting a job that SIGTERM killed. If the worker gets the signal too in that time, it hands the
-/// job back.
+/// How long to wait before reporting that SIGTERM killed a job. If the worker itself gets SIGTERM in that time, it
+/// returns the job to its master instead of failing it.
 const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
 
 /// `shell.run` runs a [`CommandSpec`], such as `{"command":["prog","arg"]}` or `{"line":"a line for the shell"}`.
@@ -165,8 +165,8 @@ impl ShellService {
     }
 }
 
-/// Whether a command refers to a file, by name or as `$INPUT`. If so, it opens the file itself, and might treat the
-/// same bytes on stdin as keystrokes.
+/// Whether a command refers to a file, by name or as `$INPUT`. If so, the file should not also be its stdin: the
+/// command opens the file itself, and might treat stdin as keyboard input.
 fn names_file(command: &Command, file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     // A program name without a directory refers to `PATH`, not to an input.
@@ -222,7 +222,8 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         let result = if status.success() { outputs.result(None, &end) } else { result };
         return Err(overuse::oom_failure(why, context).with(result));
     }
-    // A missing program overrides success, because a pipeline or a script may have ignored the stub's failure.
+    // Fail the job if it tried to run a program that this worker lacks, even if it exited with 0. A pipeline or a
+    // script may have ignored the failure of the stub that stands in for that program.
     if let Some(why) = started.missing
         && let Some(status) = status
     {

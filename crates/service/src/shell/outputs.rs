@@ -22,8 +22,8 @@ use crate::Context;
 use crate::output::Utf8Joiner;
 use crate::spill::CapturedStream;
 
-/// How many bytes of each output are kept in the result of a job, which the master stores. This is enough for an error
-/// message with a stack trace, and both outputs usually fit into one line.
+/// How many bytes of stdout, and of stderr, are kept in a job's result, which the master stores. This is enough for an
+/// error message with a stack trace, and both streams together usually fit into one protocol message.
 pub(super) const MAX_KEPT_BYTES: usize = 16 * 1024;
 
 /// The interval between progress reports to the master. It grows with the size of the last report, so that a job's
@@ -122,8 +122,8 @@ impl<'a> OutputCollector<'a> {
         }
     }
 
-    /// Applies the sandbox's denied path and violations. Returns the reason if the job must fail, and warns about the
-    /// violations.
+    /// Handles what the sandbox blocked: the `denied` path, if any, and the `violations`. Returns the reason if the job
+    /// must fail. Without a denied path, it also prints a warning about the violations.
     pub(super) fn apply_violations(
         &mut self,
         sandbox: Option<&SandboxSpec>,
@@ -131,8 +131,8 @@ impl<'a> OutputCollector<'a> {
         violations: &[SandboxViolation],
     ) -> Option<String> {
         self.held.has_violation = Some(!violations.is_empty());
-        // Any violation fails the attempt if the command printed a permission error, or if the attempt is speculative,
-        // so that its job also runs elsewhere.
+        // Any violation fails the attempt if the command printed a permission error. The same goes for a speculative
+        // attempt, since another attempt of its job is running elsewhere.
         let is_strict = self.denial_scanner.has_found || self.context.0.run.method.as_str() == ISOLATED_METHOD;
         let failure = denial::explain(denied, violations, is_strict);
         if denied.is_none()

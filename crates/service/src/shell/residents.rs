@@ -87,7 +87,8 @@ struct ResidentProcess {
     /// The end of the process's real standard error, which may explain a crash.
     errors: Arc<Mutex<OutputTail>>,
     threads: Option<(JoinHandle<io::Result<TreeExit>>, JoinHandle<()>)>,
-    /// Declared before the directories, so that the process is killed before they are deleted.
+    /// The process tree. This field is declared before the directory fields, so that on drop the process is killed
+    /// before its directories are deleted.
     tree: Arc<ProcessTree>,
     prepared: PreparedCommand,
     /// The working directory of an unsandboxed process, or the directory in which a sandboxed one can read its job's
@@ -142,8 +143,8 @@ fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl ResidentPoolState {
-    /// Adds an idle process, and returns a process to end, if any. If the pool is full, that is the other process
-    /// closest to its idle timeout.
+    /// Adds an idle process, and returns a process that the caller should end, if any. If the pool is full, it returns
+    /// the previously idle process that is closest to its idle timeout.
     fn add_idle(&mut self, process: ResidentProcess) -> Option<ResidentProcess> {
         // A violation taints all later jobs of a process, so replace the process. That is futile if every job causes a
         // violation, so do it only after 1, 2, 4, ... such jobs in a row.
@@ -329,8 +330,8 @@ impl ResidentProcess {
         })
     }
 
-    /// Returns the outcome of a job, and the process if it can serve another one. `kills` is the number of OOM
-    /// kills before the job.
+    /// Runs one job in this process. Returns the job's outcome, and the process if it can serve another job. `kills` is
+    /// the number of OOM kills before the job.
     fn serve(
         mut self,
         resident: &ResidentRequest,
@@ -361,7 +362,8 @@ impl ResidentProcess {
         outputs.denial_scanner = DenialScanner::for_stderr(self.prepared.sandbox());
         let inputs = context.files().filter(|_| resident.has_inputs).map(|files| &*files.dir);
         let is_sandboxed = self.prepared.sandbox_dirs.is_some();
-        // Windows cannot move a directory with an open file.
+        // Decide whether to move the inputs into the process's scratch directory. For a job with outputs, never do so
+        // on Windows, which cannot move a directory that has an open file.
         let is_moved = if resident.has_outputs { !is_sandboxed && cfg!(unix) } else { is_sandboxed };
         let reply =
             self.with_inputs(inputs, is_moved, |process, inputs| process.exchange(resident, inputs, &mut outputs));
@@ -389,7 +391,8 @@ impl ResidentProcess {
                     None if is_sandboxed && resident.has_outputs => {
                         (self.stop_and_finish(reply, outputs), ProcessOutcome::Ended)
                     }
-                    // Only the process's exit shows whether the OOM killer hit one of its children.
+                    // There was an OOM kill during the job. End the process, because only its exit report shows whether
+                    // the victim was one of its children.
                     None if oom_kills() != kills => (self.stop_and_finish(reply, outputs), ProcessOutcome::Ended),
                     None if was_stopped || reply.is_last => (result_of_reply(reply, outputs), ProcessOutcome::Ended),
                     None => (result_of_reply(reply, outputs), ProcessOutcome::Ready(self)),
@@ -399,8 +402,8 @@ impl ResidentProcess {
         }
     }
 
-    /// Ends a process before its reply is accepted. A sandboxed one must not be able to change the outputs while the
-    /// worker reads them.
+    /// Ends the process, and only then turns its reply into the job's result. A sandboxed process must not be able to
+    /// change the outputs while the worker reads them.
     fn stop_and_finish(mut self, reply: ResidentReply, mut outputs: OutputCollector<'_>) -> Result<Value, Failure> {
         self.requests = None;
         self.tree.wait(EXIT_TIMEOUT);
@@ -422,7 +425,8 @@ impl ResidentProcess {
         end.unwrap_or_else(|| Ok(TreeExit::default()))
     }
 
-    /// The outcome of a job after a sandbox denial. An exception is still reported, but for a guest it is not final.
+    /// Ends the process after a sandbox denial, and returns the job's failure. If the job raised an exception, that is
+    /// reported, but for a guest its cause becomes `Other`, so that the job can be rerun.
     fn reject(
         mut self,
         mut reply: ResidentReply,
@@ -447,9 +451,9 @@ impl ResidentProcess {
         result_of_reply(reply, outputs)
     }
 
-    /// Lets the process read its job's `inputs` during `work`. A sandbox cannot be widened, so the directory is moved,
-    /// with its files unchanged, to a path that is already readable. That path is the same for the next job, in case
-    /// the process remembers it.
+    /// Lets the process read its job's `inputs` during `work`. A running sandbox cannot be given access to new paths,
+    /// so with `is_moved` the directory is temporarily renamed to a path that is already readable. Every job uses the
+    /// same path, in case the process remembers it.
     fn with_inputs<T>(
         &mut self,
         inputs: Option<&Path>,
@@ -549,7 +553,8 @@ impl ResidentProcess {
         outputs.finish(&[]);
         let status = end.status.filter(|status| !end.stopped && !status.success());
         let oom = oom_reason(&end, self.prepared.sandbox());
-        // The usage includes earlier jobs, but after an OOM kill the master needs the peak.
+        // Normally omit the resource usage, because it includes earlier jobs. After an OOM kill, report it anyway,
+        // since the master needs the peak memory.
         let usage = if oom.is_some() { end.usage } else { None };
         let result = outputs.result(status, &TreeExit { usage, ..TreeExit::default() });
         outputs.spill_truncated(&result);

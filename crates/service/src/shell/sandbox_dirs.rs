@@ -16,8 +16,8 @@ use crate::{Context, resources, set_unless_given};
 pub(super) struct SandboxDirs {
     pub(super) spec: SandboxSpec,
     _dirs: [TempDir; 2],
-    /// If an input has the default output name: the directory in which the command writes `$OUTPUT`, and that file's
-    /// final path.
+    /// The temporary directory in which the command writes `$OUTPUT`, and the path to which that file is moved
+    /// afterwards. Set only if an input already has the default output name.
     output: Option<(TempDir, PathBuf)>,
 }
 
@@ -58,8 +58,8 @@ impl SandboxDirs {
         Ok(dirs)
     }
 
-    /// Creates a sandbox that may outlive the run. It has none of the run's files and devices, and at least the default
-    /// memory.
+    /// Creates a sandbox that may outlive the run. It has no access to the run's files and devices, and its memory
+    /// limit is at least the policy's default.
     pub(super) fn detached(
         policy: &SandboxPolicy,
         method: &str,
@@ -117,7 +117,7 @@ impl SandboxDirs {
 impl Drop for SandboxDirs {
     fn drop(&mut self) {
         if let Some((dir, output)) = &self.output {
-            // This fails if the command has written no such output.
+            // Ignore the error, which occurs if the command did not write `$OUTPUT`.
             let _: io::Result<()> = fs::rename(dir.path().join(OUTPUT_FILE), output);
         }
     }

@@ -87,7 +87,8 @@ impl ShellService {
                 command.current_dir(&files.dir);
             }
         }
-        // The stubs come first, so that the programs of the job's own environment end up before them on the `PATH`.
+        // Install the stubs before activating the job's own environment, so that its programs precede them on the
+        // `PATH`.
         let sandbox = sandbox_dirs.as_mut().map(|sandbox_dirs| &mut sandbox_dirs.spec);
         let stubs = match &inherited {
             Some(variables) if !spec.env.contains_key("PATH") => {
@@ -123,7 +124,8 @@ impl ShellService {
         prepared
             .violations
             .extend(conda::installed(context).into_iter().flat_map(|installed| installed.violations.clone()));
-        // Warn on standard error for Python and for older neighbours' clients, which show nothing else.
+        // Report a missing locale on standard error for Python jobs and for neighbours' jobs, because the Python
+        // package and older clients would show it nowhere else.
         if spec.locale.is_some() || spec.resident.is_some() {
             prepared.warnings = missing.warnings();
         } else {
@@ -184,7 +186,8 @@ fn can_enter(dir: &str) -> bool {
 /// Keeps numeric libraries from starting a thread per core. Values set by the job or the worker are kept.
 fn limit_threads(command: &mut Command, threads: u64) {
     let [general, ..] = THREAD_VARIABLES;
-    // Each library prefers its own variable, so those must follow the user's `OMP_NUM_THREADS` if that is set.
+    // A library's own thread variable overrides `OMP_NUM_THREADS`. So if the user has set `OMP_NUM_THREADS`, use its
+    // value for all the other variables.
     let given = command.get_envs().find(|(name, _)| *name == general).and_then(|(_, value)| value.map(OsStr::to_owned));
     let threads =
         given.or_else(|| env::var_os(general)).and_then(|text| text.to_str()?.parse().ok()).unwrap_or(threads);

@@ -1,9 +1,10 @@
-//! Notices when a command with `--inherit-env` starts another program than the submitter's terminal would.
+//! Detects when a command with `--inherit-env` starts a different program from the one that the submitter's terminal
+//! would.
 //!
 //! The client lists the programs that its `PATH` has outside the system's directories. Each one that differs on this
 //! worker gets a *stub*: a script of the same name, at the front of the command's `PATH`, which records that it was
-//! started. So a launcher, a variable or a subprocess cannot hide a program, and one that is never started does no
-//! harm.
+//! started. This detects programs that are started indirectly, through a launcher, a variable or a subprocess, and
+//! ignores those that are never started.
 //!
 //! | the worker would run | the stub |
 //! |---|---|
@@ -25,7 +26,7 @@ use mutirao_wire::shell::quoted;
 use mutirao_wire::terminal::{InheritedVariables, MAX_NAMES, PROGRAMS_PREFIX, ProgramDirectory};
 use tempfile::TempDir;
 
-/// How much of the record of started stubs is read.
+/// The maximum number of bytes read from the file in which stubs record that they were started.
 const MAX_RECORD_BYTES: u64 = 64 << 10;
 
 const ADVICE: &str = "install it there, or send it with --software or --input";
@@ -42,7 +43,8 @@ enum Mismatch {
 /// The stubs of one command. Dropping it deletes them.
 pub(super) struct ProgramStubs {
     mismatches: BTreeMap<String, Mismatch>,
-    /// The open file to which the stubs append their names. A sandboxed command cannot redirect it with a link.
+    /// The file to which the stubs append their names. It is kept open, so that a sandboxed command cannot substitute
+    /// another file through a symlink.
     record: fs::File,
     _dirs: [TempDir; 2],
 }
@@ -71,7 +73,8 @@ impl ProgramStubs {
         if lists.is_empty() || cfg!(windows) {
             return Ok(None);
         }
-        // A sandboxed job chooses its `PATH`, and must learn nothing about the directories of the owner.
+        // Ignore directories that the sandbox cannot read. Otherwise, a job could choose its `PATH` to probe the
+        // machine owner's directories.
         let policy = sandbox.as_ref().map(|it| SandboxPolicy { shared: it.shared.clone(), ..SandboxPolicy::default() });
         let is_visible = |dir: &PathBuf| {
             policy.as_ref().is_none_or(|policy| dir.canonicalize().is_ok_and(|real| policy.allows_read(&real)))
@@ -96,7 +99,7 @@ impl ProgramStubs {
     /// Reads which stubs were started. Call it once, after the command has exited.
     pub(super) fn started(&self) -> StartedStubs {
         let mut bytes = Vec::new();
-        // A record that cannot be read has no entries. The stubs of missing programs have failed in any case.
+        // Treat an unreadable record as empty. The stub of a missing program has exited with an error anyway.
         let _: io::Result<_> = (&self.record).take(MAX_RECORD_BYTES).read_to_end(&mut bytes);
         let mut started = StartedStubs::default();
         for name in BTreeSet::from_iter(String::from_utf8_lossy(&bytes).lines()) {

@@ -1,7 +1,7 @@
 //! Applies the variables of `--inherit-env` to a command, and compares its environment with the submitter's terminal.
 //!
-//! A failure means that the command has not started. No message or result has the value of a variable, and a sandboxed
-//! job learns nothing that its command could not find out.
+//! A failure means that the command has not started. No message or result contains the value of a variable, and a
+//! sandboxed job learns nothing that its command could not find out.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -31,7 +31,8 @@ fn environment_failure(context: &Context, detail: String) -> Failure {
     Failure::refused(detail)
 }
 
-/// Fetches the inherited variables of a job, if it has any, and adds all but the locale to those of `--env`.
+/// Fetches the job's `--inherit-env` variables, if any, and sets them on the command, except for the locale variables.
+/// Values given with `--env` take precedence.
 pub(super) fn inherit(
     command: &mut Command,
     spec: &CommandSpec,
@@ -101,7 +102,7 @@ impl PreparedCommand {
             return Err(environment_failure(context, detail));
         }
         let path = self.variable("PATH").unwrap_or_default();
-        // A sandboxed job chooses its `PATH`, and could otherwise probe the directories of the owner.
+        // Skip this check for a sandboxed job, which could choose its `PATH` to probe the machine owner's directories.
         if self.sandbox().is_none()
             && let Some(name) = terminal.required_programs.iter().find(|it| directory_of_program(it, &path).is_none())
         {

@@ -145,8 +145,8 @@ impl ShellService {
         let is_reused = spec.dir.as_deref().is_none_or(|dir| dir == ".") && lease.is_current();
         let mut outcome = if is_reused && setup.once { Ok(()) } else { run_line(is_reused) };
         let was_disk_full = outcome.is_err() && lease.setups.is_disk_full() && lease.setups.clear_caches();
-        // Retry in a clean directory: a setup such as `mkdir build` works only once, and more memory may be free after
-        // an OOM kill.
+        // Retry in a clean directory if the failure may not recur: a setup such as `mkdir build` fails in a reused
+        // directory, and more memory or disk space may be free now.
         if outcome.is_err() && (is_reused || hit_oom.get() || was_disk_full) && !context.is_stopped() {
             outcome = run_line(false);
         }

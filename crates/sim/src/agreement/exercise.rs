@@ -130,8 +130,8 @@ mod tests {
     }
 
     fn play_course(seed: u64) {
-        // With four masters, only two run at a time. If all four formed one group, the absence of two would look like
-        // an outage.
+        // With four masters, run only two at a time. If all four ever formed one group, a later lesson without two of
+        // them would look like an outage, not a change of partners.
         let (count, absent) = if seed.is_multiple_of(2) { (4, [2, 2]) } else { (3, [0, 1]) };
         let mut world = classroom(seed, count);
         for _day in 0..6 {

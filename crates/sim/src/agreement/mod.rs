@@ -28,7 +28,7 @@ use super::third_party::MinimalPeerBehaviour;
 /// No faults are injected for this long, plus eight peer timeouts, before a data directory is lost.
 pub(super) const QUIET_PERIOD: Duration = Duration::from_secs(8);
 
-/// When masters configured for the same group are guaranteed to found only one group.
+/// The conditions under which masters configured for the same group are guaranteed not to found two separate groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SingleFounding {
     Always,
@@ -124,7 +124,7 @@ pub(super) fn plan(seed: u64) -> Plan {
     let loses_state = count >= 3 && rng.chance(40);
     // Forced removals may leave a group without a majority. Do not combine them with members that are lost for good.
     let removes_members = !loses_state && rng.chance(50);
-    // Before a group exists, a master only sees all the others if it connects to all of them.
+    // Require a full mesh for this: until the group exists, a master knows only the masters that it is connected to.
     let knows_group_size = peering < 2 && rng.chance(40);
     // Three things can lead to a second group. In a chain, the last master has no peers and founds a group immediately,
     // possibly unseen by the others. A removed master founds a new group. And with a short timeout, the others may stop

@@ -59,7 +59,7 @@ impl LowerBounds {
 #[derive(Default)]
 struct SettingHistory {
     lower_bounds: LowerBounds,
-    /// The index at which each value was set.
+    /// Maps each value of the setting to the log index at which it was first written.
     values: SortedMap<u64, u64>,
 }
 
@@ -99,8 +99,8 @@ pub(crate) struct AgreementOracle {
     seen: SortedMap<HostId, ObservedMember>,
     /// The fencing tokens that clients received for each lease, across all groups.
     fences: SortedMap<String, LowerBounds>,
-    /// The groups whose founding has been persisted, each with the index of its configured group. A founding that was
-    /// interrupted by a crash does not count.
+    /// The groups whose founding has been persisted, each with the number of the planned group (see `group_of`) that
+    /// its founder belongs to. A founding that was interrupted by a crash does not count.
     founded: SortedSet<(usize, GroupId)>,
     /// The number of successful setting writes and lease grants.
     agreed: u64,
@@ -188,7 +188,8 @@ impl AgreementOracle {
             self.agreed += u64::from(fence > fences.last());
             fences.record(fence, now);
         }
-        // `HeldLease` expires at 80 % of the TTL that it is given.
+        // `HeldLease` expires at 80 % of the TTL that it is given, so the deliberate fault scales the TTL by 5/4 to use
+        // all of it.
         let held_lease = |ttl: Duration| match injected {
             Planted::LateHolders => HeldLease::new(now, ttl / 4 * 5),
             _ => HeldLease::new(*sent, ttl),
@@ -286,7 +287,8 @@ impl GroupHistory {
                         "{name} was set to {value} at index {index}, but index {known} was known before"
                     ));
                 }
-                // If a write was carried out twice in a row, the setting keeps the first index.
+                // A repeated write of the same value leaves the setting's log index unchanged, so use the index of the
+                // first write.
                 let first_index = register.values.get(value).copied().unwrap_or(index).min(index);
                 register.lower_bounds.record(first_index, now);
             }

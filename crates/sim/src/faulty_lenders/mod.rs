@@ -2,12 +2,12 @@
 //! at most 1.1 times as long plus 2 s.**
 //!
 //! A seed determines a batch of commands, a farm, and up to five lenders with a [`LenderDefect`] each. The batch runs
-//! twice on whole nodes with default settings: once as local jobs, and once with borrowing. If a lender is interrupted
-//! while it has a job that, as far as the borrower knows, may have started, the time to detect this and to rerun the
-//! job is added to the limit.
+//! twice on complete nodes with default settings: once as local jobs, and once with borrowing. An outage may hit a
+//! lender while it holds a job that the borrower must assume has started. The time limit is then extended by the time
+//! to detect the outage and to rerun the job.
 //!
 //! Each seed also generates a case in which the lenders isolate their guests, and may be slow or starved. In that case
-//! interruptions do not extend the limit. The longest job is added to the limit only if the jobs differ in length.
+//! outages do not extend the time limit. If the jobs differ in length, it is extended by the duration of the longest.
 
 mod trial;
 
@@ -63,7 +63,7 @@ struct BorrowingCase {
     is_named: bool,
     /// Whether the lenders are neighbours that run commands in a sandbox without network access.
     is_isolated: bool,
-    /// The defect of each master. The first master has the batch.
+    /// The defect of each master. The batch is submitted to the first master.
     defects: Vec<LenderDefect>,
     /// The outages, each with its time after submission and the master that it hits.
     outages: Vec<(Duration, usize, LenderOutage)>,
@@ -133,7 +133,8 @@ impl BorrowingCase {
         }
     }
 
-    /// Checks the time limit. Returns whether borrowing made the batch faster.
+    /// Runs the batch with and without borrowing, and fails if borrowing makes it too slow. Returns whether borrowing
+    /// made it faster.
     fn check(&self) -> Result<bool, String> {
         let alone = BorrowingTrial::run(self, true)?.makespan;
         let helped = BorrowingTrial::run(self, false)?;
@@ -150,7 +151,8 @@ impl BorrowingCase {
         }
         let loses_nothing =
             self.outages.iter().all(|(.., it)| matches!(it, LenderOutage::DropsConnections | LenderOutage::Restarts));
-        // A speculative attempt may finish a job before its attempt on the lender has started.
+        // Fewer starts than jobs are acceptable if there were speculative attempts. They are not counted in `starts`,
+        // and may finish a job before its attempt on the lender has started.
         let is_start_missing = helped.starts < self.jobs.len() && helped.speculated.is_zero();
         if loses_nothing && (helped.starts > self.jobs.len() || is_start_missing) {
             return Err(format!("{} commands were started {} times", self.jobs.len(), helped.starts));

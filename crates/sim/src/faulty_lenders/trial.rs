@@ -24,10 +24,10 @@ use crate::world::{SimStep, World};
 
 const HOME: HostId = 0;
 
-/// How often a worker checks whether its inputs are late. It reports the delay from the second check on.
+/// How often a worker reports that it is still fetching a job's inputs. The first report comes after two intervals.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
-/// A worker, its incarnation and a run.
+/// Identifies a run by its worker, that worker's start count (incarnation) and the run id.
 type RunKey = (HostId, u64, RunId);
 
 enum TrialEvent {
@@ -57,7 +57,8 @@ pub(super) struct TrialStats {
     pub(super) starts: usize,
     /// The total slot time used by speculative attempts.
     pub(super) speculated: Duration,
-    /// When an outage last hit a job that the borrower could not take over.
+    /// When an outage last hit a guest job that the borrower had to assume was started, and so could not rerun at once.
+    /// Measured from the start of the workload.
     pub(super) interrupted: Option<Duration>,
 }
 
@@ -153,7 +154,8 @@ impl BorrowingTrial<'_> {
     fn schedule(&mut self, wait: Duration, event: TrialEvent) {
         let at = self.world.context.now + wait;
         self.scheduled.entry(at).or_default().push(event);
-        // No node is paused, so this step only makes the world stop at that time.
+        // Schedule a no-op, so that the simulation has a step at exactly that time. `Resume` does nothing, because no
+        // node is paused.
         self.world.context.schedule_at(at, SimStep::Resume { host: HOME });
     }
 

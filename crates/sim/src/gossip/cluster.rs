@@ -66,7 +66,8 @@ pub(super) struct GossipCluster {
     pub(super) split: usize,
     pub(super) counts: GossipCounts,
     pub(super) rng: Rng,
-    /// Pending events, ordered by time, then inputs before ticks, then by creation.
+    /// Pending events, ordered by time. At the same time, inputs come before ticks, and remaining ties are in creation
+    /// order.
     events: BTreeMap<(Time, bool, u64), (usize, GossipEvent)>,
     created: u64,
     scratch: Vec<u8>,
@@ -205,7 +206,7 @@ impl GossipCluster {
         self.counts.packets += TCP_OVERHEAD;
         self.count_line(Body::Gossip(Box::new(request.clone())));
         let mut delay = Duration::ZERO;
-        // The initial retransmission timeouts of the two handshake segments, the request and the answer.
+        // Simulate four TCP segments (SYN, SYN-ACK, request and answer), each with its initial retransmission timeout.
         for mut timeout in [1000, 1000, 200, 200].map(Duration::from_millis) {
             delay += self.latency();
             while delay < REQUEST_TIMEOUT && self.rng.below(100) < self.loss_percent {

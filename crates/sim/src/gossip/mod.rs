@@ -3,9 +3,9 @@
 //! Each experiment takes a seed and returns its measurements, or the guarantee that was violated. The same seed gives
 //! the same result.
 //!
-//! The measurements run the gossip state machine without a node, in `cluster`, where all nodes start with one shared
-//! member table. Whole nodes would each have to fetch and keep their own copy, which is 100 million entries at 10,000
-//! nodes, and their heartbeats would be counted as gossip traffic. Only [`values`] runs whole nodes, in an ordinary
+//! The measurements run only the gossip state machine (see `cluster`), and all instances start with one shared member
+//! table. Complete nodes would each have to fetch and keep their own copy, which is 100 million entries at 10,000
+//! nodes, and their heartbeats would be counted as gossip traffic. Only [`values`] runs complete nodes, in an ordinary
 //! simulated world.
 
 mod cluster;
@@ -113,8 +113,8 @@ pub fn measure_partition(nodes: usize, time: Duration, seed: u64) -> Result<Dura
     converge(&mut cluster, "a partition")
 }
 
-/// Runs a short world of 3 or 4 masters with all kinds of faults and wrong dates, and checks the invariants of shared
-/// values.
+/// Runs a short world of 3 or 4 masters with all kinds of faults and wrongly set wall clocks, and checks the invariants
+/// of shared values.
 pub fn values(seed: u64) -> Result<(), String> {
     let masters = 3 + SimRng::new(seed).pick(2);
     // Each master connects to the previous one, and learns of the others by gossip.

@@ -11,7 +11,7 @@ use crate::network::HostId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct AttemptStart {
     worker: HostId,
-    /// How many times the worker had been started.
+    /// The worker's start count at that time. A different count later means that it has restarted.
     incarnation: u64,
     /// Whether the worker was told to stop the attempt, and so has forgotten it.
     dropped: bool,
@@ -29,12 +29,14 @@ struct SentAttempt {
 #[derive(Clone, Debug, Default)]
 pub(super) struct AttemptTracker {
     entries: SortedMap<Attempt, SentAttempt>,
-    /// Attempts that a restarted master has reserved, each with its worker and the expiry of the reservation.
+    /// Attempts that a restarted master is holding for the workers that had begun them, each with its worker and the
+    /// time at which the reservation expires.
     reserved: SortedMap<Attempt, (HostId, Time)>,
 }
 
 impl AttemptTracker {
-    /// Invariant: an attempt is sent to only one worker, even across restarts.
+    /// Records that an attempt was sent to a worker. Fails if it was ever sent to a different worker, even before a
+    /// restart.
     pub(super) fn record_assigned(&mut self, attempt: &Attempt, worker: HostId) -> InvariantResult {
         let first = self.entries.entry(attempt.clone()).or_insert(SentAttempt { worker, start: None }).worker;
         if first != worker {
@@ -43,7 +45,8 @@ impl AttemptTracker {
         Ok(())
     }
 
-    /// Invariant: no two starts of a job have the same attempt number. `max_attempt` is the highest number allowed.
+    /// Records that a worker has started an attempt. Fails if the attempt was never sent, was started before, or has a
+    /// number above `max_attempt`.
     pub(super) fn record_started(
         &mut self,
         attempt: &Attempt,

@@ -25,7 +25,8 @@ const MAX_KICKS: u32 = 2;
 struct SimClientJob {
     key: String,
     submit: Value,
-    /// When the job should become ready, if it is part of a burst.
+    /// When the job should become ready to run, if it belongs to a burst of jobs that all become ready at about the
+    /// same time.
     burst: Option<Time>,
     submitted: bool,
     id: Option<String>,

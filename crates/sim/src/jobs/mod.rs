@@ -51,7 +51,8 @@ pub(super) struct JobPlan {
     pub(super) local_percent: u64,
     /// The services from which each job's service is chosen. If empty, the default service is used.
     pub(super) services: Vec<&'static str>,
-    /// Burst times, measured from the start. Each job is delayed until roughly one of them.
+    /// The times at which bursts of jobs arrive, measured from the start of the simulation. Each job is delayed until
+    /// roughly one of these times.
     pub(super) bursts: Vec<Duration>,
     /// The percentage of attempts that fail.
     pub(super) failure_percent: u64,
@@ -88,8 +89,8 @@ pub(super) fn farm(seed: u64) -> Plan {
         masters: count,
         safety: plan.safety.clamp(MIN_SAFETY_PHASE, MIN_SAFETY_PHASE * 4),
         fault_every: plan.fault_every.max(MIN_FAULT_INTERVAL),
-        // After the faults, some workers are still connected to other masters, and have to be returned to their home
-        // master.
+        // With several masters, some workers may end up at the wrong one. Restart them after the faults, so that each
+        // returns to its home master.
         restarts_workers: count > 1,
         jobs: random_jobs(plan.timeout, &mut rng),
         ..plan

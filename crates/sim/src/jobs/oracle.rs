@@ -38,16 +38,18 @@ use crate::slots::RelayFilter;
 /// The observed history of a job.
 #[derive(Default)]
 struct ObservedJob {
-    /// The last state reported to a client, if it was a final one.
+    /// The status and result last reported to a client. `None` if that status was not final.
     end: Option<(String, Option<Value>)>,
     cancels: u32,
     buries: u32,
     kicks: u32,
-    /// The KICK requests that have already been used to explain a change of outcome.
+    /// The number of KICK (retry) requests already matched with a change of outcome. Each request can justify only one
+    /// change.
     kicks_used: u32,
     /// The number of attempts that the master does not count towards the limit, because their worker was taken away.
     uncounted: u32,
-    /// Uncounted attempts from before a restart of the master, which does not persist that number for a finished job.
+    /// The value of `uncounted` accumulated before the master restarted. It is kept separately, because the master
+    /// forgets that count for a finished job.
     uncounted_before_restart: u32,
 }
 
@@ -71,7 +73,7 @@ pub(crate) struct JobsOracle {
     jobs: SortedMap<String, ObservedJob>,
     next_serial: u64,
     origins: SortedMap<u64, ResultOrigin>,
-    /// The job for which each result of a native worker was reported.
+    /// Maps the serial number of each result from a native worker to the job for which it was reported.
     used: SortedMap<u64, String>,
     attempts: AttemptTracker,
     relays: RelayFilter,
@@ -286,7 +288,8 @@ impl ObservedJob {
         attempts * u64::from(1 + self.kicks) + u64::from(self.uncounted + self.uncounted_before_restart)
     }
 
-    /// Whether a reported outcome may change to another state. Consumes the requests that explain the change.
+    /// Whether the client requests seen so far can explain a change of the reported status from `was` to `is`. A KICK
+    /// request that explains it is marked as used.
     fn allows_transition(&mut self, was: &str, is: &str) -> bool {
         match (was, is) {
             ("BURIED", "CANCELLED") if self.cancels > 0 => true,

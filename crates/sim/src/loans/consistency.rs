@@ -29,7 +29,7 @@ pub(super) struct LoanInconsistencies {
 }
 
 impl LoanInconsistencies {
-    /// Invariant: no contradiction lasts longer than `max_age`.
+    /// Updates the set of inconsistencies to `current`. Fails if any has lasted longer than `max_age`.
     pub(super) fn check(&mut self, now: Time, current: SortedSet<String>, max_age: Duration) -> InvariantResult {
         self.since.retain(|what, _| current.contains(what));
         for what in current {
@@ -55,7 +55,8 @@ pub(super) fn find_inconsistencies(
     let mut all = SortedSet::new();
     let of = |host: HostId| masters.iter().find(|one| one.host == host);
     let has = |one: &MasterLoanRecords, out: bool, view: &LoanView| {
-        // Lender and borrower assign their own ids to slot loans, so match those by worker.
+        // For a loan of slots, the lender and the borrower each use a different loan id, so match the records by worker
+        // instead.
         let is_of_slots = |view: &LoanView| view.loan_id.as_str().starts_with("slots-");
         let is_same = |other: &LoanView| match is_of_slots(view) {
             true => is_of_slots(other) && other.worker == view.worker,

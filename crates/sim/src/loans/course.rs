@@ -53,7 +53,8 @@ pub(crate) fn range_of(key: &str) -> Range {
 
 #[derive(Default)]
 pub(crate) struct CourseLoanOracle {
-    /// The loan of each worker in each epoch.
+    /// The id of the committed loan for each worker and epoch. A worker's epoch is a counter that increases with each
+    /// loan and each return.
     commits: SortedMap<(Uuid, u64), Uuid>,
     /// The first message sent for each combination of sender, incarnation, `request_id` and type.
     sent: SortedMap<(HostId, u64, Uuid, &'static str), String>,

@@ -18,8 +18,8 @@ use crate::oracle::{Oracle, WorldView};
 /// The number of turns per borrower needed before fairness is checked.
 const ROUNDS: u32 = 3;
 
-/// A generous allowance per turn for a free worker waiting for the next borrower: three times the maximum delay between
-/// borrow requests.
+/// Extra time allowed per turn, for a free worker to wait until the next borrower asks for it. It is three times the
+/// maximum delay between borrow requests.
 const TURN_MARGIN: Duration = Duration::from_secs(30);
 
 /// The highest allowed ratio between the worker times of two borrowers.

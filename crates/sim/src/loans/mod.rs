@@ -48,7 +48,7 @@ pub(super) struct LoanPlan {
     pub(super) load: LoadConfig,
     /// The lending policies.
     pub(super) config: LoanConfig,
-    /// How long workers wait for a lost home master.
+    /// How long a worker waits for an unreachable home master before giving up on it.
     pub(super) forget_owner: Duration,
     /// Whether this is a fairness world: master 0 has workers and no jobs, the others have jobs.
     pub(super) fairness: bool,
@@ -117,7 +117,7 @@ fn plan_with_faults(seed: u64, injected: Planted, rng: &mut SimRng) -> Plan {
     programs.extend(
         (0..third_party_workers).map(|nth| SimProgram::ThirdPartyWorker { home: count + nth % third_party_count }),
     );
-    // If all clients use one master, it saturates and the others do not.
+    // Usually send all clients to one master, so that it becomes saturated and borrows from the others.
     let crowded = rng.chance(70);
     programs
         .extend((0..1 + rng.pick(3)).map(|nth| SimProgram::JobClient { home: if crowded { 0 } else { nth % count } }));

@@ -18,8 +18,8 @@ use crate::network::HostId;
 use crate::oracle::{Oracle, WorldView};
 use crate::plan::SimProgram;
 
-/// The records of a loan must agree after this time plus two leases and ten timeouts. Lenders compare the ledger with
-/// their own records once a minute.
+/// The base time allowed for all records of a loan to agree. Two lease durations and ten peer timeouts are added to it.
+/// It is this long because lenders compare the ledger with their own records only once a minute.
 const CONVERGENCE_TIME: Duration = Duration::from_secs(120);
 
 /// Collects all observations and checks the invariants.
@@ -31,7 +31,7 @@ pub(crate) struct LoansOracle {
     third_party_loans: u64,
     /// The descriptions of the worker adoption events seen so far.
     adoptions: SortedSet<String>,
-    /// The worker that each lender has lent in each epoch.
+    /// The worker that was lent, keyed by lender and epoch (the version number of the command that moved the worker).
     epochs: SortedMap<(HostId, Epoch), ServerId>,
     /// The master that assigned each attempt to each worker. For a lent slot, this is the lender.
     assigned_by: SortedMap<(Attempt, HostId), HostId>,
@@ -90,8 +90,8 @@ impl Oracle for LoansOracle {
     /// Lists the loans, worker assignments and ledgers that have not settled yet after the faults.
     fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
         let (Some(lend), Some(_)) = (&world.plan.loans, world.faults_stopped_at) else { return Ok(Vec::new()) };
-        // Allow more time with third-party masters. If a worker lent to one is restarted elsewhere, its lender keeps
-        // recording the loan until the worker can no longer be at the borrower.
+        // Allow more time if there are third-party masters. A worker lent to one may restart and connect elsewhere. Its
+        // lender then keeps the loan on record until it is sure that the worker is no longer at the borrower.
         let third_party = world.plan.programs.iter().any(|program| matches!(program, SimProgram::ThirdPartyMaster(_)));
         let extra = if third_party { CONVERGENCE_TIME * 6 } else { Duration::ZERO };
         let max_age = lend.config.lease * 2 + world.plan.timeout * 10 + CONVERGENCE_TIME + extra;

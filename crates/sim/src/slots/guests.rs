@@ -21,10 +21,11 @@ pub(crate) struct GuestOracle {
     /// Each borrower's outstanding guest attempts, with the link they were sent on and the job's number of uncounted
     /// attempts at that time.
     borrowed: SortedMap<(HostId, Attempt), (LinkId, u32)>,
-    /// The attempts that a lender has returned, each with its worker. A restarted master may reuse an attempt number.
+    /// The attempts that a lender has returned, each with its worker. The worker is part of the key because a restarted
+    /// master may reuse an attempt number.
     returned: SortedSet<(Attempt, ServerId)>,
-    /// Masters that are shutting down and only wait for their disks. They accept no more reports, and leave the
-    /// affected attempts uncounted at their next start.
+    /// Masters that are shutting down and only wait for their disk writes. They ignore further reports about attempts.
+    /// After their next start, those attempts do not count towards the jobs' attempt limits.
     stopped: SortedSet<HostId>,
 }
 

@@ -5,8 +5,9 @@
 //!
 //! Every fourth loan world, starting at seed 1, is dedicated to slot lending. Its workers have several slots and
 //! different services. Its jobs are short or long, and arrive in bursts, some of them after the faults. Most other job,
-//! replication and loan worlds lend slots too. Some masters keep the threshold rule, and some masters and workers act
-//! like releases without slot lending. In some worlds, the last master is a neighbour from another cluster.
+//! replication and loan worlds lend slots too. Some masters use the threshold rule instead, and some masters and
+//! workers act like older versions that lack slot lending. In some worlds, the last master is a neighbour from another
+//! cluster.
 //!
 //! | module | invariants |
 //! |---|---|
@@ -14,7 +15,8 @@
 //! | `guests` | A local job never leaves its master, and a guest job that is returned loses no attempt. |
 //! | `waits` | No job waits while a slot is free, or behind a guest for longer than the grace time. |
 //!
-//! The oracle in `jobs` checks that a worker never exceeds its slots. `faults` injects faults at the worst moments.
+//! The oracle in `jobs` checks that a worker never exceeds its slots. `faults` injects faults while a guest job or its
+//! result is in transit.
 
 mod faults;
 mod guests;
@@ -44,7 +46,7 @@ use super::rng::SimRng;
 /// A service that only the workers of the last master offer. The jobs of other masters need a borrowed slot for it.
 pub(super) const RARE_SERVICE: &str = "rare";
 
-/// The services that every master has after the faults.
+/// The services for which every master has a worker once the faults are over.
 const COMMON_SERVICES: [&str; 2] = ["work", "other"];
 
 /// Which masters and workers lend and borrow slots. By default none do.
@@ -52,7 +54,7 @@ const COMMON_SERVICES: [&str; 2] = ["work", "other"];
 pub(super) struct SlotPlan {
     /// The lending rule of each master that supports slot lending.
     pub(super) rules: SortedMap<HostId, LendingRule>,
-    /// The workers that offer `system.features`.
+    /// The workers whose slots can be lent. They signal this by offering the method `system.features`.
     pub(super) lendable: SortedSet<HostId>,
     /// Overrides the default services of individual workers.
     pub(super) services: SortedMap<HostId, Vec<&'static str>>,
@@ -129,7 +131,8 @@ pub(super) fn add_to(plan: &mut Plan) {
         return;
     }
     let loans = plan.loans.get_or_insert_with(|| LoanPlan::with_timeout(plan.timeout));
-    // Shares are only comparable if all borrowers use the same lending rule.
+    // In a fairness world, all masters must lend slots: the borrowers' shares are comparable only if all use the same
+    // lending rule.
     plan.slots = match loans.fairness {
         true => SlotPlan::all_lending(&plan.programs),
         false => SlotPlan::random(&plan.programs, &mut rng),
@@ -180,7 +183,7 @@ pub(super) fn plan(seed: u64, rng: &mut SimRng) -> Plan {
     }
     let mut services = COMMON_SERVICES.repeat(3);
     services.extend(lends_all(&config).then_some(RARE_SERVICE));
-    // With a low capacity, masters also borrow whole workers.
+    // In half of the worlds, set a low saturation threshold, so that masters also borrow whole workers.
     let load = if rng.chance(50) { loans::random_load(rng.between(1, 6), rng) } else { LoadConfig::default() };
     let forget_owner = plan.timeout + rng.duration(ms(1), ms(15_000));
 

@@ -25,9 +25,11 @@ const OFFER_LIFETIME: Duration = Duration::from_millis(600);
 /// The unanswered offers on one link.
 #[derive(Default)]
 struct OpenOffers {
-    /// How many slots of each worker the borrower may still try to use.
+    /// How many offered slots of each worker the borrower may still try to use, including those that the lender may
+    /// have silently withdrawn.
     usable: SortedMap<ServerId, u32>,
-    /// The offered slots that the lender cannot have withdrawn yet.
+    /// How many offered slots of each worker are still binding, because the offers are too recent for the lender to
+    /// have withdrawn them.
     in_force: SortedMap<ServerId, u32>,
     /// When the lender started waiting for an answer.
     since: Time,
@@ -68,7 +70,8 @@ struct ObservedLender {
 }
 
 impl ObservedLender {
-    /// Updates the offers. Returns whether the observation may have allocated a slot.
+    /// Updates the offers. Returns true if the lender has offered a slot or assigned a job, so that its slots need to
+    /// be checked for overbooking.
     fn observe(&mut self, observation: &NodeObservation, now: Time) -> bool {
         if let NodeObservation::LinkClosed { link } = observation {
             self.links.remove(link);

@@ -25,8 +25,8 @@ use crate::plan::{Plan, SimProgram};
 
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// Waiting for another master's free slot is only checked if `delay_min` is at most this, because the first loan takes
-/// several round trips.
+/// The highest minimum network latency (`delay_min`) at which waits for another master's free slot are checked. On a
+/// slower network, the round trips for the first loan take too long.
 pub(super) const MAX_BASE_LATENCY: Duration = Duration::from_millis(10);
 
 /// How long a borrower may avoid a worker on which one of its jobs has failed, allowing for the slowest clock.
@@ -192,7 +192,8 @@ impl Oracle for WaitOracle {
         Ok(())
     }
 
-    /// Restarts the timers for this worker's free slots, because one of them is now in use.
+    /// Resets the measurement of how long jobs have waited despite a free slot on this worker, because it has just
+    /// started a job.
     fn check_run_start(
         &mut self,
         worker: HostId,

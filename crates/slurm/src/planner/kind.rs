@@ -11,7 +11,7 @@ pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), 
 /// Once this many allocations have stayed idle despite waiting jobs, no more are requested until new jobs arrive.
 pub(super) const MAX_UNUSED: usize = 2;
 
-/// The demand from the waiting jobs for which this kind of allocation is the first that fits.
+/// The demand for one kind of allocation. Each waiting job counts towards the first kind that it fits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KindDemand {
     pub jobs: u64,
@@ -26,7 +26,8 @@ pub(super) struct KindState {
     pub(super) demand: KindDemand,
     /// When the number of waiting jobs last changed between zero and non-zero.
     pub(super) demand_since: Time,
-    /// The last time that all pending allocations of this kind were needed.
+    /// The last time at which this kind had no surplus of pending allocations. A surplus is tolerated for a grace
+    /// period from then.
     pub(super) needed_at: Time,
     pub(super) failures: u32,
     pub(super) paused_until: Time,
@@ -41,8 +42,8 @@ pub(super) struct KindState {
 
 impl KindState {
     pub(super) fn set_demand(&mut self, demand: KindDemand, now: Time) {
-        // After allocations have stayed idle, request more only when the backlog grows. A shrinking backlog may be due
-        // to other workers.
+        // Reset `unused`, which holds back requests after allocations have stayed idle, only when the backlog grows. A
+        // shrinking backlog does not show that allocations are useful, since other workers may be running the jobs.
         if demand.jobs > self.demand.jobs {
             self.unused = 0;
         }
@@ -91,6 +92,7 @@ impl KindState {
 pub(super) fn blocks_permanently(code: &str) -> bool {
     const PARTS: &str =
         "Partition Invalid NotAllowed BadConstraints NeverSatisfied JobHeld PerJob PerNode QOSMin GrpWall Deleted";
-    // Waiting does not replenish a budget of minutes, but it does free up a limit on the minutes of running jobs.
+    // A `Minutes` limit is a total budget, which waiting does not replenish. A `RunMinutes` limit covers only running
+    // jobs, so it frees up when they finish.
     PARTS.split(' ').any(|part| code.contains(part)) || code.contains("Minutes") && !code.contains("RunMinutes")
 }

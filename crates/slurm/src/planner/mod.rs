@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 pub use self::kind::KindDemand;
 use self::kind::{KindState, MAX_UNUSED, RETRY_BACKOFF, blocks_permanently};
 
-/// The ramp-up window. While allocations start promptly, one may be pending, plus one for each worker that connected
-/// within this time.
+/// Limits how fast allocations are requested while Slurm starts them promptly. One allocation of each kind may be
+/// pending, plus one more for each of that kind's workers that connected within this time.
 const RAMP_UP_WINDOW: Duration = Duration::from_secs(30);
 
 /// The interval between `squeue` calls, which grows while nothing changes.
@@ -31,11 +31,11 @@ const SURPLUS_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// No allocation is requested if the last demand report is older than this.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(10);
 
-/// How long to wait for an unresponsive master, for the worker of a running allocation, and for a request with a lost
-/// reply to appear in `squeue`.
+/// How long to wait for any of these: an unresponsive master to report again, the worker of a running allocation to
+/// connect, or an allocation to appear in `squeue` after the reply to its `sbatch` was lost.
 const TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// A worker that stays idle for this long while jobs are waiting is retired to make way for a new allocation.
+/// If a worker stays idle for this long while jobs are waiting, it is told to stop, to make way for a new allocation.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The Slurm job id of an allocation.
@@ -69,15 +69,16 @@ pub struct TrackedAllocation {
     pub phase: AllocationPhase,
     #[serde(default)]
     pub kind: usize,
-    /// Whether the allocation has outdated options, exceeds the limit, or is useless for the waiting jobs.
+    /// Whether the allocation should be ended, for example because its options are outdated, there are too many
+    /// allocations, or it cannot run the waiting jobs.
     pub is_unwanted: bool,
     /// Whether the allocation was cancelled, or told to stop after its jobs.
     is_dismissed: bool,
     has_worked: bool,
-    /// The time of the allocation's latest step: being requested, starting, or its worker connecting.
+    /// When the latest of these events happened: the allocation was requested, it started, or its worker connected.
     #[serde(skip)]
     since: Time,
-    /// Whether a listing has shown the allocation waiting in Slurm's queue.
+    /// Whether `squeue` still showed the allocation as pending at least five seconds after it was requested.
     #[serde(skip)]
     was_queued: bool,
     /// Since when the worker has been idle while jobs are waiting for this kind of allocation.
@@ -98,7 +99,8 @@ pub struct AllocationTable {
     /// Whether Slurm may have an allocation whose id we never received.
     #[serde(rename = "may_have_more")]
     may_have_untracked: bool,
-    /// The kind of the last request. An unknown allocation is assumed to be of this kind.
+    /// The kind (index of the `--sbatch` value) of the allocation that was requested last. If `squeue` lists an
+    /// allocation that is not in this table, it is assumed to be of this kind.
     #[serde(default)]
     last_kind: usize,
 }
@@ -126,7 +128,8 @@ pub struct WorkerActivity {
 }
 
 pub enum SlurmInput {
-    /// The owner has set the allocation limit and options, and may have fixed the cause of earlier failures.
+    /// The machine's owner has set the allocation limit and options. This also clears earlier failures, because the
+    /// owner may have fixed their cause.
     Configured {
         max_allocations: usize,
         /// The number of allocation kinds, at least 1.
@@ -136,18 +139,19 @@ pub enum SlurmInput {
     DemandReport(DemandReport),
     Submitted(Result<AllocationId, String>),
     Listed(Result<Vec<SqueueRow>, String>),
-    /// Whether the worker ran a job, or the last output lines of a failed allocation.
+    /// The result of `SlurmAction::Examine`. `Ok` says whether the allocation's worker ran any job. `Err` means that
+    /// the allocation failed, and holds the last lines of its output.
     Examined(AllocationId, Result<bool, String>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum SlurmAction {
-    /// Request an allocation of this kind.
+    /// Request an allocation with the `--sbatch` value at this index.
     Submit(usize),
     List,
     /// Find out how the allocation ended, and remove its files.
     Examine(AllocationId),
-    /// Cancel the allocation unless it has started in the meantime. The next listing shows whether that worked.
+    /// Cancel the allocation unless it has started in the meantime. The next `squeue` call shows whether that worked.
     CancelPending(AllocationId),
     Cancel(AllocationId),
     /// Tell the allocation's worker to stop after its running jobs.
@@ -166,7 +170,8 @@ pub struct SlurmPlanner {
     must_list: bool,
     next_list_at: Time,
     quiet_listings: u32,
-    /// Until this time, a request that got no reply may still appear in Slurm's queue.
+    /// After a failed `sbatch` call, Slurm may have accepted the request anyway. Its allocation may appear in Slurm's
+    /// queue until this time.
     uncertain_until: Time,
     listing_error: Option<String>,
 }
@@ -274,8 +279,8 @@ impl SlurmPlanner {
         for allocation in
             self.table.allocations.values_mut().filter(|allocation| allocation.phase == AllocationPhase::Serving)
         {
-            // Release an allocation whose own kind has no demand, and which only runs jobs that fit an earlier
-            // `--sbatch`. Otherwise a backlog of CPU jobs would keep a GPU allocation alive.
+            // Release a running allocation if its own kind has had no waiting jobs for a while, and an earlier
+            // `--sbatch` value has some. Otherwise a backlog of CPU jobs would keep a GPU allocation alive.
             let kind = &self.kinds[allocation.kind];
             allocation.is_unwanted |= kind.demand.jobs == 0
                 && now.since(kind.demand_since) >= TIMEOUT
@@ -306,7 +311,8 @@ impl SlurmPlanner {
             let allocation = allocations
                 .entry(*id)
                 .or_insert(TrackedAllocation { kind: *last_kind, ..TrackedAllocation::default() });
-            // An attempt to end the allocation may have failed, so repeat it.
+            // If Slurm does not list the allocation as ending, an earlier attempt to end it may have failed. Clear the
+            // flag so that the attempt is repeated.
             allocation.is_dismissed &= *phase == AllocationPhase::Ending;
             if allocation.phase == AllocationPhase::Waiting {
                 allocation.was_queued = now.since(allocation.since) >= LIST_BACKOFF.first;
@@ -330,7 +336,8 @@ impl SlurmPlanner {
             _ if allocation.is_dismissed || allocation.is_unwanted => {}
             Err(output) => kind.fail(format!("allocation {id} failed: {output}"), now),
             Ok(true) if !allocation.has_worked => kind.recover(),
-            // Don't count jobs that arrived after the allocation started, because they may have come too late for it.
+            // The allocation ran no job although jobs were waiting. Count it as unused only if they were already
+            // waiting when it started, because later jobs may have arrived too late for it.
             Ok(false) if !allocation.has_worked && kind.demand.jobs > 0 && kind.demand_since <= allocation.since => {
                 kind.count_unused(id, now);
             }
@@ -379,7 +386,8 @@ impl SlurmPlanner {
         self.in_phase(kind, AllocationPhase::Waiting).chain(self.in_phase(kind, AllocationPhase::Starting)).count()
     }
 
-    /// Among the kinds that need another allocation, returns the one that currently has the fewest.
+    /// Among the kinds of allocation (`--sbatch` values) that need another one, returns the kind with the fewest active
+    /// allocations.
     fn next_kind_to_request(&self, now: Time) -> Option<usize> {
         (0..self.kinds.len())
             .filter(|kind| self.needs_allocation(*kind, now))
@@ -390,7 +398,8 @@ impl SlurmPlanner {
         let kind = &self.kinds[index];
         let in_phase = |phase| self.in_phase(index, phase);
         let is_healthy = (kind.failures == 0 || kind.is_refused) && kind.unused == 0 && kind.blocked_reason.is_none();
-        // If allocations have to queue, request them all at once. Ramping up would wait in Slurm's queue once per step.
+        // If Slurm is making allocations wait, request all of them at once. Requesting a few at a time would mean
+        // waiting in Slurm's queue again for each round.
         let max_pending = if is_healthy && in_phase(AllocationPhase::Waiting).any(|allocation| allocation.was_queued) {
             self.max_allocations
         } else {

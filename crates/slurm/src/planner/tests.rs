@@ -19,7 +19,7 @@ struct SlurmSim {
     second: u64,
     booted: u64,
     random: u64,
-    /// The chance of each fault, in percent.
+    /// The probability, in percent, that the simulation injects a fault at each opportunity.
     faults: u64,
     queue_seconds: u64,
     workers_fail: bool,

@@ -15,7 +15,8 @@ use crate::identity::IDENTITY;
 /// The directory of the lab's files in a backup.
 pub(super) const LAB: &str = "lab";
 
-/// A tar file ends with two empty blocks. The label takes two blocks as well.
+/// The size of two tar blocks. This is the size of both the end marker of a tar file and the backup's metadata entry
+/// (the label).
 const TWO_BLOCKS: usize = 1024;
 
 /// The contents of a lab's files, keyed by their paths in the lab directory.
@@ -56,8 +57,8 @@ impl BackupInfo {
     }
 }
 
-/// Marks a master's backup as belonging to a lab, and appends the lab's files, if any. Returns the new label. An error
-/// leaves the backup corrupt.
+/// Marks a master's backup as belonging to a lab, and appends the lab's files, if any. Returns the backup's updated
+/// metadata. An error leaves the backup corrupt.
 pub fn add_lab(backup: &mut (impl Write + Seek), label: BackupLabel, files: &LabFiles) -> io::Result<BackupLabel> {
     let label = BackupLabel { belongs_to_lab: true, has_credentials: !files.is_empty(), ..label };
     let mut beginning = Vec::new();

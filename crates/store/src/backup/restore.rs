@@ -41,7 +41,8 @@ pub fn restore(dir: &StateDir, backup: impl Read, key: Option<&SealKey>) -> io::
     remove(&unpacking)?;
     let label = unpack(backup, &unpacking, key).inspect_err(|_| drop(remove(&unpacking)))?;
     let restoring = dir.join(RESTORING);
-    // `restoring/` stays in place throughout, because an earlier restore may have left the state half replaced.
+    // If `restoring/` already exists, keep it. An earlier restore may have left the state half replaced, and the
+    // directory stops a node from starting with that state.
     create_dir(&restoring)?;
     let fresh = restoring.join(UNPACKING);
     remove(&fresh)?;
@@ -77,8 +78,8 @@ fn unpack(backup: impl Read, to: &Path, key: Option<&SealKey>) -> io::Result<Bac
     Ok(label)
 }
 
-/// Moves the state in `dir` to a new subdirectory, and copies the files that the next start needs to import its revoked
-/// tokens.
+/// Moves the old state in `dir` to a new subdirectory. Also copies the files from which the node's next start imports
+/// the old state's revoked tokens.
 fn archive_state(dir: &Path) -> io::Result<Option<PathBuf>> {
     if !state_entries().any(|name| dir.join(name).exists()) {
         return Ok(None);
@@ -121,7 +122,8 @@ pub(crate) fn check_complete(dir: &Path, fresh: bool) -> Result<(), StateError> 
     Err(StateError::Damaged { file, what: "a restore was interrupted; run `mutirao admin restore` again".to_owned() })
 }
 
-/// Imports the revoked tokens of states that a restore has replaced. Unreadable states are retried at the next start.
+/// Adds the revoked tokens from each old state that a restore has replaced to the current list, so that they stay
+/// revoked. An old state that cannot be read is tried again at the next start.
 pub(crate) fn import_revocations(dir: &DataDir, key: Option<&SealKey>) {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let import = |path: &Path| -> io::Result<()> {
@@ -140,6 +142,7 @@ pub(crate) fn import_revocations(dir: &DataDir, key: Option<&SealKey>) {
             log::warn!("state: tokens that were revoked after the backup may work again: {error}");
         }
     }
-    // This fails while an unreadable state remains in the directory, which keeps that state for the next start.
+    // The removal fails if the directory still holds an old state that could not be imported. This is intended: the
+    // next start tries that state again.
     let _: io::Result<()> = fs::remove_dir(dir.join(FORMER));
 }

@@ -61,7 +61,7 @@ impl BackupSnapshot {
         Ok(BackupSnapshot { dir: dir.clone(), label, logs, cached: HashSet::new() })
     }
 
-    /// Excludes these job files from the backup, because they are only cached.
+    /// Excludes the job files in `cached` from the backup. They are cache entries that no job needs.
     pub fn without(self, cached: HashSet<String>) -> BackupSnapshot {
         BackupSnapshot { cached, ..self }
     }
@@ -180,7 +180,8 @@ impl BackupWriter<'_> {
     pub(super) fn file(&mut self, name: &str, file: impl Read, bytes: u64) -> io::Result<()> {
         let mut header = self.header(bytes);
         self.sum.update(name.as_bytes());
-        // A log may release preallocated space meanwhile. The tar header already states the size, so pad with zeroes.
+        // A log file may shrink during the backup, if the log releases its preallocated space. The tar header already
+        // states the size, so pad with zeroes.
         let from = file.chain(io::repeat(0)).take(bytes);
         self.tar.append_data(&mut header, name, ChecksumReader { from, sum: &mut self.sum })
     }

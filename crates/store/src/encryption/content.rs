@@ -132,7 +132,8 @@ impl ContentFile {
         Ok(())
     }
 
-    /// Flushes the buffered chunk. Nothing may be appended afterwards. Calling it again with `false` has no effect.
+    /// Flushes the buffered chunk. `is_complete` says whether the file ends here or may be resumed later. Nothing may
+    /// be appended afterwards. A second call with `is_complete` false has no effect.
     pub(crate) fn finish(&mut self, is_complete: bool) -> io::Result<()> {
         if self.cipher.is_enabled() && (is_complete || !self.chunk.is_empty()) {
             self.write_chunk(is_complete)
@@ -164,7 +165,8 @@ impl ContentFile {
         Ok(())
     }
 
-    /// Reads and decrypts the piece at this offset, which ends after `max_bytes` or with the file.
+    /// Reads and decrypts the header or chunk at offset `at`. It is `max_bytes` long, or shorter if the file ends
+    /// first.
     fn read_piece(&mut self, at: u64, max_bytes: u64, aad: &[u8]) -> io::Result<Vec<u8>> {
         let mut stored = Vec::with_capacity(max_bytes as usize);
         self.file.seek(SeekFrom::Start(at))?;
@@ -184,7 +186,8 @@ impl ContentFile {
     }
 }
 
-/// The associated data of the header: the name on disk without its extension, which changes when the file is complete.
+/// The associated data for encrypting the header: the file's name on disk. The extension is left out, because it
+/// changes when the file is complete.
 fn header_aad(path: &Path) -> Vec<u8> {
     [b"file ", path.file_stem().unwrap_or_default().as_encoded_bytes()].concat()
 }

@@ -59,8 +59,9 @@ impl StateDir {
         Ok(())
     }
 
-    /// Converts the data of `owner` if needed: to plain with `unseal` or without a key, otherwise to encrypted. An
-    /// encrypted directory then watches the key file, and switches to any new key in it.
+    /// Encrypts the data of the node `owner` if it is still plain or, if `unseal` is set, decrypts it. Without a key,
+    /// nothing is converted. If the directory ends up encrypted, this also starts watching the key file, and switches
+    /// to any new key in it.
     #[doc(hidden)]
     pub fn use_key(&mut self, key: Option<&SealKey>, unseal: bool, owner: &ServerId) -> Result<(), SealError> {
         let path = self.path().to_owned();
@@ -93,7 +94,8 @@ impl StateDir {
 
     /// Writes the converted copy to the staging directory, which is removed on error.
     fn stage(&self, cipher: Cipher, owner: &ServerId) -> Result<(), SealError> {
-        // Loading these three files discards them if they are corrupt, so that they cannot block the conversion.
+        // Load the stored dialects, lending credit and peers. This discards their files if they are corrupt, so that
+        // they cannot block the conversion.
         self.dialects();
         drop(credit::load(&self.dir()));
         drop(peers::PeersStore::open(&self.dir()));
@@ -120,7 +122,8 @@ impl StateDir {
         noted.and_then(|()| self.install_staged()).map_err(|error| self.conversion_error(error))
     }
 
-    /// Replaces the originals with the copy, if the keyring says that it is complete.
+    /// Replaces the original files with the converted copy in the staging directory, if the keyring marks that copy as
+    /// complete.
     fn install_staged(&mut self) -> io::Result<()> {
         let Some((keyring, target)) = self.keyring.as_ref().and_then(|it| Some((it, it.pending_conversion()?))) else {
             return Ok(());

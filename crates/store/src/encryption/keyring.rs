@@ -27,11 +27,11 @@ use crate::{StateError, disk};
 /// The format of a keyring. The plain `identity.json` has format 1.
 const FORMAT: u64 = 2;
 
-/// A keyring is padded to this length, because releases without encryption would mistake a shorter one for the proxy's
-/// cookie key.
+/// A keyring is padded to this length. The proxy stores its keyring in the file of its cookie key, and releases without
+/// encryption would accept a shorter keyring as that key.
 const MIN_BYTES: usize = 4100;
 
-/// How often the key file is polled. A change counts once two reads agree, since a file may be half written.
+/// How often the key file is polled. A new key is used only once two reads agree, since the file may be half written.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The key for encryption at rest. Its `Debug` output is redacted.
@@ -130,9 +130,10 @@ pub(super) enum ConversionTarget {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct KeyringData {
-    /// The content that the file would have without encryption.
+    /// The plain content of the file that the keyring replaces, such as `identity.json`.
     pub(crate) content: String,
-    /// Set while the complete result of a conversion is moved into place.
+    /// Whether the data is being encrypted or decrypted. Set only while the finished converted copy is replacing the
+    /// original files.
     pub(super) moving: Option<ConversionTarget>,
     names: [u8; 32],
     data: Vec<[u8; 32]>,
@@ -141,8 +142,8 @@ pub(crate) struct KeyringData {
 /// An open keyring. After [`Keyring::watch_key`], it watches the key file until it is dropped.
 pub struct Keyring {
     shared: Arc<Mutex<KeyringState>>,
-    /// The thread that watches the key file. Dropping it waits for the thread, which must not write once the directory
-    /// is unlocked.
+    /// The thread that watches the key file. Dropping this handle waits for the thread to exit, because it must not
+    /// write after the lock on the directory has been released.
     watcher: Option<WriterThread<()>>,
 }
 
@@ -268,7 +269,8 @@ impl fmt::Debug for Keyring {
 
 impl KeyringState {
     fn replace(&mut self, key: SecretKey, ring: KeyringData) -> io::Result<()> {
-        // Lock the directory, because proxies share a keyring and therefore also its temporary file.
+        // Lock the directory, because several proxy processes may share one keyring, and would all write the same
+        // temporary file.
         let _lock = File::open(&self.dir).and_then(|dir| dir.lock().map(|()| dir));
         mutirao_os::replace(&self.dir, self.name, &encode(self.name, &key, &ring))?;
         self.key = key;
@@ -284,7 +286,8 @@ impl KeyringState {
         let new = random();
         let old = fingerprint(&self.key);
         ring.data.push(new);
-        // Nothing is encrypted with the new data key before that key is durable.
+        // Store the keyring before giving the new data key to the cipher, so that nothing is encrypted with a key that
+        // a crash could lose.
         self.replace(key, ring)
             .map_err(|error| format!("cannot write {}: {error}", self.dir.join(self.name).display()))?;
         self.cipher.add_key(data_key(&new));
@@ -301,7 +304,7 @@ fn fingerprint(key: &SecretKey) -> String {
     format!("{:016x}", key.fingerprint.0)
 }
 
-/// A cipher that uses the operator's key itself.
+/// A cipher that encrypts the keyring itself. It uses the operator's key instead of a data key.
 fn wrapping_cipher(key: &SecretKey) -> Cipher {
     Cipher::new(&[], vec![key.extract(&Salt::new(HKDF_SHA256, b"mutirao keyring"))])
 }

@@ -131,7 +131,8 @@ fn data_key(bytes: &[u8; 32]) -> Prk {
     Prk::new_less_safe(HKDF_SHA256, bytes)
 }
 
-/// Derives the key of one piece. It encrypts nothing else, so its nonce can be fixed.
+/// Derives the key for one encrypted piece of data from the data key and the piece's random salt. The derived key
+/// encrypts nothing else, so its nonce can be fixed.
 fn piece_key(data: &Prk, salt: &[u8]) -> (LessSafeKey, Nonce) {
     let info = [b"mutirao piece", salt];
     let key = UnboundKey::from(data.expand(&info, &CHACHA20_POLY1305).expect("one key is not too long for HKDF"));

@@ -37,9 +37,11 @@ pub(super) struct GroupLogFile<D> {
     pub(super) master: ServerId,
     /// The group state with all accepted writes applied, including those not yet on disk.
     pub(super) state: StoredGroup,
-    /// Whether the last batch is empty, so that another empty one would add nothing.
+    /// Whether the log ends with an empty batch, which proves that the previous batch was synced. If so, another one is
+    /// not needed.
     pub(super) ends_with_empty_batch: bool,
-    /// Whether the file still contains a previous group and its key, which must be deleted.
+    /// Whether the file still contains the state and key of a group that this master has left. They must be deleted by
+    /// compaction.
     pub(super) has_old_group: bool,
     /// The file length at which to check again whether compaction is worthwhile.
     pub(super) check_compaction_at: u64,
@@ -51,8 +53,8 @@ impl<D: LogDisk> GroupLogFile<D> {
     /// Buffers a write until the next [`GroupLogFile::store`].
     ///
     /// # Errors
-    /// The write contradicts earlier ones, or could not be read back. Nothing is changed, and the caller must not
-    /// store any later write.
+    /// The write contradicts earlier ones, or its encoded form cannot be parsed again. Nothing is changed, and the
+    /// caller must not store any later write.
     pub(super) fn enqueue(&mut self, write: GroupWrite) -> Result<(), String> {
         let start = self.pending.len();
         record::write(&write, &mut self.pending);
@@ -112,7 +114,8 @@ impl<D: LogDisk> GroupLogFile<D> {
         let length = self.encode_state(self.appender.file).len() as u64;
         let end = self.appender.written.end;
         if !self.has_old_group && length > end / 2 {
-            // Check again only when the result can be different.
+            // At least half of the file is still needed, so compaction is not worthwhile. Check again once the file has
+            // grown enough for that to change.
             self.check_compaction_at = (2 * length).max(end + self.sizes.compact_threshold / 2);
             return Ok(());
         }

@@ -53,19 +53,20 @@ use super::{DataDir, StateError, reserve};
 /// The directory of the log in the state directory, and the prefix of the file names.
 pub(super) const GROUP: &str = "group";
 
-/// An empty file in the state directory, which shows that the master has run with a secret.
+/// The name of an empty marker file in the state directory. It records that the master has at some time run with a
+/// cluster secret.
 pub(super) const PROTECTED: &str = "protected";
 
 /// A message from the thread that stores the group. The event loop passes it to the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupNote {
-    /// Every write up to this ticket is durable.
+    /// Every write up to the sequence number `through` is durable.
     Written {
         /// The ticket of the last durable write.
         through: LogTicket,
     },
-    /// Writes cannot be stored. They are retried, and none is reported as written meanwhile. Sent once, until
-    /// [`GroupNote::Well`].
+    /// Writes cannot be stored. They are retried, and none is reported as written meanwhile. This is sent once, and not
+    /// again until after a [`GroupNote::Well`].
     Trouble {
         /// A human-readable reason.
         reason: String,
@@ -150,8 +151,8 @@ pub fn mark_protected(dir: &DataDir) -> Result<(), StateError> {
     reserve::with_reserve(&dir.path, || fs::write(&path, "").map_err(io_error("write", &path)))
 }
 
-/// Whether the master has ever run with a secret or with encryption. Release 0.3.0 did not write the marker file, so
-/// its use of a secret shows only if it revoked a token.
+/// Whether the master has ever run with a cluster secret or with encryption. Release 0.3.0 did not write the marker
+/// file `protected`, so for its state, a secret is detected only by the file of revoked tokens.
 pub fn was_protected(dir: &DataDir) -> bool {
     dir.cipher.is_enabled() || [PROTECTED, super::revocations::FILE].iter().any(|name| dir.join(name).exists())
 }

@@ -6,8 +6,8 @@ use mutirao_wire::{
     push_object,
 };
 
-/// The format version that this program writes and reads. Frames and the `FORMAT` in `FILE` are the same in every
-/// version.
+/// The format version that this program writes and reads. The framing, and the `FORMAT` field of the `FILE` record,
+/// have the same layout in every version.
 const FORMAT: u64 = 1;
 
 /// One line of the group log.
@@ -31,7 +31,7 @@ pub(super) fn write_file_header(number: u32, master: &ServerId, out: &mut String
     });
 }
 
-/// Appends a write.
+/// Appends the records that encode `write` to `out`.
 pub(super) fn write(write: &GroupWrite, out: &mut String) {
     match write {
         GroupWrite::Belong { state_id, membership } => write_membership(state_id, membership.as_ref(), out),
@@ -43,8 +43,8 @@ pub(super) fn write(write: &GroupWrite, out: &mut String) {
     }
 }
 
-/// Whether a write can be parsed again whatever its values, because it contains only strings and integers. This holds
-/// for nearly all writes, which can then skip the round-trip check.
+/// Whether the encoded form of `write` is certain to parse, because it contains only strings and integers. This holds
+/// for nearly all writes, which then need not be parsed as a check before they are stored.
 pub(super) fn is_always_readable(write: &GroupWrite) -> bool {
     let GroupWrite::Append(entries) = write else { return false };
     entries.iter().all(|entry| match &entry.what {

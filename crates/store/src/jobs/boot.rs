@@ -28,16 +28,18 @@ use crate::{DataDir, StateError};
 /// number.
 pub(crate) const BOOT: &str = "boot.json";
 
-/// The name prefix of the witness file. The boot number follows.
+/// The name prefix of the witness file, which the boot number follows. Each start creates this empty file, so that the
+/// next one can tell from its inode whether the directory was copied.
 const WITNESS: &str = "start-";
 
 /// An empty file that exists from a restore until the master has caught up with its group.
 const CATCHING_UP: &str = "catching-up";
 
-/// The format that every version reads.
+/// The format number of `boot.json` that all releases, including 0.1, accept.
 const FORMAT: u64 = 1;
 
-/// The format while a stored job has an option that version 0.1 does not know. The content is the same.
+/// The format number of `boot.json` while a stored job has an option that version 0.1 does not know. It makes version
+/// 0.1 refuse to start. The rest of the file is unchanged.
 const NEWER_FORMAT: u64 = 2;
 
 /// Job numbers reserve 24 bits for the boot number.
@@ -45,8 +47,8 @@ const BOOT_LIMIT: u32 = 1 << 24;
 
 const MIN_SKIP: u64 = 100;
 
-/// A restore skips up to this many additional boot numbers: one per tenth of a second since the last start, wrapping
-/// around after 33 minutes.
+/// After a restore, the boot number advances by an extra amount below this limit, so that two restores of one copy get
+/// different numbers. The amount is one per tenth of a second since the last start, and wraps around after 33 minutes.
 const SKIP_SPREAD: u64 = 20_000;
 
 /// The record of the most recent start. Releases up to commit d550743 write only the first two fields.
@@ -102,7 +104,8 @@ pub(super) fn advance(
     }
     let witness = witness_of(boot);
     create(&witness)?;
-    // Without this sync, a power failure could persist the new boot number but lose its marker files.
+    // Without this sync, a power failure could persist the new boot number but lose the empty files that were just
+    // created.
     sync_dir(&dir.path).map_err(io_error("sync", &dir.path))?;
     let restored = if is_copy { boot } else { before.map_or(0, |before| before.restored) };
     let format = match has_newer {
@@ -128,7 +131,8 @@ pub(super) struct DowngradeBarrier {
 }
 
 impl DowngradeBarrier {
-    /// Bumps the format if any of these jobs requires it. Must succeed before the jobs are stored.
+    /// Raises the format number of `boot.json` if any of these jobs has an option that version 0.1 does not know. Must
+    /// succeed before the jobs are stored.
     pub(super) fn prepare<'s>(&mut self, mut jobs: impl Iterator<Item = &'s JobSpec>) -> Result<(), String> {
         if self.start.format == FORMAT && jobs.any(has_newer_option) {
             let raised = BootRecord { format: NEWER_FORMAT, ..self.start.clone() };
@@ -226,7 +230,7 @@ mod tests {
         start(dir.path(), 0);
         copy(dir.path(), backup.path());
         let mut last = (1..50).map(|now| start(dir.path(), now).boot).max().unwrap();
-        // The first copy overwrites the files of the directory, and the second one goes to an empty one.
+        // Restore the backup twice: first over the original directory, and then into an empty one.
         for (data_dir, now) in [(&dir, 1000), (&elsewhere, 2000)] {
             copy(backup.path(), data_dir.path());
             let restored = start(data_dir.path(), now);

@@ -41,7 +41,7 @@ pub(super) struct SegmentHeader {
     pub(super) first_batch: u64,
     /// Where the previous segment ends; bytes after that are ignored. 0 if there is no previous one.
     pub(super) previous_end: u64,
-    /// The oldest segment that was needed when this header was written.
+    /// The oldest segment that still belonged to the log when this header was written. Earlier segments are obsolete.
     pub(super) oldest: u32,
     /// The master that owns the jobs.
     pub(super) master: ServerId,
@@ -166,7 +166,8 @@ pub(crate) struct JobsFormat;
 
 impl LogFormat for JobsFormat {
     const NAME: &'static str = JOBS;
-    /// The byte `0xff` never occurs in UTF-8, so job data cannot be mistaken for a frame.
+    /// The marker at the start of each frame. Its byte `0xff` never occurs in UTF-8, so job data cannot be mistaken for
+    /// a frame.
     const MAGIC: &'static [u8] = &[0xff, b'J', 0xfe, b'F'];
     const FILL: u8 = 0;
     const RELEASES_SPACE: bool = false;

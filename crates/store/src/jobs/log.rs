@@ -44,11 +44,12 @@ pub(super) struct JobLog<D> {
     pub(super) index: JobIndex,
     /// The segments before the newest, and where each ends.
     pub(super) older_segments: SortedMap<u32, u64>,
-    /// The oldest segment that is needed.
+    /// The number of the oldest segment that still belongs to the log. Earlier segments are obsolete.
     pub(super) oldest: u32,
     /// The offset up to which the oldest segment's live records have been copied. `None` if no compaction is running.
     pub(super) compaction_offset: Option<u64>,
-    /// The previous index entries, for undoing changes that do not count as stored yet.
+    /// The previous index entries of the jobs whose latest records are not safely stored yet. They are restored if
+    /// those records are lost.
     pub(super) undo: Vec<(JobNumber, Option<JobLocations>)>,
     /// How many entries of `undo` are older than the frame under construction.
     pub(super) undo_before: usize,
@@ -101,13 +102,14 @@ impl<D: LogDisk> JobLog<D> {
         self.older_segments.values().sum::<u64>() + self.appender.written.end
     }
 
-    /// Begins the next segment if the current one is full or must not be written to.
+    /// Begins the next segment if the current one is full, or was abandoned after a disk error.
     pub(super) fn rotate_if_needed(&mut self) -> Result<(), DiskError> {
         if !self.appender.abandoned {
             if self.appender.written.end < self.sizes.segment {
                 return Ok(());
             }
-            // Only the newest segment may have unsynced bytes at its end.
+            // Sync the current segment before starting the next, because recovery expects unsynced bytes only in the
+            // newest segment.
             self.sync()?;
         }
         self.begin_segment()
@@ -203,7 +205,8 @@ impl<D: LogDisk> JobLog<D> {
             let known = self.index.get(number);
             let start = self.frame.len();
             let length = match (&**write, known) {
-                // The job's put failed, or the job was removed, so there is nothing to change.
+                // The job is not in the log, because storing it failed or it was removed. So there is nothing to
+                // change.
                 (JobWrite::State { .. } | JobWrite::Remove { .. }, None) => continue,
                 (JobWrite::Put { spec, .. }, Some(_)) => record::encode_replacement(number, spec, now, &mut self.frame),
                 _ => record::encode(write, &mut self.frame),

@@ -85,7 +85,7 @@ pub struct Recovered {
 /// A message from the thread that stores jobs. The event loop passes it to the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreNote {
-    /// Every write up to this ticket is as durable as configured, except those reported as failed.
+    /// Every write up to the sequence number `through` is as durable as configured, except those reported as failed.
     Written {
         /// The ticket of the last completed write.
         through: Ticket,
@@ -205,7 +205,8 @@ fn may_run(job: &StoredJob) -> bool {
     !matches!(&job.state, StoredState::Ended(end) if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled))
 }
 
-/// Describes the content of a log that is not used in this run; `None` if it has no jobs.
+/// Returns a log message about stored jobs that are not loaded because the durability is `memory`. `None` if the job
+/// log holds no jobs.
 fn describe_unused_log(dir: &DataDir, master: &ServerId, now: u64) -> Option<String> {
     let jobs_dir = dir.join(JOBS);
     if !jobs_dir.is_dir() {

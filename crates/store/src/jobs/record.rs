@@ -53,7 +53,8 @@ pub(super) fn encode(write: &JobWrite, to: &mut Vec<u8>) -> usize {
 }
 
 /// Appends a record that replaces the specification of a stored job, and returns its length in bytes. `now` is the wall
-/// clock time. It is encoded as a copied put, which every release treats as replacing the earlier record.
+/// clock time. The record is encoded like a specification that compaction has copied, because every release lets that
+/// kind of record replace the earlier one.
 pub(super) fn encode_replacement(number: JobNumber, spec: &JobSpec, now: u64, to: &mut Vec<u8>) -> usize {
     with_length(to, |to| {
         to.push(COPIED_PUT);
@@ -143,7 +144,7 @@ fn with_length(to: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> usize {
     to.extend_from_slice(&[0; 4]);
     write(to);
     let length = to.len() - start - 4;
-    // Larger records are refused before they are written.
+    // The length always fits in practice, because oversized records are refused before they are written.
     let prefix = u32::try_from(length).unwrap_or(u32::MAX);
     to[start..start + 4].copy_from_slice(&prefix.to_le_bytes());
     4 + length

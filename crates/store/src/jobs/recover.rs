@@ -37,7 +37,8 @@ pub(super) struct JobLogScan {
     pub(super) jobs: Vec<StoredJob>,
     /// The highest job number in the log.
     pub(super) highest: Option<JobNumber>,
-    /// A human-readable description of what will be truncated.
+    /// A human-readable description of the incomplete data, left by a crash, that the repair will remove. `None` if
+    /// there is none.
     pub(super) rolled_back: Option<String>,
     /// Obsolete segments, which can be deleted.
     leftovers: Vec<u32>,
@@ -87,7 +88,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
         Ok(())
     })?;
     if tail.end.end == HEADER_BYTES as u64 {
-        // The header may not be synced either.
+        // The segment has no frames, so nothing proves that its header was synced. Treat the whole file as unsynced.
         tail.unconfirmed = 0;
     }
     notes.extend(tail.torn.clone());
@@ -233,7 +234,8 @@ impl ReplayedJobs {
             let location = RecordLocation { segment, at: at as u32, len: bytes.len() as u32 };
             let stamp = own_stamp.unwrap_or(frame::timestamp(frame));
             self.highest = self.highest.max(Some(write.number()));
-            // A job's state may come before its put, if compaction has copied only the put.
+            // A job's state record may come before its specification (`Put`), if compaction has so far copied only the
+            // specification to the end of the log.
             match write {
                 JobWrite::Put { number, spec } => {
                     let put = &mut self.found.entry(number).or_default().put;

@@ -34,7 +34,8 @@ struct JobThread<D, T> {
     log: JobLog<D>,
     barrier: Option<DowngradeBarrier>,
     notify: T,
-    /// A failure notification that is held back while the batch could still be recovered after a restart.
+    /// The notification of a failed batch. It is held back until it is certain that a restart cannot recover that batch
+    /// from the disk.
     pending_failure: Option<StoreNote>,
     /// Whether the last batch failed. Only the first of consecutive failures is logged.
     failing: bool,

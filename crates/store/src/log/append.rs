@@ -25,14 +25,14 @@ pub(crate) struct Appender<D> {
     pub(crate) disk: D,
     /// The number of the newest file; 0 if there is none.
     pub(crate) file: u32,
-    /// The end of the written batches. After an error, it excludes batches that do not count as stored.
+    /// The end of the written batches. After an error, it excludes any batches that are treated as lost.
     pub(crate) written: BatchBoundary,
     /// The end of the synced batches.
     pub(crate) synced: BatchBoundary,
     /// Whether a batch counts as stored only when it is synced.
     pub(crate) must_sync: bool,
-    /// Whether the newest file must not be written to again. Until a new file is started, recovery might find a failed
-    /// batch.
+    /// Whether a disk error has left the newest file's content uncertain, so that it must not be written to again.
+    /// Until a new file is started, a restart might recover the batch that failed.
     pub(crate) abandoned: bool,
     /// The length of the file, including preallocated space.
     allocated: u64,
@@ -65,7 +65,8 @@ impl<D: LogDisk> Appender<D> {
                 log.truncate().map_err(|error| DiskError { action: "cut", ..error })?;
             }
             log.rewrite_from(newest.unconfirmed)?;
-            // The rename of the file may not be durable yet either.
+            // The previous process may have crashed before syncing the rename that created this file, so sync the
+            // directory too.
             log.disk.sync_dir().map_err(log.disk.error_context("sync", file))?;
         }
         Ok(log)
@@ -126,12 +127,13 @@ impl<D: LogDisk> Appender<D> {
         self.file.checked_add(1).ok_or_else(none_left)
     }
 
-    /// Starts the next file with `beginning`, which must contain all that the new file needs up to `batch`. `action`
-    /// names the operation in error messages. After an error the old file remains the newest, unless it is abandoned.
+    /// Starts the next file, with `beginning` as its initial content. `batch` is the number of the last batch that
+    /// `beginning` accounts for. `action` names the operation in error messages. After an error, writing can continue
+    /// in the old file unless `abandoned` is set.
     pub(crate) fn begin_file(&mut self, beginning: &[u8], batch: u64, action: &'static str) -> Result<(), DiskError> {
         if self.synced != self.written {
-            // These batches were acknowledged without a sync, and the sync before this rotation has failed, so rewrite
-            // them.
+            // Some batches were acknowledged without a sync, and the later attempt to sync them has failed. Write and
+            // sync them again before leaving this file.
             self.rewrite_from(self.synced.end).map_err(|error| DiskError { action: "sync", ..error })?;
             self.synced = self.written;
         }

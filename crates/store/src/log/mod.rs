@@ -44,18 +44,20 @@ pub(super) trait LogFormat {
     const MAGIC: &'static [u8];
     /// The byte that fills preallocated space. After a power failure, the file system may leave zeroes instead.
     const FILL: u8;
-    /// Whether to release the space immediately if a preallocation succeeds only in part. Otherwise the log keeps what
-    /// it got.
+    /// Whether to give the space back immediately if the disk fills up during a preallocation. If false, the log keeps
+    /// the part that was allocated.
     const RELEASES_SPACE: bool;
-    /// For error messages: what a complete frame proves about a broken one before it.
+    /// A phrase for the error message about a corrupt frame. It says why a later valid frame rules out a torn write,
+    /// such as "was written after it".
     const PROOF_TEXT: &'static str;
-    /// For error messages: the consequence of moving a damaged log away.
+    /// A phrase for the error message about a corrupt log. It says what happens if the operator moves the log away,
+    /// such as "lose the jobs".
     const COST_TEXT: &'static str;
 
     /// The frame at the beginning of `bytes`, if it is complete and valid.
     fn parse(bytes: &[u8]) -> Option<LogFrame<'_>>;
 
-    /// The fields of a head that encryption must authenticate, apart from the batch number.
+    /// The fields of a frame header that encryption must authenticate, apart from the batch number.
     fn authenticated_fields(_head: &[u8]) -> &[u8] {
         &[]
     }

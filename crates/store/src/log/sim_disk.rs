@@ -75,7 +75,7 @@ pub(crate) enum DiskFault {
 /// Which unsynced changes survive a power cut.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SurvivingWrites {
-    /// This many bytes of the pending writes survive, and only the synced directory entries.
+    /// This many bytes of the unsynced writes survive. Unsynced changes to the directory are lost.
     Bytes(usize),
     /// All writes and directory entries survive.
     All,
@@ -105,7 +105,8 @@ impl Default for SimLogDisk {
 }
 
 impl SimLogDisk {
-    /// Makes `count` operations fail, beginning with number `from`, counted from this call.
+    /// Makes `count` consecutive operations fail, beginning with operation number `from`. The next operation after this
+    /// call is number 0.
     pub(crate) fn fail(&self, from: usize, count: usize, fault: DiskFault) {
         let mut state = self.0.lock().unwrap();
         state.operations = 0;
@@ -275,7 +276,7 @@ impl LogDisk for SimLogDisk {
     fn write(&mut self, segment: u32, at: u64, bytes: &[u8]) -> io::Result<()> {
         self.operation(|state, fault| {
             let kept = match fault {
-                // `power_cut` decides what remains of this write.
+                // Apply the whole write, even on a crash. `power_cut` later decides how much of it survives.
                 None | Some(DiskFault::Crash | DiskFault::FailAfter) => bytes.len(),
                 Some(DiskFault::Fail) => bytes.len() / 2,
             };

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 
-/// How long to wait for the disk at shutdown. Including the goodbye messages to peers, shutdown takes less than a
-/// second.
+/// How long to wait for the disk at shutdown. It is short enough that the whole shutdown, including notifying the
+/// peers, takes less than a second.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The delay after a failed compaction, so that it does not compete with commits for a full disk.
@@ -153,8 +153,8 @@ impl<M> Drop for WriterThread<M> {
     }
 }
 
-/// Calls `write` with each message until the queue is closed and empty, and with `None` to retry after a failure. Only
-/// the first of several consecutive failures is reported, followed by the recovery.
+/// Calls `write` with each message until the queue is closed and empty, and with `None` to retry after a failure. Calls
+/// `report` with the first of several consecutive failures, and with `Ok` when writing works again.
 pub(crate) fn write_until_closed<M>(
     queued: &Receiver<M>,
     mut write: impl FnMut(Option<M>) -> io::Result<()>,

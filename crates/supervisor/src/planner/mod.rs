@@ -22,7 +22,7 @@ use mutirao_wire::time::{Backoff, Time};
 use crate::log_file::ErrorFilter;
 use crate::readiness::startup_poll_interval;
 
-/// The minimum time between two starts of a node with the same revision.
+/// The minimum time between two starts of a node whose configuration has not changed.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 
 /// A node's restart backoff is reset once it has run for this long.
@@ -37,7 +37,7 @@ pub(crate) const STOP_ORDER: [ManagedProcess; 3] =
 pub(crate) enum ManagedProcess {
     Master,
     Worker,
-    /// The standby process on a Slurm login node. See [`crate::slurm::standby`].
+    /// A small process that restarts a crashed supervisor on a Slurm login node. See [`crate::slurm::standby`].
     Standby,
 }
 
@@ -94,11 +94,12 @@ pub(crate) struct NodeStatus {
 pub(crate) struct MachineStatus {
     pub(crate) master: NodeStatus,
     pub(crate) worker: NodeStatus,
-    /// Whether the master is running, and ready with its current revision.
+    /// Whether the master is running and has reported that it is ready with its current configuration.
     pub(crate) is_master_ready: bool,
     /// Whether the worker has reached the end of its [lifetime](crate::lifetime).
     pub(crate) has_worker_ended: bool,
-    /// Why the running nodes cannot switch revision yet, as a message for the machine's owner.
+    /// Why the running nodes cannot switch to a new configuration or executable yet, as a message for the machine's
+    /// owner.
     pub(crate) upgrade_blocker: Option<String>,
     pub(crate) is_standby_wanted: bool,
     pub(crate) is_standby_running: bool,
@@ -218,7 +219,7 @@ pub(crate) struct SupervisorPlanner {
     actions: VecDeque<SupervisorAction>,
     /// The node and revision being started, until the driver reports the result.
     starting: Option<(MemberRole, String)>,
-    /// The delay after this round. `None` between rounds.
+    /// How long to sleep after the current round of polling and actions. `None` between rounds.
     delay: Option<Duration>,
     next_round: Time,
     errors: ErrorFilter,
@@ -339,8 +340,9 @@ impl SupervisorPlanner {
         if let Some((status, (revision, _))) = state.failure.take().zip(state.last_start.clone()) {
             self.actions.push_back(SupervisorAction::RecordFailure { node, revision, status });
         }
-        // Wait for the local master, or the worker would connect to another one. Also, options that make the master
-        // fail are rolled back, so they must not reach the worker.
+        // Do not start or reconfigure the worker until the local master is ready, or it would connect to another
+        // master. Also, new options are rolled back if they make the master fail, so they must not reach the worker
+        // before then.
         if node == MemberRole::Worker && observed.master.is_wanted && !observed.is_master_ready {
             return;
         }
@@ -364,7 +366,8 @@ impl SupervisorPlanner {
             ActionError::Spawn { .. } => self.record_start(false, now),
             ActionError::Files(_) => self.starting = None,
         }
-        // Drop the pending starts, because a node without its `.wanted` file would stop immediately.
+        // Drop this round's pending starts. Writing a node's `.wanted` file may be what failed, and a node without that
+        // file would stop immediately.
         self.actions.retain(|action| {
             !matches!(action, SupervisorAction::SetRevision { .. } | SupervisorAction::StartNode { .. })
         });

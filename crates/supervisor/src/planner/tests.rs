@@ -71,7 +71,8 @@ impl SupervisorSim {
         if self.running.remove(&process).is_some_and(|running| running.is_child) {
             self.exits.push(SupervisorInput::Exited { process, failure: failure.map(str::to_owned) });
         } else {
-            // The real `FileWatch` triggers a new observation within two seconds.
+            // The supervisor gets no exit status for a process that is not its child. Imitate the real `FileWatch`,
+            // which makes it reread the files within two seconds.
             self.changes_until = self.now + 2 * SECOND;
         }
     }

@@ -283,8 +283,9 @@ pub(super) fn publish_status(home: &LabHome, error: Option<&str>) -> LabResult<(
     home.save(&MachineInfo { version: VERSION.to_owned(), slurm: true, slurm_error: error, ..MachineInfo::default() })
 }
 
-/// Estimates the worker resources of the first and the other kinds of allocation from the options. Unspecified
-/// resources are assumed to fit any job until the first worker reports them.
+/// Estimates from the options what resources each kind of allocation (each `--sbatch` value) will give its worker.
+/// Returns the estimate for the first kind, and a list for the others. Unspecified resources are assumed to fit any job
+/// until the first worker reports them.
 pub(super) fn estimate_workers(
     home: &LabHome,
     machine: &MachineConfig,

@@ -32,7 +32,8 @@ pub(super) const END_MARKER: &str = "end";
 /// The marker file that tells the worker to stop after its running jobs.
 pub(super) const RETIRE_MARKER: &str = "retire";
 
-/// Marker files in the worker's directory, meaning: stop now; a master has accepted the worker; it has run a job.
+/// `STOP_MARKER` and the next two constants name marker files in the worker's directory. They mean, in order: the
+/// worker must stop now; a master has accepted it; it has run a job.
 const STOP_MARKER: &str = "stop";
 const READY_MARKER: &str = "ready";
 const WORKED_MARKER: &str = "worked";
@@ -46,7 +47,7 @@ const DEFAULTS: [(&str, &str); 2] = [("end-when-idle", "5m"), ("lend-slots", "0"
 const HOST_SPECIFIC_VARIABLES: &[&str] =
     &["TMPDIR", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"];
 
-/// The interval for polling the shared disk.
+/// The interval for polling the file system that is shared with the login node.
 const SHARED_DISK_POLL: Duration = Duration::from_secs(2);
 
 /// The name of one of an allocation's files in the login node's directory.
@@ -155,8 +156,8 @@ fn worker_command(home: &LabHome, mut config: MachineConfig, site: &SlurmSite, l
     if let Some(modules) = &site.modules {
         let variables = modules.load(&config.environment)?;
         local.write(FUNCTIONS_FILE, &modules::function_definitions(&variables))?;
-        // The stored variables are applied afterwards and take precedence, because the user may have activated
-        // something on top of the modules.
+        // Set the modules' variables first. The variables stored by `up` are applied afterwards and take precedence,
+        // because the user may have activated another environment after loading the modules.
         command.envs(variables.iter()).env("BASH_ENV", local.path(FUNCTIONS_FILE));
     }
     command
@@ -209,7 +210,8 @@ impl ScratchDir {
         let is_local = |dir: &PathBuf| dir.is_dir() && !mutirao_os::is_on_network(dir);
         let job_tmp_dir =
             ["SLURM_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os).map(PathBuf::from).find(is_local);
-        // On a master, `--data-dir` is where its queue is stored, so it does not apply here.
+        // If the login node is a master, its `--data-dir` is meant for the job queue, so do not use it for the
+        // allocation's worker.
         let chosen = if machine.role == MemberRole::Worker { machine.up_options.get("data-dir") } else { None };
         let chosen = chosen.and_then(|values| values.last()).map(PathBuf::from);
         let base = chosen.or(job_tmp_dir).or_else(mutirao_os::local_directory).unwrap_or_else(env::temp_dir);
@@ -258,8 +260,8 @@ fn remove(dir: &Path) {
 pub struct AllocatedWorker(LabHome);
 
 impl AllocatedWorker {
-    /// Returns `None` unless [`run`] started this process. A node started by one of the worker's jobs is recognised by
-    /// its different directory.
+    /// Returns `None` unless [`run`] started this process. A node started by one of the worker's jobs may inherit the
+    /// environment variable, so this also checks that the command line names the allocation's state directory.
     pub fn find() -> Option<AllocatedWorker> {
         let local = LabHome(env::var_os(WORKER_DIR_VARIABLE)?.into());
         env::args_os().any(|word| local.path("state") == word).then_some(AllocatedWorker(local))

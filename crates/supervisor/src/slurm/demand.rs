@@ -21,11 +21,13 @@ use crate::machine::MachineConfig;
 /// A master that does not answer is skipped for this multiple of the failed request's duration.
 const BACKOFF_FACTOR: u32 = 5;
 
-/// A login node's query to a master. The default value offers no workers.
+/// A login node's query to a master, which describes the workers that its allocations can provide. The default value
+/// says that it provides none.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct DemandQuery {
-    /// The worker that an allocation of the first kind is expected to provide. `other_kinds` has the same for the rest.
+    /// The worker that an allocation with the first `--sbatch` value is expected to provide. `other_kinds` has one
+    /// entry for each further value.
     #[serde(rename = "prospect")]
     pub(super) first_kind: PendingWorker,
     #[serde(rename = "further")]
@@ -51,7 +53,8 @@ pub(super) enum DemandError {
 /// The backlog that each master reported, keyed by master id.
 pub(super) type MasterBacklogs = SortedMap<String, AllocationBacklog>;
 
-/// A login node's profile, including a route to its own master if it has one.
+/// The key and addresses with which a login node contacts its lab. If the login node runs a master itself, this adds
+/// that master's local address.
 pub(super) fn login_node_profile(home: &LabHome, machine: &MachineConfig) -> LabResult<MemberProfile> {
     let mut profile = current_profile(home, machine.role)?;
     if machine.role == MemberRole::Master {
@@ -101,7 +104,8 @@ impl DemandPoller {
     }
 }
 
-/// Tells the masters to expect no more workers. Masters that miss the message time out after a while.
+/// Tells the masters to expect no more workers from this login node. A master that misses the message stops expecting
+/// them after a timeout.
 pub(super) fn withdraw(home: &LabHome, machine: &MachineConfig) {
     let _: LabResult<_> = DemandPoller::default().poll(home, machine, &DemandQuery::default());
 }

@@ -96,8 +96,8 @@ struct AgentState {
     table: AllocationTable,
     /// Identifies the options with which the allocations were requested.
     revision: String,
-    /// The expected worker resources for the first and the other kinds of allocation, and the [`SlurmSite::edits`]
-    /// value that they are valid for.
+    /// `first_kind` is the worker expected from the first `--sbatch` value, and `other_kinds` those from the rest.
+    /// `edits` is the value of [`SlurmSite::edits`] for which these estimates are valid.
     #[serde(rename = "prospect")]
     first_kind: PendingWorker,
     #[serde(rename = "further", default)]
@@ -233,8 +233,8 @@ pub fn requests_signal(machine: &MachineConfig) -> bool {
     allocation_kinds(machine).is_ok_and(|kinds| kinds.iter().any(|kind| kind.value("signal", "").is_some()))
 }
 
-/// Waits until no worker runs on this login node, and announces its allocations to the masters. Fails if they are too
-/// old to report waiting jobs.
+/// Waits until no worker runs on this login node, and tells the masters which workers its allocations will provide.
+/// Fails if the masters run a release that is too old to report waiting jobs.
 pub fn announce(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResult<()> {
     let Some(site) = &machine.slurm else { return Ok(()) };
     if machine.max_allocations().is_none() {

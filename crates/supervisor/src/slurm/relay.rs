@@ -26,7 +26,8 @@ use crate::machine::{MachineConfig, interfaces};
 /// The file extension of a relay request.
 pub(super) const REQUEST_EXTENSION: &str = "relay";
 
-/// Relay requests from other login nodes have this prefix, and expire this long after their last command started.
+/// The file name prefix of relay requests from other login nodes. Each request expires `CLIENT_TTL` after the last
+/// command on its login node started.
 const CLIENT_PREFIX: &str = "client-";
 const CLIENT_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -129,8 +130,9 @@ pub fn addresses(home: &LabHome) -> Vec<String> {
     directory(home).load::<RelayAddresses>().unwrap_or_default().masters.values().flatten().cloned().collect()
 }
 
-/// Returns the login node's profile with the routes that work from this machine, and whether any of them uses the
-/// relay. `name` names the relay request, and `preferred` is a master's id. Fails if no master answers in time.
+/// Returns the login node's key and master addresses, with the routes that work from this machine, and whether any of
+/// those routes uses the relay. `name` is the name for this machine's relay request file, and `preferred` is the id of
+/// the preferred master. Fails if no master answers in time.
 pub(super) fn find_masters(
     home: &LabHome,
     machine: &MachineConfig,
@@ -190,7 +192,8 @@ pub(super) fn find_masters(
 fn request_relay(dir: &LabHome, file: &str) -> LabResult<()> {
     dir.create()?;
     let lines = String::from_iter(interfaces(true).iter().map(|ip| format!("{ip}\n")));
-    // Including the hour makes the file change regularly, so that a client's request does not expire.
+    // Append the current hour, so that the content changes and the file is rewritten regularly. Otherwise another login
+    // node's request would expire while it is still in use.
     dir.write(file, &format!("{lines}{}\n", mutirao_lab::now() / 3600))
 }
 

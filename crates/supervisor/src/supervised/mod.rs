@@ -41,7 +41,7 @@ use crate::{CliHooks, SUPERVISOR, launch};
 /// The environment variable that holds the node's revision, a space, and the lab directory. Jobs do not inherit it.
 pub(crate) const SUPERVISED_VARIABLE: &str = "MUTIRAO_SUPERVISED";
 
-/// How often the roster and the profiles are reread even if they seem unchanged.
+/// How often the lab's roster and the stored keys and addresses of labs are reread, even if their files seem unchanged.
 const REREAD_INTERVAL: Duration = Duration::from_secs(30);
 
 pub struct SupervisedNode {
@@ -55,7 +55,7 @@ pub struct SupervisedNode {
     neighbours: Vec<String>,
     /// The ids of former circle members whose tokens this master has revoked.
     revoked: SortedSet<String>,
-    /// The neighbours that the master connects to, each with its grant and CA fingerprint.
+    /// The neighbours that the master connects to, each with the rights granted to it and its CA fingerprint.
     outbound: SortedMap<Address, (NeighbourGrant, String)>,
     routes: NodeRoutes,
     /// The route to each outbound neighbour, and this master's own addresses, at the last poll.
@@ -71,7 +71,7 @@ pub struct SupervisedNode {
 
 impl SupervisedNode {
     /// Takes the node's locks, which the caller must keep until the node exits. Returns `None` if this process was not
-    /// started by a supervisor. Fails if such a node is already running.
+    /// started by a supervisor. Fails if a node with the same role is already running in this lab directory.
     pub fn claim(is_worker: bool, cli: CliHooks) -> LabResult<Option<(SupervisedNode, Vec<File>)>> {
         let variable = env::var(SUPERVISED_VARIABLE).unwrap_or_default();
         let Some((revision, dir)) = variable.split_once(' ') else { return Ok(None) };
@@ -128,8 +128,8 @@ impl SupervisedNode {
     fn run(mut self, controls: &NodeControls) {
         let started_at = mutirao_os::now();
         let mut errors = ErrorFilter::default();
-        // If the stored options have changed since this process started, it does not know its original ones. It then
-        // gets no reloader, and restarts to apply the change.
+        // A `Reloader` needs the options that this process was started with. If the stored options have changed since
+        // then, the original ones are unknown, so the process gets no reloader and restarts to apply the change.
         let is_own = |machine: &MachineConfig| {
             machine.revision(&self.home, MemberRole::Worker).is_ok_and(|own| own == self.revision)
         };
@@ -191,7 +191,8 @@ impl SupervisedNode {
             ReloadProgress::Applied => {
                 waiting::clear_reason(&self.home, self.node);
                 let ready = format!("{}.ready", self.node.as_str());
-                // `up` must see that the revision was applied, even while the master is offline.
+                // Update the `.ready` file here, so that `up` sees that the new configuration was applied even while
+                // the master is offline.
                 if self.home.path(&ready).exists() {
                     self.home.write(&ready, &wanted)?;
                 }
@@ -203,8 +204,8 @@ impl SupervisedNode {
         })
     }
 
-    /// Whether this is a worker that needs a restart because its master has left the lab and no other would adopt it.
-    /// It first finishes any jobs for another master.
+    /// Whether this is a worker that needs a restart, because its home master has left the lab and no other master
+    /// would adopt it. Returns false while the worker is still running jobs for another master of the lab.
     fn is_orphaned(&mut self, controls: &NodeControls) -> LabResult<bool> {
         if self.node != MemberRole::Worker {
             return Ok(false);
@@ -267,7 +268,8 @@ impl SupervisedNode {
                 controls.revoke_neighbour(name);
             }
         }
-        // Both labs may use the same private addresses. The addresses of this lab's own masters take precedence.
+        // A neighbouring lab may use the same private addresses as this one. The addresses of this lab's own masters
+        // take precedence.
         let own = roster.masters();
         let mut wanted = SortedMap::new();
         for (fingerprint, inviter) in roster.inviters.iter().filter(|(_, inviter)| inviter.profile.is_some()) {

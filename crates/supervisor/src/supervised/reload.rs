@@ -54,7 +54,8 @@ impl Reloader {
                     log::warn!(
                         "lab: the worker must restart, because it cannot apply the new options while running: {error}"
                     );
-                    // No more jobs may start under the previous policy.
+                    // Pass no attempts to `PendingRestart`, so that the worker stops accepting jobs immediately. No
+                    // more jobs may start under the previous policy.
                     Vec::new()
                 }
             };

@@ -45,7 +45,8 @@ pub(super) fn with_reloadable_options(in_use: &MachineConfig, wanted: &MachineCo
 pub(super) struct PendingRestart {
     /// The changes that require the restart, described for the owner.
     changes: Vec<String>,
-    /// The worker accepts new jobs as long as it holds one of these attempts.
+    /// The attempts that the worker held when the options changed. It keeps accepting new jobs as long as it holds one
+    /// of them.
     initial_attempts: Vec<Attempt>,
 }
 

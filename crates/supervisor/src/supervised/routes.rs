@@ -15,8 +15,8 @@ use mutirao_wire::Address;
 
 use crate::machine::MachineConfig;
 
-/// Whether this master was started with a peer address that the peer no longer uses. It reaches the peer on the new
-/// route, but would keep redirecting clients to the old address.
+/// Whether this master was started with a `--peer` address that the peer no longer uses. This master can still reach
+/// the peer at its new address, but would keep redirecting clients to the old one.
 pub(super) fn has_moved_peer(home: &LabHome) -> bool {
     let is_withdrawn = |peer: &Address| {
         current_profile(home, MemberRole::Master)
@@ -32,7 +32,7 @@ pub(super) fn has_moved_peer(home: &LabHome) -> bool {
 pub(super) struct NodeRoutes {
     pub(super) aliases: MasterAliases,
     masters: Vec<Address>,
-    /// The route to the master whose jobs the worker was running when it was last connected.
+    /// The address of the master whose jobs the worker was running when it was last connected. `None` if it was idle.
     busy_for: Option<String>,
 }
 
@@ -59,7 +59,8 @@ impl NodeRoutes {
             // those to the routes that work from here.
             self.aliases.add_announced(&own);
         } else {
-            // Without aliases, the master would mistake a neighbour's new address for a different neighbour.
+            // Include the neighbouring labs, so that their new addresses become aliases of the old ones. Otherwise the
+            // master would mistake a neighbour's new address for a different neighbour.
             for lab in home.load::<LabRoster>()?.inviters.keys() {
                 profiles.push(home.neighbour_dir(lab).load()?);
             }

@@ -23,13 +23,15 @@ use super::port::{self, ForwardCache, ForwardPort};
 use super::tracker::REPORT_INTERVAL;
 use super::{MIN_BYTES, locked};
 
-/// The maximum time for which small objects are buffered in memory while other workers are reading the cache.
+/// The maximum time for which small downloaded objects stay buffered in memory while other workers are downloading from
+/// this worker's cache.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How many times an interrupted or corrupt fetch is retried before the rest comes from the master.
 const MAX_RETRIES: u32 = 2;
 
-/// Whether the sink needs enough bytes to make forwarding worthwhile. Fails if they do not fit on the disk.
+/// Whether enough bytes remain to be downloaded to make fetching them from another worker worthwhile. Fails if they do
+/// not fit on the disk.
 pub(crate) fn is_worthwhile(sink: &mut dyn ObjectSink) -> io::Result<bool> {
     Ok(sink.remaining().map_or_else(|| sink.wanted().map(|parts| parts_size(&parts)), Ok)? >= MIN_BYTES)
 }
@@ -59,7 +61,8 @@ impl Fetcher<'_> {
         while let Some(outcome) = self.fetch_once(master, sink)? {
             match outcome {
                 Ok(()) if is_worthwhile(sink)? => {}
-                // Downstream workers keep waiting during a retry, so the chain survives a restart of the master.
+                // Retry instead of giving up. The workers that download from this one keep waiting meanwhile, so the
+                // chain of forwarding workers survives a restart of the master.
                 Err(error)
                     if failures < MAX_RETRIES && (is_disconnect(&error) || error.kind() == ErrorKind::InvalidData) =>
                 {
@@ -71,7 +74,8 @@ impl Fetcher<'_> {
         (master.keepalive)()
     }
 
-    /// Returns how the fetch has ended, or `None` if the master has refused it.
+    /// Asks the master for a source, and downloads from it. Returns the result of the download, or `None` if the master
+    /// declined to assign a source.
     fn fetch_once(&self, master: &TransferPeer<'_>, sink: &mut dyn ObjectSink) -> io::Result<Option<io::Result<()>>> {
         let mut wanted = sink.wanted()?;
         wanted.retain(|(object, from)| *from < object.size);
@@ -80,7 +84,8 @@ impl Fetcher<'_> {
             LinkRequest { objects: wanted.clone(), bytes: parts_size(&wanted), forwarder, ..master.template.clone() };
         let FetchRoute { fetch, skipped, source } = match (TransferPeer { template, ..*master }).source() {
             Ok(LinkAnswer { route: Some(route), .. }) if route.skipped.len() < wanted.len() => route,
-            // The master or the borrower has already timed out, and another request would double the wait.
+            // The request to the master, or through it to a guest job's own master, has already timed out. Return the
+            // error, because falling back to a direct download would double the wait.
             Err(error) if is_disconnect(&error) || error.kind() == ErrorKind::Other => return Err(error),
             _ => return Ok(None),
         };
@@ -118,11 +123,12 @@ struct FetchControl<'a> {
     fetcher: &'a Fetcher<'a>,
     fetch: u64,
     received: AtomicU64,
-    /// Keeps reports in order, so that a failure is never blamed on the next source.
+    /// Held while reporting to the master, to keep the reports in order. Otherwise one source's failure could be blamed
+    /// on the next source.
     reporting: Mutex<()>,
     /// The worker to fetch from, and the socket that is being read.
     source: Mutex<(Option<ForwarderReferral>, Option<TcpStream>)>,
-    /// Whether the feed has yet to connect to `source`.
+    /// Whether `source` has changed, and the reading thread has not connected to it yet.
     is_changed: AtomicBool,
 }
 
@@ -283,7 +289,8 @@ impl<'a> ObjectFeed<'a> {
     /// failed.
     fn read_upstream(&mut self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         if self.upstream.is_none() || self.control.is_changed.load(SeqCst) {
-            // The old source must stop sending while this worker connects to the new one.
+            // Close the old connection first, so that the old source stops sending while this worker connects to the
+            // new one.
             self.upstream = None;
             self.has_read_header = false;
             self.upstream = self.connect()?;

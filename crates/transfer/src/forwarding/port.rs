@@ -152,7 +152,7 @@ fn accept(listener: &TcpListener, port: &Weak<ForwardPort>) {
             Ok(_) if Arc::strong_count(&connections) > MAX_CONNECTIONS => {}
             Ok(socket) => {
                 let permit = Arc::clone(&connections);
-                // Errors can be ignored, because the client is then assigned another source.
+                // Errors can be ignored, because the master then assigns the downloading worker another source.
                 let _: io::Result<_> = thread::Builder::new().name("forward".into()).spawn(move || {
                     let _permit = permit;
                     port.serve(socket)
@@ -213,7 +213,8 @@ impl ObjectSource for &ForwardCache {
     }
 }
 
-/// Reads an object that may still be arriving. A failure closes the link, so the receiver keeps what it has.
+/// Reads an object that this worker may still be downloading. If reading fails, the connection is closed, and the
+/// receiving worker keeps the bytes that it already has.
 struct GrowingReader<'a> {
     cache: &'a ForwardCache,
     object: Object,

@@ -48,14 +48,15 @@ const TRIAL_BACKOFF: Duration = Duration::from_secs(45);
 const DEMOTION_TIME: Duration = Duration::from_secs(300);
 const TICKET_SECONDS: u64 = 60;
 
-/// After this many sources have failed, the receiver is probably behind a firewall itself.
+/// After this many of a download's sources have failed, the downloading worker is probably behind a firewall itself. It
+/// then fetches only from the master for a while.
 const MAX_FAILURES: u32 = 2;
 
 /// The size limits of the fetch table. Beyond them, the oldest inactive fetches are evicted.
 const MAX_FETCHES: usize = 1024;
 const MAX_OBJECTS: usize = 1 << 20;
 
-/// How many objects of a request are looked up to compare sources.
+/// How many of a request's objects are sampled to estimate which candidate source has the most of them.
 const SAMPLES: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,19 +74,19 @@ struct TrackedFetch {
     state: ForwardedFetchState,
     last_seen: Time,
     origin: FetchOrigin,
-    /// When the fetch switched to its origin, or stopped sharing it. Earlier measurements are void, including those of
-    /// its followers.
+    /// When this download last changed its source, or a competing download was moved away from that source. Earlier
+    /// rate measurements are void, including those of the downloads that read from this one.
     switched: Time,
     /// The start of the current measurement, and the bytes that had arrived then.
     window_start: (Time, u64),
     /// The better of the last two measurements, so that a short stall changes nothing.
     rate: Option<u64>,
     last_rate: u64,
-    /// While another origin is being tried: the previous origin and its rate.
+    /// While another source is being tried: the previous source, and the rate measured with it.
     trial: Option<(FetchOrigin, u64)>,
     next_trial: Time,
-    /// An origin that this fetch tried without getting faster. The bottleneck is then this worker's own network link,
-    /// so a follower may be faster at that origin.
+    /// A source that this download tried without getting faster. The bottleneck is then this worker's own network link,
+    /// so a worker that reads from this one may be faster with that source.
     no_faster_at: Option<FetchOrigin>,
     failures: u32,
 }
@@ -221,7 +222,8 @@ impl ForwardTracker {
         let largest = parts.iter().max_by_key(|(object, _)| object.size);
         let samples = Vec::from_iter(parts.iter().step_by(parts.len().div_ceil(SAMPLES)).chain(largest));
         let followers = self.followers(now);
-        // Nothing is known about a worker's uplink, so an idle master is the safer start of a chain.
+        // Nothing is known about a worker's upload speed. So if the master is idle, it is a safer first source than a
+        // worker that already has the files.
         let is_idle = load == UplinkLoad::Idle && !self.fetches.values().any(|it| it.is_active(now));
         let ranked = self.fetches.iter().filter_map(|(id, fetch)| {
             let common: u64 = samples.iter().filter(|part| fetch.has(part)).map(|(object, _)| object.size).sum();
@@ -235,8 +237,8 @@ impl ForwardTracker {
         (parts_size(&common) >= MIN_BYTES.min(parts_size(parts) / 2)).then_some(id)
     }
 
-    /// How many fetches each worker is serving. Demoted fetches are not counted, because they belong at the end of a
-    /// chain.
+    /// How many downloads each worker is serving. Downloads by demoted workers, which have failed or been slow as
+    /// sources, are not counted, because they belong at the end of a chain.
     fn followers(&self, now: Time) -> SortedMap<SocketAddr, usize> {
         let mut counts = SortedMap::new();
         let active = self.fetches.values().filter(|fetch| fetch.is_active(now) && self.may_serve(fetch, now));
@@ -308,8 +310,8 @@ impl ForwardTracker {
         self.switch(id, next, received, now);
     }
 
-    /// Drops a corrupt fetch and all that share objects with it. They may be corrupt too, so a new chain must start at
-    /// the master.
+    /// Forgets a download that received corrupt data, and all downloads that share objects with it. Their data may be
+    /// corrupt too, so a new chain must start at the master.
     fn remove_damaged(&mut self, id: u64) {
         let damaged = std::mem::take(&mut self.fetch_mut(id).objects);
         self.fetches.remove(&id);
@@ -342,7 +344,8 @@ impl ForwardTracker {
         if fetch.bytes.saturating_sub(received) <= rate.saturating_mul(NEARLY_DONE_SECONDS) {
             return;
         }
-        // Let the source run its trial first: if it finds a faster origin, this fetch benefits too.
+        // If this download's source is itself about to try a faster source, let it go first. If it finds one, this
+        // download benefits too.
         let is_next = self.get(origin).is_none_or(|source| self.trial_candidate(source, load, now).is_none());
         if !self.move_to_end(id, received, now)
             && is_steady
@@ -365,7 +368,8 @@ impl ForwardTracker {
         if is_much_faster(source) || self.get(bypass).is_some_and(is_much_faster) {
             return Some(bypass);
         }
-        // Only a trial shows whether the master could send faster than the first worker receives.
+        // The target may be the master, whose maximum rate is unknown. Only trying it shows whether it can send faster
+        // than the first worker in the chain receives.
         let target = self.nearest(source.no_faster_at.unwrap_or(bypass), now);
         self.get(target).map_or(load != UplinkLoad::Full, is_much_faster).then_some(target)
     }
@@ -384,8 +388,9 @@ impl ForwardTracker {
         }
     }
 
-    /// Moves a demoted fetch to the end of the chain if it competes with the chain for the same source. Returns whether
-    /// it was moved.
+    /// Moves a demoted worker's download to the end of the forwarding chain, if it competes with another download in
+    /// the chain for the same source. A worker is demoted after failing or being slow as a source. Returns whether the
+    /// download was moved.
     fn move_to_end(&mut self, id: u64, received: u64, now: Time) -> bool {
         let fetch = &self.fetches[&id];
         if self.may_serve(fetch, now) || self.isolated.contains_key(&fetch.forwarder.address) {
@@ -400,7 +405,8 @@ impl ForwardTracker {
             .map(|it| FetchOrigin::TrackedFetch(*it.0));
         let Some(end) = free.find(|end| !self.follows(*end, id)) else { return false };
         self.switch(id, end, received, now);
-        // The fetch may have to wait at the end until the chain has caught up.
+        // Postpone trying other sources, because this download may have to wait at the end of the chain until the
+        // workers before it have caught up.
         self.fetch_mut(id).next_trial = now + TRIAL_BACKOFF;
         self.fetch_mut(sibling).switched = now;
         true

@@ -27,7 +27,7 @@ const LOCAL_RATE: u64 = 20 << 20;
 pub(super) fn cache_outputs(run_files: &RunFiles, outputs: &LocalObjects, took: Duration) {
     let mut large = Vec::from_iter(outputs.files.iter().filter(|(object, _)| object.size >= LARGE_BYTES));
     let bytes: u64 = large.iter().map(|(object, _)| object.size).sum();
-    // On the master's machine, a second copy costs as much as the transfer that it might save.
+    // Do not cache if the master is on this machine: making the copy would cost as much as fetching the file later.
     let is_at_master = run_files.master.is_loopback() && took.as_secs() <= bytes / LOCAL_RATE;
     if large.is_empty() || is_at_master || run_files.is_guest() {
         return;

@@ -38,7 +38,8 @@ pub(super) struct SaverHandle {
 }
 
 impl SaverHandle {
-    /// Signals that the command has ended. A run that is still wanted waits until its checkpoint is saved.
+    /// Tells the saver thread that the command has ended, and blocks until the checkpoint is saved or the run is
+    /// stopped. If saving fails and `outcome` is a failure, adds the error to it.
     pub(super) fn finish(self, run_files: &RunFiles, outcome: &mut Outcome) {
         drop(self.running);
         let _ = self.copied.recv();
@@ -53,8 +54,8 @@ impl SaverHandle {
 }
 
 impl TransferState {
-    /// Whether shutdown must wait, because a checkpoint is not saved yet or a running command has requested time to
-    /// stop.
+    /// Whether the worker's shutdown must wait, because a checkpoint is not saved yet, or a running job has asked for a
+    /// grace period in which to stop.
     pub fn has_pending_saves(&self) -> bool {
         self.saving > 0 || self.runs.values().any(|run| run.run_files.instructions.stop_within_ms.is_some())
     }
@@ -100,8 +101,8 @@ impl Transfers<'_> {
 }
 
 impl RunFiles {
-    /// Tells the master whether this attempt may save more, and why it has not saved. The request times out quickly,
-    /// because the master does not wait long for a silent attempt.
+    /// Tells the master whether this attempt may upload further checkpoints. `unsaved` is the error of a failed save,
+    /// if any. The request times out quickly, because the master does not wait long for a silent attempt.
     fn report_saving(&self, pool: &LinkPool, may_save: bool, unsaved: Option<String>) {
         let until = Instant::now() + 5 * POLL_INTERVAL;
         let keepalive = &|| if Instant::now() < until { Ok(()) } else { Err(stopped()) };
@@ -134,7 +135,7 @@ struct CheckpointUploader {
     ended: Receiver<()>,
     /// The number of uploads started.
     count: u32,
-    /// The version that the master has.
+    /// The version of the checkpoint that was last uploaded to the master.
     saved: CheckpointSnapshot,
     notes: CheckpointNotes,
 }
@@ -160,8 +161,9 @@ impl CheckpointUploader {
         result
     }
 
-    /// Announces the attempt. Once it is stopping, heartbeats keep the next attempt waiting until the returned sender
-    /// is dropped.
+    /// Tells the master that this attempt saves checkpoints. After the command has ended or been stopped, repeats that
+    /// as a heartbeat, so that the master delays the job's next attempt. Dropping the returned sender ends the
+    /// heartbeats.
     fn start_heartbeat(&self) -> io::Result<Sender<()>> {
         let (stop_sender, done) = bounded::<()>(0);
         let run_files = Arc::clone(&self.run_files);
@@ -214,7 +216,8 @@ impl CheckpointUploader {
         unsent
     }
 
-    /// The snapshot that the next attempt should find, unless the master has it already.
+    /// Copies the final checkpoint, from which the next attempt should resume. `None` if there is nothing new to
+    /// upload.
     fn last_snapshot(&self) -> io::Result<Option<CheckpointCopy>> {
         let last = self.checkpoint.last();
         let has_better = self.saved.has_bytes() || self.earlier.is_some() && self.checkpoint.started_with_data();
@@ -298,8 +301,9 @@ impl CheckpointUploader {
                 && let Some(root) = self.run_files.first_checkpoint.get()
             {
                 let first = Folder { roots: vec![*root], ..Folder::default() };
-                // Go back to the checkpoint from which this attempt started. If its files have left the cache, the next
-                // attempt starts from scratch.
+                // An empty version withdraws this attempt's checkpoints, so upload the one from which it started. If
+                // that one's files have left the cache, send the empty version, and the next attempt starts from
+                // scratch.
                 if peer.put(vec![first], &[], &mut self.run_files.shared.store.reader(), &|_| {}).is_ok() {
                     return Ok(());
                 }

@@ -24,7 +24,8 @@ pub(super) fn parse_paths(paths: &[String]) -> Vec<TreePath> {
     names
 }
 
-/// The conda environment whose bundle this dataset is, if any. Commands never see a bundle.
+/// If this dataset is the packed conda environment (the bundle), returns the job's environment. The bundle is never
+/// shown to the command.
 fn environment_of<'w>(spec: &DatasetSpec, workspace: &'w Workspace) -> Option<&'w JobCondaEnv> {
     if spec.name.top_level_name() == Some(conda::BUNDLE) { workspace.environment() } else { None }
 }
@@ -70,7 +71,8 @@ pub(super) fn provide(
     Ok(bundle_time)
 }
 
-/// Gives a setup the datasets that all jobs share or, if it names its inputs, the datasets that overlap with those.
+/// Adds datasets to a setup's files. If the setup lists its inputs, it gets the datasets that overlap those paths.
+/// Otherwise it gets the datasets that all its jobs share.
 pub(super) fn add_to_setup(
     setup: &SetupSpec,
     specs: &[Arc<DatasetSpec>],

@@ -41,8 +41,9 @@ impl Forwarder {
 }
 
 impl RunFiles {
-    /// Implements [`mutirao_files::link::ForwardedFetchFn`] for the object store or, if `user` is given, for that
-    /// user's datasets.
+    /// Fetches objects from other workers instead of the master, if that is enabled and worthwhile. The objects are for
+    /// the object store or, if `user` is given, for that user's datasets. Implements
+    /// [`mutirao_files::link::ForwardedFetchFn`].
     pub(super) fn forward(
         &self,
         master: &TransferPeer<'_>,

@@ -50,7 +50,8 @@ pub(crate) struct RunInputs {
 }
 
 impl RunInputs {
-    /// `after` has the files from the job's dependencies, and `datasets` names the inputs that are datasets.
+    /// Builds a run's inputs from `tree`. Merges in `after`, the files from the job's dependencies, and moves the paths
+    /// in `datasets` out of the tree.
     fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[TreePath]) -> io::Result<RunInputs> {
         let name = |text| TreePath::parse(text).expect("our names are valid");
         let has_params_file = tree.remove(&name(PARAMS_MARK)).is_some();
@@ -63,7 +64,8 @@ impl RunInputs {
             }
             tree.merge_missing(after);
         }
-        // The inputs that all jobs of a setup share may lack the datasets of an individual job.
+        // Skip absent datasets: `tree` may hold only the inputs that all jobs of a setup share, while `datasets` lists
+        // those of one job.
         let present = Vec::from_iter(datasets.iter().filter(|name| tree.get(name).is_some()));
         let datasets =
             present.iter().map(|name| DatasetSpec::take(name, &mut tree).map(Arc::new)).collect::<io::Result<_>>()?;
@@ -202,8 +204,8 @@ pub(super) fn prepare(
         checkpoint.set_outputs(setups::to_paths(expected.iter().map(|output| &output.name)));
     }
     workspace.set_inputs(inputs.input.as_ref().map(TreePath::to_path).transpose()?.as_deref());
-    // Do not watch `after` if a setup gets it too: the setup reads its own copies of the files, and may have run
-    // earlier.
+    // Watch whether the run opens its dependencies' outputs in the directory `after`. That tells nothing if the setup
+    // gets them too, because the setup reads its own copies and may have run earlier.
     let setup_files = workspace.setups.as_ref().and_then(|access| access.job_files.get());
     let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
     let watch = if run_files.instructions.after && !is_in_setup { OpenWatch::begin(dir.join(DIRECTORY)) } else { None };
@@ -251,7 +253,8 @@ fn fetch(
 ) -> io::Result<Arc<RunInputs>> {
     let inputs = fetch_listings(run_files, peer, roots, &run_files.datasets, pin)?;
     if !inputs.job_specific.is_empty() {
-        // Fetch the shared inputs first, so that downstream workers do not wait for this job's own files.
+        // Fetch the batch's shared inputs first. Other workers may be fetching them from this one, and should not wait
+        // behind this job's own files.
         let common =
             Vec::from_iter(inputs.objects.iter().copied().filter(|object| !inputs.job_specific.contains(object)));
         peer.fetch(&run_files.shared.store, run_files.scope, &common, pin)?;
@@ -335,7 +338,8 @@ pub(super) fn prefetch(run_files: &RunFiles) -> io::Result<()> {
 fn fetch_next(run_files: &RunFiles, peer: &TransferPeer<'_>, roots: &LinkAnswer) -> io::Result<()> {
     let datasets = match &roots.datasets {
         Some(paths) if run_files.instructions.service == "shell" => super::datasets::parse_paths(paths),
-        // An older master does not say which inputs are datasets, and those must stay out of the store.
+        // An older master does not say which of the next job's inputs are datasets. Datasets must stay out of the
+        // object store, so skip the prefetch if the current job has any.
         None if !run_files.datasets.is_empty() => return Ok(()),
         _ => Vec::new(),
     };
@@ -352,8 +356,8 @@ fn fetch_next(run_files: &RunFiles, peer: &TransferPeer<'_>, roots: &LinkAnswer)
     own().try_for_each(|wanted| super::datasets::fetch(run_files, peer, wanted).map(drop))
 }
 
-/// Fetches inputs as plain files from an older master. Every run requests the listing, so the master checks access each
-/// time.
+/// Fetches inputs as plain files from an older master. The listing is requested even if the files are cached, so that
+/// the master checks every run's access.
 fn fetch_legacy_inputs(
     run_files: &RunFiles,
     root: &Path,
@@ -399,7 +403,7 @@ pub(crate) fn check_out_app_inputs(
 struct PlainInputs<'a> {
     remote: &'a RemoteFolder,
     listing: &'a FolderListing,
-    /// The folder of a run that also gets the outputs of its dependencies.
+    /// Where to download the outputs of the job's dependencies. `None` if the run gets none.
     after: Option<&'a RemoteFolder>,
     folder_kind: FolderKind,
     /// The paths that the run is expected to write.
@@ -407,7 +411,8 @@ struct PlainInputs<'a> {
 }
 
 impl PlainInputs<'_> {
-    /// Makes `root` a directory with these inputs. They are downloaded unless the store has them under this name.
+    /// Creates the directory `root` with these inputs. `name` is their cache key: they are downloaded only if the store
+    /// has no record of that name.
     fn prepare(
         &self,
         shared: &SharedFiles,

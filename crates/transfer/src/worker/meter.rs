@@ -1,12 +1,13 @@
-//! Counts the bytes that a run fetches or delivers, so that the master does not give up on an attempt that is still
-//! transferring files. The event loop polls the meter regularly, and reports a transfer that is in progress at two
-//! polls.
+//! Counts the bytes that a run downloads or uploads, so that the master does not give up on an attempt that is still
+//! transferring files. The event loop polls the meter regularly, and reports a transfer to the master once two polls
+//! have found it in progress.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mutirao_wire::traffic::{TransferProgress, TransferTotals};
 
-/// A fetch that shows no activity for this many polls (five minutes) is no longer reported, because its disk may hang.
+/// A fetch that shows no activity for this many polls (five minutes) is no longer reported as in progress, because the
+/// worker's disk may be hanging.
 const MAX_IDLE_POLLS: u32 = 750;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]

@@ -111,8 +111,8 @@ impl RunFiles {
         let template = LinkRequest { token: self.instructions.pass.clone(), ..LinkRequest::default() };
         let timeout = match self.grace_policy {
             GracePolicy::Growing if !self.is_guest() => MAX_GRACE,
-            // The timeout may depend on how long the job has run. A guest that has only just started loses little by
-            // being returned to its own master, which does not count that as an attempt.
+            // How long to keep retrying may depend on how long the job has run. A guest that has only just started
+            // gives up sooner: it loses little by being returned to its own master, which does not count the attempt.
             timeout => timeout.rerun_after(self.started_at.elapsed()).max(RECONNECT_TIMEOUT),
         };
         let progress = &|bytes| self.meter.advance(bytes);
@@ -128,7 +128,7 @@ impl RunFiles {
         })
     }
 
-    /// The set as plain files, for a master or a lender of an earlier release.
+    /// A handle for transferring the run's files by name over HTTP, for a master or lender of an earlier release.
     fn remote(&self) -> RemoteFolder {
         let mut remote = RemoteFolder::for_node(
             self.master.clone(),
@@ -137,7 +137,8 @@ impl RunFiles {
             self.instructions.ticket.clone(),
         );
         remote.stop = self.stop.clone();
-        // Do not wait for a borrower that this worker has never connected to, because it may be unreachable from here.
+        // For a guest, the remote is the borrower, which may be unreachable from this worker. So do not retry unless a
+        // connection to it has succeeded.
         remote.is_known = (!self.is_guest()).into();
         if self.is_guest() {
             remote.timeout = BORROWER_CONNECT_TIMEOUT;
@@ -171,14 +172,14 @@ pub(crate) struct FileRunEntry {
     stop_sender: Option<Sender<()>>,
     unsent: Arc<stopped::UnsentMarker>,
     saving: Option<checkpoint::SaverHandle>,
-    /// Detects whether the run opens a file in `after`.
+    /// Detects whether the run opens any of its dependencies' outputs, which are in the directory `after`.
     watch: Option<OpenWatch>,
     /// Keeps the setup's directory alive, if the run uses it instead of fetching inputs.
     _setup_lease: Option<SetupLease>,
 }
 
 impl Transfers<'_> {
-    /// Starts a run that has files. Any other run is returned to the caller.
+    /// Starts `run` if it has file instructions, and returns `None`. Otherwise returns it for the caller to start.
     pub fn start_with_files(&mut self, run: Run) -> Option<Run> {
         let Some((instructions, params)) =
             run.attempt.as_ref().and_then(|_| FileInstructions::from_params(&run.service, &run.params))
@@ -212,7 +213,8 @@ impl Transfers<'_> {
         };
         let owner =
             |method: &ServiceName| format_stable("(%, %, %, %)", &[&master, &instructions.scope, method, &user()]).0;
-        // A speculative attempt in the job's own lab uses the same environment as its user's other jobs there.
+        // A speculative attempt duplicates a job that is running on a borrowed slot. In the job's own lab, it shares
+        // the installed environment of its user's ordinary jobs.
         let is_speculative = run.method.as_str() == ISOLATED_METHOD && instructions.master.is_none();
         let installer = if is_speculative { &ServiceName::run() } else { &run.method };
         let spec =
@@ -234,8 +236,8 @@ impl Transfers<'_> {
         let checkpoints = resuming::checkpoint_paths(&instructions, &spec);
         if let Some(asked) = instructions.stop_within_ms.map(Duration::from_millis) {
             let checkpoint = Some(setups::to_paths(&checkpoints)).filter(|paths: &Vec<_>| !paths.is_empty());
-            // A speculative attempt starts from the guest's checkpoint but saves none, because the guest keeps saving
-            // its own.
+            // A speculative attempt duplicates an attempt that is running on a borrowed slot. It starts from that
+            // attempt's checkpoint but saves none, because the original keeps saving its own.
             let to_save = if run.method.as_str() == ISOLATED_METHOD { None } else { checkpoint };
             let limit = match run.method.as_str() {
                 CIRCLE_METHOD => self.files.max_stop_within.min(super::DEFAULT_MAX_STOP_WITHIN),
@@ -352,7 +354,8 @@ impl Transfers<'_> {
         self.start_checkpoint_saver(id);
     }
 
-    /// Intercepts the end of a run that may have outputs. Any other input is returned to the caller.
+    /// Takes over the `Finished` input of a run that may have outputs, in order to upload them before the core is told.
+    /// Returns any other input for the caller to handle.
     pub fn intercept_finished(&mut self, input: Input) -> Option<Input> {
         let Input::Finished { run, outcome } = input else { return Some(input) };
         if self.files.runs.get(&run).is_some_and(|entry| entry.workspace.is_used()) {
@@ -389,7 +392,8 @@ impl Transfers<'_> {
                 if run_files.is_guest() && is_transient(&error) {
                     outcome = run_files.failure(&io::Error::other(error));
                 } else if workspace.files().is_some() {
-                    // A command that merely printed too much is not retried. Its result says what was omitted.
+                    // Fail the run only if it used files. Otherwise all that is lost is excess printed output: the
+                    // result says what was omitted, and the command is not retried.
                     outcome = with_lost_outputs(outcome, &error);
                 }
             }
@@ -409,7 +413,8 @@ impl Transfers<'_> {
 }
 
 impl TransferState {
-    /// Stops the transfers of a run that is no longer wanted. Its files are still offered to the master.
+    /// Aborts the transfers of a run that is being stopped. Its partial outputs are still offered to the master, in a
+    /// separate upload.
     pub fn stop_transfers(&mut self, run: RunId) {
         if let Some(FileRunEntry { stop_sender, run_files, workspace, unsent, .. }) = self.runs.get_mut(&run)
             && stop_sender.take().is_some()
@@ -438,8 +443,8 @@ fn release_checkout(RunFiles { shared, instructions, .. }: &RunFiles, checkout: 
     Ok(())
 }
 
-/// The address at which this worker reaches the master of a guest job. A loopback address is relative to the lender
-/// (`owner`).
+/// The address at which this worker reaches the master of a guest job. `owner` is the lender's address. A loopback
+/// `address` means the lender's machine, so its host is replaced with that of `owner`.
 fn borrower_address(address: &str, owner: &Address) -> Option<Address> {
     let address: Address = address.parse().ok()?;
     let is_at_lender = address.is_loopback() && !owner.is_loopback();

@@ -36,7 +36,7 @@ const MAX_SUMMARY_BYTES: usize = 20 << 10;
 /// An output path that the client has requested.
 #[derive(Clone)]
 pub(super) struct ExpectedOutput {
-    /// The output's path, or an empty path if the client merges the whole directory.
+    /// The output's path. Empty if the client wants the run's whole directory, to merge into its own.
     pub(super) name: TreePath,
     /// Whether an input at this path counts as the output even if the command did not modify it.
     pub(super) is_in_place: bool,
@@ -62,7 +62,7 @@ pub(super) fn expected_outputs(spec: &CommandSpec) -> Vec<ExpectedOutput> {
     required.chain(names(&spec.optional_outputs).into_iter().chain(whole).map(|name| expect(name, false))).collect()
 }
 
-/// Whether the client merges the whole directory.
+/// Whether the client wants the run's whole directory as output, to merge into its own.
 pub(super) fn is_merged(expected: &[ExpectedOutput]) -> bool {
     expected.iter().any(|output| output.name.is_empty())
 }
@@ -161,8 +161,8 @@ fn deleted_by_command(workspace: &Workspace, mut deleted: Vec<TreePath>) -> Vec<
     deleted
 }
 
-/// Records an error for each expected output that is lost, or required and missing. If all are present, problems with
-/// other files do not fail the job.
+/// Records an error for each expected output that cannot be uploaded, or is required but was not written. If all
+/// expected outputs are present, other files that cannot be uploaded are skipped and do not fail the job.
 fn check_expected(expected: &[ExpectedOutput], checkout: &Checkout, outputs: &mut RunOutputs, result: &Json) {
     let mut has_all = !expected.is_empty();
     for output in expected {
@@ -193,7 +193,8 @@ fn is_present(
     result: &Json,
 ) -> bool {
     let ExpectedOutput { name, is_in_place, .. } = expected;
-    // An input rewritten with the same content and modification time is not detected as an output.
+    // An input that was rewritten with the same content and modification time is not in `outputs`, so check separately
+    // whether the command touched it.
     let is_input = || checkout.has_input(name) && (*is_in_place || checkout.is_touched(name));
     attached::requested_output(&outputs.tree, result, name, is_only).is_some() || is_input()
 }
@@ -271,7 +272,8 @@ fn drop_unsupported(run_files: &RunFiles, outputs: &mut RunOutputs) -> io::Resul
 
 fn send_plain(run_files: &RunFiles, outputs: &mut RunOutputs, archive_bytes: Option<u64>) -> io::Result<()> {
     let remote = run_files.remote().in_folder(&run_files.instructions.folder);
-    // A job's file with the same name as an internal output needs an archive.
+    // If the job wrote a file with the name of one of the worker's own outputs, such as `stdout`, the two can only be
+    // kept apart in an archive. Ask the master for its size limit.
     let has_name_clash =
         attached::INTERNAL_OUTPUTS.iter().any(|plain| outputs.tree.get(&attached::hidden_name(plain)).is_some());
     let archive_bytes = if has_name_clash { remote.list()?.max_bytes } else { archive_bytes };

@@ -1,7 +1,8 @@
 //! Overlaps a run's output upload with the next job, by deciding when to release the run's slots.
 //!
-//! The next job starts as late as possible without losing time: when the rest of the delivery will take about as long
-//! as this run did. A worker on a slow link thus does not collect jobs that others could finish earlier.
+//! The slots are released when the rest of the upload will take about as long as this run did. If the next job is
+//! similar, it then ends just as the link becomes free. Releasing them earlier would let a worker on a slow link
+//! collect jobs that others could finish sooner.
 
 use std::cell::Cell;
 use std::io;

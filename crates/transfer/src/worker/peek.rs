@@ -28,7 +28,7 @@ impl Transfers<'_> {
         }
     }
 
-    /// The runs whose directories this master may read, oldest first.
+    /// The runs whose directories `master` may read, oldest first.
     fn runs_visible_to(&self, master: &Address) -> impl Iterator<Item = &FileRunEntry> {
         self.files.runs.values().filter(move |run| {
             let order = &run.run_files.instructions;
@@ -40,8 +40,8 @@ impl Transfers<'_> {
     }
 }
 
-/// Keeps a link parked at `master`. Returns when that master has no readable run left, and fails when the node has
-/// stopped.
+/// Keeps an idle link open to `master`, and answers its `LOOK` requests. Returns when no run is left that it may read,
+/// and fails when this node has stopped.
 fn keep_parked(mailbox: &dyn TransferMailbox, master: &Address) -> io::Result<()> {
     loop {
         thread::sleep(PARK_DELAY);

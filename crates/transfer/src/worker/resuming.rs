@@ -23,8 +23,8 @@ pub(super) static WORKER_NONCE: LazyLock<String> = LazyLock::new(mutirao_auth::n
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
 pub(super) struct CheckpointNotes {
     pub(super) unkept: UnsavedOutput,
-    /// Set if the checkpoint may be broken: the worker that made it. Only that worker resumes from it, and any other
-    /// starts from scratch.
+    /// If the checkpoint may be incomplete, the `WORKER_NONCE` of the worker process that made it. Only that worker
+    /// resumes from it; any other starts from scratch.
     pub(super) only_for: Option<String>,
 }
 
@@ -38,8 +38,8 @@ pub(super) fn checkpoint_paths(order: &FileInstructions, spec: &CommandSpec) -> 
     paths
 }
 
-/// Returns the files of the checkpoint at `root` and the output that was not saved with it, or `None` if the attempt
-/// must start from scratch. `outputs` are the job's declared outputs.
+/// Reads the checkpoint at `root`. Returns its files, and a record of the earlier attempts' outputs that it does not
+/// include. `None` if the attempt must start from scratch. `outputs` are the job's declared outputs.
 pub(super) fn read_checkpoint(
     run_files: &RunFiles,
     peer: &TransferPeer<'_>,
@@ -56,7 +56,8 @@ pub(super) fn read_checkpoint(
         shared.store.reader().read(file.content, 0)?.take(file.content.size).read_to_end(&mut text)?;
     }
     let notes = serde_json::from_slice(&text).unwrap_or_else(|_| {
-        // An earlier release saved the checkpoint, so anything may be missing.
+        // A checkpoint from an earlier release has no notes. Assume that stdout and all outputs outside the checkpoint
+        // were not saved.
         let mut unkept = UnsavedOutput { stdout: true, ..UnsavedOutput::default() };
         outputs.iter().filter(|name| !run_files.is_in_checkpoint(name)).for_each(|name| unkept.add(name.to_string()));
         CheckpointNotes { unkept, only_for: None }

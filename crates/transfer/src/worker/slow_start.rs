@@ -42,7 +42,7 @@ impl StartWait {
         if self.is_preparing.load(SeqCst) { PREPARING } else { FETCHING }
     }
 
-    /// Ends the wait. Returns whether it may have been reported to the master.
+    /// Marks the run as no longer waiting. Returns whether the master may have been told that the run is slow to start.
     pub(super) fn end(&self) -> bool {
         self.state.swap(ARRIVED, SeqCst) == REPORTED
     }
@@ -60,8 +60,8 @@ impl RunFiles {
         Some(CoreInput::Progress(Box::new(AttemptProgress { attempt, result: Json::trusted(text) })))
     }
 
-    /// Defers the start confirmation until after the setup, so that the job can still be reassigned during it. Returns
-    /// false if this job must stay on this worker.
+    /// Makes the run ask the master for permission to start after its setup instead of before, so that the job can
+    /// still be reassigned during the setup. Returns false, and does nothing, if this setup must not be interrupted.
     pub(super) fn confirm_after_setup(self: &Arc<RunFiles>, spec: &CommandSpec, workspace: &Workspace) -> bool {
         // In the job's own lab, only installing a conda or Python environment may be interrupted, not a setup that the
         // user has written.

@@ -25,7 +25,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct UnsentMarker;
 
 impl RunFiles {
-    /// Sends a `PUT` with `STOPPED`. Times out after a minute without progress, or an hour in total.
+    /// Uploads a stopped run's `folders`, as a `PUT` with `STOPPED`. `has_more` announces a further upload. Times out
+    /// after a minute without progress, or an hour in total.
     fn put_stopped(
         &self,
         pool: &LinkPool,
@@ -79,7 +80,8 @@ pub(super) fn deliver(
         let needed = usize::from(run_files.is_guest());
         quota.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(needed)).map_err(|_| stopped())?;
         let pool = LinkPool::default();
-        // Check first that the master wants the files, to avoid hashing them for a job that was merely recalled.
+        // First send an empty upload, to check that the master wants the files. It wants them for a cancelled job, but
+        // not for a preempted one, for which hashing them would be wasted.
         let sent = run_files.put_stopped(&pool, true, Vec::new(), &LocalObjects::default()).and_then(|()| {
             let mut outputs = outputs::collect_from_stopped(&run_files, &workspace, &mut checkout)?;
             let roots = vec![listing::write(&outputs.tree, &mut outputs.local.listings)];

@@ -122,7 +122,7 @@ impl TlsConfigs {
             let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
             let mut config =
                 builder.expect(HAS_VERSIONS).with_client_cert_verifier(client_verifier).with_cert_resolver(identity);
-            // A client that offers only protocols which are not listed is refused.
+            // List HTTP/1.0 too, because rustls refuses a client whose ALPN protocols are all missing from this list.
             config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
             Arc::new(config)
         });

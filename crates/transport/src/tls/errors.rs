@@ -73,7 +73,7 @@ pub(super) fn cause(error: &Error) -> Option<&webpki::Error> {
     other.0.downcast_ref()
 }
 
-/// Explains a failure between nodes and their clients.
+/// Explains a TLS failure at either end of a connection to a node, with advice on the `--tls-*` options.
 pub(super) fn explain_for_node(error: &Error) -> String {
     let advice = match error {
         Error::InvalidMessage(_) => "; a node needs --tls-cert and --tls-key to speak TLS".to_owned(),

@@ -123,7 +123,7 @@ impl CertificateFiles {
 pub struct CertificateError {
     /// The kind of the file (`ca`, `cert` or `key`) and its path, if a file is the cause.
     file: Option<(&'static str, PathBuf)>,
-    /// What stands before and after the kind in the name of the option.
+    /// The prefix and separator with which the message formats the option: `("--tls-", " ")` gives `--tls-ca FILE`.
     syntax: (&'static str, &'static str),
     reason: String,
 }
@@ -139,7 +139,8 @@ impl CertificateError {
         format!("{prefix}{kind}{separator}{}: ", path.display())
     }
 
-    /// Names the file by another family of options, such as `--mqtt-ca FILE` or `ca=FILE`.
+    /// Changes how the message spells the file's option, for example to `--mqtt-ca FILE` or `ca=FILE` instead of
+    /// `--tls-ca FILE`.
     #[doc(hidden)]
     pub fn with_option_syntax(self, prefix: &'static str, separator: &'static str) -> CertificateError {
         CertificateError { syntax: (prefix, separator), ..self }
@@ -191,7 +192,7 @@ impl Certificates {
         loaded.map_err(|error| error.with_option_syntax("--mqtt-", " "))
     }
 
-    /// The validity periods of the certificate and the CA, without the name of their holder.
+    /// The validity periods of the certificate and the CA. Their `holder` fields are empty.
     #[doc(hidden)]
     pub fn lifetimes(&self) -> Vec<CredentialLifetime> {
         self.configs().lifetimes.to_vec()

@@ -119,7 +119,8 @@ impl<S: Read + Write> Read for TlsStream<S> {
         if self.plaintext.is_empty() && !self.ended && !buffer.is_empty() {
             let before = self.may_have_input;
             self.receive(buffer)?;
-            // The event loop checks `short_read_drains` before reading, so make it retry if that value has changed.
+            // Make the caller retry if no plaintext has arrived, or if `may_have_input` has changed. In the second
+            // case, the value of `short_read_drains` that the event loop took before this read is stale.
             if self.plaintext.is_empty() && !self.ended || !self.plaintext.is_empty() && self.may_have_input != before {
                 return Err(ErrorKind::Interrupted.into());
             }

@@ -72,7 +72,8 @@ pub struct BorrowedWorker {
     /// `direction`: `out` (true) for a worker of this master that is promised to, moving to or working for a borrower.
     /// `in` (false) for a worker borrowed from another master.
     pub out: bool,
-    /// `peer_uuid`: the other master's id, or the name by which it or its worker refers to it.
+    /// `peer_uuid`: the other master in the loan. This is its id, or a name that the master itself or the borrowed
+    /// worker has reported for it.
     pub peer: String,
 }
 

@@ -1,9 +1,9 @@
-//! Reads and writes two minimal classroom dialects of generation 2026/2: the one with `version` "1.0", and that of the
-//! first exercise, which has a different envelope. Both support only registration and heartbeats. See
+//! Reads and writes two minimal classroom dialects of generation 2026/2. One has `version` "1.0". The other is used in
+//! the course's first exercise, and has different header fields. Both support only registration and heartbeats. See
 //! docs/protocol/variants.md.
 //!
-//! The connection's codec passes each [`Line`] on unparsed, because even the answer to a malformed line needs the
-//! node's name and the time.
+//! The connection's codec passes each [`Line`] on unparsed. It cannot answer even a malformed line itself, because
+//! every answer needs the node's name and the time.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub(crate) type Version1Error = (&'static str, String);
 pub struct Version1Peer {
     pub label: String,
     pub request_id: Option<String>,
-    /// The sender's group. `None` in the format of the first exercise.
+    /// The sender's `group` field. `None` in the dialect of the course's first exercise, which has no such field.
     group: Option<String>,
 }
 
@@ -84,7 +84,7 @@ fn is_exercise(line: &Value) -> bool {
     line.get("version").is_none() && line.get("origin").is_some()
 }
 
-/// Reads a request of the first exercise, in which `origin` names the worker.
+/// Reads a request in the dialect of the course's first exercise, in which `origin` names the worker.
 fn read_exercise(kind: &str, line: &Value) -> Result<Version1Message, Version1Error> {
     let worker = line["origin"]["uuid"].as_str().and_then(ServerId::new);
     let worker = worker.ok_or(("invalid_envelope", "`origin` must have a `uuid`".to_owned()))?;

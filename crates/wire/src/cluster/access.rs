@@ -46,7 +46,8 @@ impl Body {
             // The core checks that the attempt in `origin` is really assigned to the worker that sent the call.
             Body::InnerCall(call) if call.origin.is_some() => Permission::Work,
 
-            // These messages exist in several dialects, so they have no declaration.
+            // These messages exist in several dialects, so they are not in the `tasks!` table, which gives the others
+            // their permissions.
             Body::Heartbeat(heartbeat) if heartbeat.listens.is_some() => Permission::Node,
             Body::Heartbeat(heartbeat) if heartbeat.presence.is_none() && heartbeat.sender.is_some() => {
                 Permission::Node

@@ -85,13 +85,15 @@ declare! {
         /// `FREE_BYTES` on the disk that holds the node's state. Omitted if the node stores nothing or the system does
         /// not report it.
         pub free: Option<u64> = "FREE_BYTES",
-        /// `FILES_WAIT`: jobs are waiting because the node's disk has no space for their files.
+        /// `FILES_WAIT`: whether jobs are waiting because the node's disk has no space for their files.
         pub files_wait: bool = "FILES_WAIT" as Sparse,
         /// `WORKER_IS_FULL`: a worker is handing jobs back because its disk has no space for their inputs.
         pub worker_is_full: bool = "WORKER_IS_FULL" as Sparse,
-        /// `KEPT_BYTES_PERCENT`: the size of the results, as a percentage of the size at which they expire early.
+        /// `KEPT_BYTES_PERCENT`: the total size of the stored job results, as a percentage of the limit above which
+        /// results are deleted early.
         pub kept_bytes_percent: u64 = "KEPT_BYTES_PERCENT" as Sparse,
-        /// `KEPT_JOBS_PERCENT`: the number of results, as a percentage of the number at which they expire early.
+        /// `KEPT_JOBS_PERCENT`: the number of stored job results, as a percentage of the limit above which results are
+        /// deleted early.
         pub kept_jobs_percent: u64 = "KEPT_JOBS_PERCENT" as Sparse,
     }
 
@@ -100,7 +102,8 @@ declare! {
     pub struct Echo {
         /// `ECHO`: any number, which the answer repeats.
         pub number: Bits = "ECHO",
-        /// `SERVER_ID` of the node that answers. A request has none, so that two nodes never answer each other.
+        /// `SERVER_ID` of the node that answers. Absent in a request. Only requests are answered, so two nodes cannot
+        /// echo each other endlessly.
         pub server_id: Option<ServerId> = "SERVER_ID",
     }
 }
@@ -108,7 +111,7 @@ declare! {
 impl Echo {
     /// Parses a datagram. `None` if it is too long or not an echo.
     pub fn decode(bytes: &[u8]) -> Option<Echo> {
-        // Search for the key first, so that other malformed packets are not parsed a second time.
+        // Datagrams that failed to parse as gossip get here. Search for the key first, to avoid parsing them all again.
         memchr::memmem::find(bytes, b"ECHO")?;
         Echo::read_json(str::from_utf8(bytes).ok().filter(|text| text.len() <= MAX_DATAGRAM_BYTES)?.trim_ascii_end())
     }

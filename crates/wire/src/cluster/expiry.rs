@@ -50,8 +50,8 @@ declare! {
     pub struct ExpiryQuery {
         /// `EXPIRY`: true requests the expiry times of the credentials. False requests the usual answer.
         pub expiry: bool = "EXPIRY",
-        /// `OWN`: with `EXPIRY` false, the certificates that the sender currently uses. The node tracks them while the
-        /// connection is open.
+        /// `OWN`: the validity periods of the sender's own certificates, sent with `EXPIRY` false. The receiving node
+        /// tracks their expiry while the connection is open.
         pub own: Vec<CredentialLifetime> = "OWN" as Sparse,
     }
 

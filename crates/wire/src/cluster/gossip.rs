@@ -168,8 +168,8 @@ declare! {
     pub struct Pull {
         /// `SERVER_ID` of the requester.
         pub server_id: ServerId = "SERVER_ID",
-        /// `ADDRESS` of the requester. A receiver that does not know the requester pulls from it in turn, at the host
-        /// from which it connected.
+        /// `ADDRESS` of the requester. A receiver that does not know the requester sends a `PULL` back, to the host
+        /// from which this request came.
         pub address: Address = "ADDRESS",
         /// `BUCKETS`: one digest for each bucket of the requester's live members, which are divided into buckets by id.
         /// Without digests, the answer lists all members.

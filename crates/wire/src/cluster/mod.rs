@@ -1,4 +1,5 @@
-//! Messages about the nodes themselves: identity, access control, shared values and events.
+//! Messages about the nodes themselves: identity and load, gossip, access control, shared values, events and
+//! diagnostics.
 
 pub(crate) mod access;
 pub mod doctor;

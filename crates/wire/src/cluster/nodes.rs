@@ -56,7 +56,7 @@ impl Permille {
     }
 }
 
-/// The score of a node, in thousandths: `0.7 × CPU % + 0.3 × RTT ms`. Lower is better.
+/// A node's rank by load and distance, in thousandths: `0.7 × CPU % + 0.3 × RTT ms`. Lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Score(pub u64);
 
@@ -143,8 +143,8 @@ declare! {
         pub presence: Presence = "" as Flat,
         /// `VERSION` of the program, such as `0.1.0`.
         pub version: String = "VERSION",
-        /// `DIALECTS` that the node understands, and the words `NEWER_JOBS`, `CHECKPOINTS` and `BATCH_RECORDS` if
-        /// those fields are true.
+        /// `DIALECTS` that the node understands. The Rust list also holds the names of the flags `NEWER_JOBS`,
+        /// `CHECKPOINTS` and `BATCH_RECORDS` if they are true; on the wire these are separate fields.
         pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" | "CHECKPOINTS" | "BATCH_RECORDS" as DialectList,
         /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.
         pub line_bytes: u64 = "LINE_BYTES",

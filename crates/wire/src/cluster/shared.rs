@@ -33,7 +33,7 @@ pub const SCHEDULE_PREFIX: &str = "mutirao.schedule:";
 #[doc(hidden)]
 pub const RUN_PREFIX: &str = "mutirao.run:";
 
-/// The prefix of the key that holds a member's tag. The member's id follows.
+/// The prefix of the key that holds the text set with the library's `Member::tag`. The node's id follows.
 #[doc(hidden)]
 pub const TAG_PREFIX: &str = "mutirao.tag:";
 
@@ -300,7 +300,8 @@ declare! {
     pub enum Replicated by "ACTION" of "FETCH or COMPARE" {
         /// As many values as fit in one line, or one piece of a large value.
         Fetch {
-            /// `DONE`: how many of the keys are answered completely, including unknown ones.
+            /// `DONE`: how many of the requested keys this answer covers completely. Keys that the responding node does
+            /// not have count too.
             done: u64 = "DONE",
             /// `ENTRIES`: the requested values. An entry without a value is a tombstone.
             entries: Vec<Entry> = "ENTRIES",
@@ -309,7 +310,8 @@ declare! {
         Compare {
             /// `RANGES`: a message of the Negentropy protocol.
             ranges: Vec<u8> = "RANGES" as Base64Bytes,
-            /// `READY`: whether the responding node has caught up since its start.
+            /// `READY`: whether the responding node has caught up with the other masters' shared values since it
+            /// started.
             ready: bool = "READY",
         } = "COMPARE",
     }

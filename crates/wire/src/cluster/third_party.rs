@@ -11,7 +11,7 @@ use crate::{LoadReport, Permille, is_valid_name};
 pub struct HeartbeatDetails {
     /// `NAME`, used only for display.
     pub name: Option<String>,
-    /// Whether the peer speaks a generation of the course protocol, either by configuration or because its answer has
+    /// Whether the peer counts as a classroom program: either its dialect is configured as one, or its answer has
     /// `SERVER_UUID` and no `SERVER_ID`.
     pub is_course: bool,
 }

@@ -271,9 +271,10 @@ declare! {
     }
 }
 
-/// `LEDGER`: the ledger format version that a master can read. Version 1 (release 0.1) is omitted on the wire. It
-/// ignores `AHEAD` in ACQUIRE and `BACK` in TICK, so those fields are written only once all members support version 2.
-/// Version 3 adds apps, and version 4 the rest of their settings.
+/// `LEDGER`: the newest ledger format version that a master can read. Release 0.1 has version 1, and omits the field.
+///
+/// Version 2 adds `AHEAD` in ACQUIRE and `BACK` in TICK. Version 1 ignores them, so they are written only once all
+/// members support version 2. Version 3 adds apps, and version 4 further app settings.
 pub const LEDGER_VERSION: u64 = 4;
 
 declare! {
@@ -334,8 +335,8 @@ declare! {
             /// `PROOF`: the HMAC, as 64 hexadecimal digits.
             proof: String = "PROOF" as Hex<64>,
         } = "RESPONSE",
-        /// `HELLO` / `OK` with `PROVED` true: the proof is complete. From now on both ends read ELECT and AGREE
-        /// messages with fields on this connection. It gets no reply.
+        /// `HELLO` / `OK` with `PROVED` true: the handshake is complete. From now on both ends accept Raft messages
+        /// (ELECT and AGREE) on this connection. It gets no reply.
         Proved = "PROVED",
     }
 }
@@ -365,9 +366,8 @@ words! {
         /// `GONE`: the other member was removed from the group, and most voters know that. On this answer, the removed
         /// member gives up its membership.
         Gone = "GONE",
-        /// `TWINS`: the id of the other member is in use at two addresses at once. The other member still sends
-        /// `Response`, to show that it is alive. That member neither votes nor asks for votes until it is trusted
-        /// again.
+        /// `TWINS`: the receiver's id is in use at two addresses at once. The receiver still sends `Response`, to show
+        /// that it is alive, but neither votes nor asks for votes until it is trusted again.
         Twins = "TWINS",
     }
 }
@@ -703,7 +703,7 @@ declare! {
             holder: String = "HOLDER" as IdString,
             /// `FENCE`: the fencing token of the grant.
             fence: u64 = "FENCE" as InRange<1, MAX_TERM>,
-            /// `TICK`: number of the tick, 1 or more.
+            /// `TICK`: the number of the scheduled run to claim, 1 or more.
             tick: u64 = "TICK" as InRange<1, MAX_TERM>,
             /// `BACK`: claim the tick even if a later one was claimed, and forget the later one. Used to repair a
             /// schedule by hand.
@@ -725,7 +725,7 @@ declare! {
         pub fence: u64 = "FENCE" as RaftNumber,
         /// `TTL_MS`: how long the lease lasts without a renewal.
         pub ttl: Duration = "TTL_MS" as OrDefault,
-        /// `TICK`: the last claimed tick; 0 if there is none.
+        /// `TICK`: the number of the last scheduled run that was claimed under this lease; 0 if there is none.
         pub tick: u64 = "TICK" as RaftNumber,
     }
 }

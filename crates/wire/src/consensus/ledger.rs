@@ -76,9 +76,9 @@ declare! {
             /// `REASON`: why the member is removed.
             reason: String = "REASON",
         } = "REMOVE",
-        /// `SETTLE`: these removed members may now shut down, because a majority of voters knows of their removal. The
-        /// leader writes this entry after applying the voter change. Any member that has stored this entry has also
-        /// stored that change, so the removed members will not be asked for votes again.
+        /// `SETTLE`: these removed members may now shut down. The leader writes this entry after the voter change that
+        /// removes them. Once it is committed, a majority of voters has therefore stored that change, and will not ask
+        /// the removed members for votes again.
         Settle {
             /// `RAFT_IDS`.
             raft_ids: Vec<RaftId> = "RAFT_IDS" as RaftIdList,
@@ -99,11 +99,11 @@ declare! {
             holder: String = "HOLDER",
             /// `TTL_MS`.
             ttl: Duration = "TTL_MS",
-            /// `AHEAD`: the fencing token that the client gets, minus the index of this entry. Only used if this entry
-            /// grants the lease. Left out if 0. Version 0.1 neither writes nor reads it.
+            /// `AHEAD`: an offset that is added to this entry's index to give the client's fencing token. Only used if
+            /// this entry grants the lease. Left out if 0. Version 0.1 neither writes nor reads it.
             ahead: u64 = "AHEAD" as Sparse,
         } = "ACQUIRE",
-        /// `RELEASE`: the lease becomes free if this grant is still valid.
+        /// `RELEASE`: frees the lease, if it is still held under the grant that `FENCE` identifies.
         Release {
             /// `NAME`.
             name: String = "NAME",
@@ -115,26 +115,25 @@ declare! {
         Expire {
             /// `NAME`.
             name: String = "NAME",
-            /// `FENCE`: the index of the last `ACQUIRE` that confirmed the lease to the holder, either the grant or a
-            /// repeat. If the holder repeats `ACQUIRE` before this entry is applied, the index is stale and the lease
-            /// continues, as the holder expects.
+            /// `FENCE`: the log index of the holder's latest `ACQUIRE`. If the holder acquires the lease again before
+            /// this entry is applied, the index no longer matches, and the lease does not expire.
             fence: u64 = "FENCE",
         } = "EXPIRE",
-        /// `TICK`: the holder claims this tick. It has no effect if the grant is no longer valid, or if this tick or a
-        /// later one was claimed before.
+        /// `TICK`: the lease holder claims one run (tick) of a schedule. It has no effect if the holder has lost the
+        /// lease, or if this tick or a later one was claimed before.
         Tick {
             /// `NAME`.
             name: String = "NAME",
             /// `FENCE`: index of the entry that granted the lease.
             fence: u64 = "FENCE",
-            /// `TICK`.
+            /// `TICK`: the number of the scheduled run that is claimed.
             tick: u64 = "TICK",
             /// `BACK`: claim the tick even if a later one was claimed by a client with a wrong clock. Omitted if false.
             /// Version 0.1 neither writes nor reads it.
             back: bool = "BACK" as Sparse,
         } = "TICK",
-        /// `ADOPT`: assigns new owners to orphaned workers, and increments each worker's generation. Items that
-        /// conflict with the ledger are skipped.
+        /// `ADOPT`: assigns new home masters to workers whose master has disappeared, and increments each worker's
+        /// generation (its count of adoptions). Adoptions that conflict with the ledger are skipped.
         Adopt {
             /// `WORKERS`: the adoptions, at most [`crate::MAX_ADOPTED`].
             workers: Vec<Adoption> = "WORKERS" as AtMost<{ usize::MAX }>,
@@ -168,7 +167,7 @@ declare! {
         pub from: ServerId = "FROM",
         /// `OWNER`: the new owner.
         pub owner: ServerId = "OWNER",
-        /// `GENERATION`: the new generation of the worker's epoch. It is one more than before, so at least 1.
+        /// `GENERATION`: the number of times the worker has been adopted, including this time, so at least 1.
         pub generation: u64 = "GENERATION" as InRange<1, MAX_TERM>,
     }
 }
@@ -179,7 +178,8 @@ declare! {
     pub struct NewMember {
         /// `SERVER_ID`.
         pub server_id: ServerId = "SERVER_ID",
-        /// `STATE_ID` of the master's data directory.
+        /// `STATE_ID`: a UUID generated with the master's data directory. It shows whether a returning master has lost
+        /// its state.
         pub state_id: GroupId = "STATE_ID",
         /// `NAME`.
         pub name: String = "NAME",

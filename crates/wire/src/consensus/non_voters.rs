@@ -42,7 +42,7 @@ declare! {
         pub reason: String = "REASON",
     }
 
-    /// The extra key in the answer to `ELECT` if there are ALIVE peers outside the group.
+    /// The `NON_VOTERS` field, which is added to the answer to `ELECT` if there are ALIVE peers outside the group.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct NonVoters {
         /// `NON_VOTERS`.

@@ -148,7 +148,7 @@ impl SettingName {
             (_, "") => return None,
             ("ms", _) => parse_duration(text.trim()).filter(|it| it.subsec_nanos() % 1_000_000 == 0)?.as_millis(),
             ("jobs", "jobs" | "job") | ("workers", "workers" | "worker") => whole(1)?,
-            // In tenths of a percent, as [`SettingName::value`] expects.
+            // Convert to tenths of a percent, the unit that [`SettingName::value`] expects.
             ("percent", "%" | "percent") => whole(10)?,
             _ => return None,
         };

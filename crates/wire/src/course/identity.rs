@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::{Address, Host, MAX_NAME_BYTES, ServerId};
 
-/// The group of a master that has no label.
+/// The team label used for a master whose name is not a label of the form `grupo_NN_master_NN`.
 const DEFAULT_GROUP: &str = "grupo_99";
 
 /// A node's `node_role` in the course protocol.
@@ -19,7 +19,7 @@ const DEFAULT_GROUP: &str = "grupo_99";
 pub enum Role {
     /// Has a queue and owns workers.
     Master,
-    /// Runs tasks. Load generators use this role, too, because some masters ignore clients.
+    /// Runs tasks. Load generators use this role too, because some masters ignore nodes with the role `client`.
     Worker,
     /// Submits tasks.
     Client,
@@ -42,7 +42,7 @@ pub struct Party {
     pub node_role: Role,
 }
 
-/// A master or the collector, with its address.
+/// A master or the course's telemetry collector, with its address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Master {
     /// The node's identity.
@@ -93,8 +93,8 @@ impl Party {
         })
     }
 
-    /// The identity of a native worker of this master. A name ending in `worker_NN` sets its number. Otherwise the
-    /// number is derived from the id, and each value of `choice` gives a different number.
+    /// The identity of a native worker of this master, labelled `MASTER_worker_NN`. If `name` ends in `worker_NN`, that
+    /// number is used. Otherwise it is derived from `id`, and the caller can vary `choice` to get a different one.
     pub fn worker(&self, id: &ServerId, name: &str, choice: u8) -> Party {
         let id = node_id_of(id);
         let named = name.rsplit_once("worker_").filter(|(_, number)| is_number(number));
@@ -136,7 +136,7 @@ impl fmt::Display for Master {
     }
 }
 
-/// Hashes `text` into a version 4 UUID, the only version that strict programs accept.
+/// Hashes `text` into a UUID that is marked as version 4, because some third-party programs accept no other version.
 pub fn derived_id(text: &str) -> Uuid {
     uuid::Builder::from_random_bytes(Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes()).into_bytes()).into_uuid()
 }
@@ -146,7 +146,8 @@ fn node_id_of(id: &ServerId) -> Uuid {
     id.as_str().parse().ok().filter(|it: &Uuid| it.get_version_num() == 4).unwrap_or_else(|| derived_id(id.as_str()))
 }
 
-/// Derives a label number from 10 to 99, leaving the low numbers for hand-written labels.
+/// Derives the `NN` of a label such as `worker_NN` from a node id. It is 10 to 99, leaving 01 to 09 for hand-written
+/// labels.
 fn label_number(id: Uuid, choice: u8) -> u128 {
     10 + (id.as_u128() % 90 + u128::from(choice)) % 90
 }

@@ -1,10 +1,10 @@
-//! Generation 2026/2 of the course's protocol, `sd_2026_2_v1`. docs/protocol/2026-2.md describes it.
+//! Reads and writes generation 2026/2 of the course's protocol, `sd_2026_2_v1`. docs/protocol/2026-2.md describes it.
 //!
-//! Each line is an [`Envelope`] with one [`Payload`]. Its exchanges have steps that the native protocol lacks, so they
-//! are not translated: they reach the core as [`Body::Course`].
+//! Each line is an [`Envelope`] with one [`Payload`]. This protocol's exchanges have steps that the native protocol
+//! lacks, so its messages are not translated into native ones: they reach the core as [`Body::Course`].
 //!
-//! Reading is lenient: extra keys, any label and any version of UUID are accepted. Writing produces exactly the keys of
-//! the course's catalogue. A line that cannot be read becomes [`Payload::Unreadable`].
+//! Reading is lenient: extra keys, any label and any version of UUID are accepted. Writing produces exactly the keys in
+//! the course's specification. A line that cannot be read becomes [`Payload::Unreadable`].
 
 mod identity;
 mod payload;

@@ -20,7 +20,8 @@ macro_rules! payloads {
         #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub enum Payload {
             $($(#[$about])* #[serde(rename = $kind)] $name $fields,)+
-            /// A line that could not be parsed. It is answered with a `protocol_error` unless `is_error` is set.
+            /// A line that could not be parsed. It is answered with a `protocol_error`, unless `is_error` says that the
+            /// line itself looks like an error message.
             #[serde(rename = "unreadable")]
             Unreadable { code: String, detail: String, is_error: bool },
         }
@@ -116,7 +117,8 @@ pub struct Loan {
     pub worker: Party,
     pub home_master: Master,
     pub target_master: Master,
-    /// The worker's epoch during the loan. It is incremented when the loan starts, and again when it ends.
+    /// A counter of the worker's moves between masters, as it stands during the loan. It is incremented when the loan
+    /// starts, and again when it ends.
     pub assignment_epoch: u64,
 }
 
@@ -198,7 +200,8 @@ impl Payload {
     }
 }
 
-/// Reads null as epoch 0. Some programs send null for the first epoch, although others refuse it.
+/// Deserialises `assignment_epoch`, reading null as 0. Some programs send null for a worker's first epoch, although
+/// others refuse null.
 fn epoch<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     Option::deserialize(from).map(Option::unwrap_or_default)
 }

@@ -19,8 +19,8 @@ use crate::{
     ServiceOffer, Watch, quote,
 };
 
-/// Bytes reserved at the end of a line, after a worker's lists. An ALIVE sent to a master of unknown dialect uses them
-/// to repeat some fields in lower case.
+/// Bytes kept free at the end of a worker's ALIVE line when its lists are written. If the master's dialect is unknown,
+/// they are needed to repeat some fields with lower-case keys.
 const LISTS_RESERVE: usize = 1024;
 
 /// The maximum size of an outgoing `SERVICES` list, in bytes; most take a few hundred. This leaves space in the line
@@ -175,7 +175,7 @@ codec! {
     }
 }
 
-/// A renewed loan with its `LEASE_MS`.
+/// A renewed loan: its id, and how long it now lasts (`LEASE_MS`).
 impl FieldValue for (LoanId, Duration) {
     const FORM: &'static str = "a loan with its lease";
 
@@ -282,7 +282,8 @@ impl<T: WireInteger> Codec<T> for AnyNumber {
 }
 
 codec! {
-    /// `EPOCH` in a command to a worker.
+    /// `EPOCH` in a command to a worker. Its two numbers are limited to `MAX_TERM`, except in data that the node stored
+    /// itself.
     BoundedEpoch for Epoch {
         read(parts, key) {
             let max = if parts.has_mode(ParseMode::Stored) { u64::MAX } else { MAX_TERM };
@@ -308,7 +309,8 @@ impl<T, C: Codec<T>> Codec<T> for ReadOnly<C> {
     }
 }
 
-/// A text that must have the form of a server id, such as the `HOLDER` of a lease or the `KEY` of a job.
+/// A string of 1 to 128 bytes without control or invisible characters, like a server id. Used for the `HOLDER` of a
+/// lease and the `KEY` of a job, for example.
 pub(crate) struct IdString;
 
 impl Codec<String> for IdString {
@@ -336,14 +338,14 @@ impl Codec<Option<String>> for IdString {
 }
 
 codec! {
-    /// `AFTER` in a request for a page of the registry.
+    /// `AFTER`, the paging cursor of a `NODES` request: the `KEY` of the last entry on the previous page.
     AfterEntry for Option<String> {
         schema(Schema::Optional(&Schema::TEXT))
         read(parts, key) { parts.maybe_text(key, "a string, the `KEY` of an entry", |text| Some(text.into_owned())) }
         write(text, key, object) { object.maybe(key, text.as_deref()) }
     }
 
-    /// `AFTER` in a request for a page of the leases.
+    /// `AFTER`, the paging cursor for listing leases: the `NAME` of the last lease on the previous page.
     AfterLease for Option<String> {
         schema(Schema::Optional(&Schema::TEXT))
         read(parts, key) { parts.maybe_text(key, "a string, the `NAME` of a lease", |text| Some(text.into_owned())) }
@@ -479,8 +481,8 @@ codec! {
 /// The maximum number of ignored fields that an answer lists, and the maximum length of each name in characters.
 const IGNORED_FIELD_LIMITS: (usize, usize) = (4, 32);
 
-/// Produces a warning that lists the request's fields which neither `T` nor `Also` has. Without it, a misspelt `PARAMS`
-/// would go unnoticed and the wrong work would be done. The field is never written.
+/// A pseudo-field that is read as a warning about the request's unknown keys, which neither `T` nor `Also` declares.
+/// Without the warning, a misspelt `PARAMS` would go unnoticed and the wrong work would be done. It is never written.
 pub(crate) struct IgnoredFields<T, Also = T>(std::marker::PhantomData<(T, Also)>);
 
 impl<T: Declared, Also: Declared> Codec<Option<String>> for IgnoredFields<T, Also> {

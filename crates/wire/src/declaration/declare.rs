@@ -49,7 +49,7 @@ pub(crate) trait FieldValue: Sized {
     fn write_json(&self, out: &mut Vec<u8>);
 }
 
-/// A struct or enum with a declared JSON representation.
+/// A struct or enum whose JSON fields can be read and written. Usually implemented by `declare!`.
 pub(crate) trait Declared: Sized {
     /// The JSON keys of the fields.
     const KEYS: &'static [&'static str];
@@ -59,8 +59,8 @@ pub(crate) trait Declared: Sized {
     /// Reads the fields from a JSON object, ignoring unknown ones.
     fn read(parts: &JsonParts<'_>) -> Result<Self, FieldError>;
 
-    /// Like [`Declared::read`], but returns `None` if the object is a different message, that is, if it has neither the
-    /// enum's tag field nor any of its other fields.
+    /// Like [`Declared::read`], but an enum returns `None` if the object is a different message, with neither the tag
+    /// field nor any variant's fields. A struct never returns `None`.
     fn maybe(parts: &JsonParts<'_>) -> Result<Option<Self>, FieldError> {
         Self::read(parts).map(Some)
     }
@@ -390,12 +390,14 @@ macro_rules! codec {
 }
 pub(crate) use codec;
 
-/// Returns the schema of a field of `M` whose type a macro cannot name. The accessor is only used for type inference.
+/// Returns the schema of codec `C` for a field of `M`. A macro that cannot name the field's type passes an accessor for
+/// the field, which is never called and only lets the compiler infer `T`.
 pub(crate) const fn schema_of<C: Codec<T>, M, T>(_: fn(&M) -> Option<&T>) -> Schema {
     C::SCHEMA
 }
 
-/// Reads the tag of `C`. An absent tag gives `None`, or an error if the message has fields of some variant.
+/// Reads the tag of the enum `C`. If the tag is absent, returns `None`, or an error if `has_fields` says that the
+/// message has some variant's fields.
 pub(crate) fn read_tag<'a, C: TaggedEnum>(
     parts: &JsonParts<'a>,
     has_fields: impl Fn() -> bool,
@@ -525,7 +527,7 @@ impl Codec<Option<String>> for NodeName {
     }
 }
 
-/// The maximum length of each text in a line that contains many, in bytes of JSON.
+/// The size limit for each human-readable text in a message that lists many of them, in bytes of JSON.
 pub(crate) const MAX_TEXT_BYTES: usize = 2048;
 
 /// A human-readable text. Writing truncates it to `ROOM` bytes of JSON, or by default to what fits in the line. An

@@ -28,7 +28,8 @@ fn thousandths(value: f64) -> Option<u64> {
     (value >= 0.0).then(|| ((value * 1000.0).round() as u64).min(MAX_THOUSANDTHS))
 }
 
-/// Implements [`FieldValue`] for each type from its schema, its form, how it is read, and how it is written.
+/// Implements [`FieldValue`] for each listed type. A row gives the schema, a description of the format for error
+/// messages, a reader and a writer.
 macro_rules! values {
     ($($type:ty: $schema:expr, $form:expr, |$json:ident| $read:expr, |$value:ident, $out:ident| $write:expr;)+) => {$(
         impl FieldValue for $type {

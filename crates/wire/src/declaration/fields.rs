@@ -1,5 +1,5 @@
 //! Looks up a received line's fields by exact key, in order to classify the line and to read the messages that
-//! `declare!` does not cover: heartbeats, the worker cycle and the classroom dialects.
+//! `declare!` does not cover: heartbeats, a worker's requests for work and its results, and the classroom dialects.
 //!
 //! A field of the wrong type does not make the whole line invalid. Unknown fields are ignored.
 
@@ -101,7 +101,7 @@ pub(crate) fn is_known(name: &str) -> bool {
 /// The fields of one line.
 #[derive(Debug)]
 pub(crate) struct LineFields<'a> {
-    /// The raw fields, as declared messages read them.
+    /// The raw fields, in the form from which messages defined with `declare!` are read.
     pub(crate) parts: JsonParts<'a>,
     /// The unescaped forms of the strings that contain escapes, each with the index of its field.
     unescaped: Vec<(usize, String)>,
@@ -152,7 +152,7 @@ impl<'a> LineFields<'a> {
         self.parts.all().iter().all(|(name, _)| keys.contains(&name.as_ref()))
     }
 
-    /// Whether the line has keys that are not known.
+    /// Whether the line has a key that is not in `KNOWN_KEYS`.
     pub(crate) fn has_unknown(&self) -> bool {
         !self.parts.all().iter().all(|(name, _)| is_known(name))
     }

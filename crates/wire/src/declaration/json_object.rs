@@ -37,7 +37,7 @@ impl<'a> JsonReader<'a> {
         self.0.all().iter().map(|(key, _)| key.as_ref()).collect::<BTreeSet<_>>().into_iter()
     }
 
-    /// Reads the object as a declared struct.
+    /// Reads the whole object as `T`, a struct defined with `declare!`.
     pub(crate) fn all<T: Declared>(&self) -> Result<T, String> {
         error_to_string(T::read(&self.0))
     }

@@ -80,8 +80,8 @@ pub(crate) struct JsonParts<'a> {
     mode: Cell<ParseMode>,
 }
 
-/// In an object with more keys than this, duplicates are only detected when a field is read, because comparing all keys
-/// would take too long.
+/// Up to this many keys, an object is checked for duplicate keys when it is parsed. In a larger one, comparing all keys
+/// would take too long, so a duplicate is only detected when its field is read.
 const MAX_EAGER_CHECK_KEYS: usize = 64;
 
 /// Hashes a key to one of 64 bits, ignoring case. Lookups are inlined, so for a literal key the result is a
@@ -290,7 +290,7 @@ impl<'a> JsonParts<'a> {
 
     /// Whether any of these fields is present and not `null`.
     pub(crate) fn has_any(&self, keys: &[&str]) -> bool {
-        // An empty entry in `keys` stands for flattened fields.
+        // A flattened struct appears in `keys` as an empty string, which must not match a field with an empty name.
         self.parts.iter().any(|(name, text)| *text != "null" && !name.is_empty() && keys.contains(&name.as_ref()))
     }
 

@@ -57,8 +57,8 @@ pub(crate) fn plain_prefix_len(bytes: &[u8]) -> usize {
     first_special(head).unwrap_or_else(|| long_plain_prefix_len(bytes))
 }
 
-/// Like [`plain_prefix_len`], for input whose first 16 bytes are plain. Testing whether a chunk has a special byte is
-/// faster than locating it.
+/// Like [`plain_prefix_len`], for input with no quote, backslash or control character in its first 16 bytes. It first
+/// finds the chunk that has such a byte, because testing a chunk is faster than locating the byte.
 #[inline(never)]
 fn long_plain_prefix_len(bytes: &[u8]) -> usize {
     let mut rest = &bytes[16..];
@@ -169,7 +169,8 @@ impl<'a> ObjectScanner<'a> {
 
     /// Skips any JSON value.
     fn skip_value(&mut self) -> Option<()> {
-        // One bit for each open bracket, the innermost lowest: 1 for an object, 0 for an array.
+        // A stack of the open brackets, one bit each, with the innermost in the lowest bit: 1 for an object, 0 for an
+        // array.
         let mut open = 0_u64;
         let mut depth = 0;
         loop {

@@ -39,7 +39,8 @@ pub(crate) enum Schema {
     WithDefault(&'static Schema, u64),
     /// These fields are flattened into the enclosing object.
     Flat(&'static [FieldSchema]),
-    /// The fields of one of these variants are flattened into the enclosing object. A variant's key is its title.
+    /// Alternative sets of fields, one of which is flattened into the enclosing object. The `key` of each item is not a
+    /// JSON key, but the alternative's title in the schema.
     Variants(&'static [FieldSchema]),
 }
 
@@ -178,7 +179,8 @@ impl ObjectForm {
             Schema::Flat(fields) | Schema::Optional(&Schema::Flat(fields)) => self.with_all(fields, field.required),
             Schema::Variants(variants) => {
                 let chosen = |variant: &FieldSchema| {
-                    // If a variant consists of a single field, the variant's doc comment describes that field.
+                    // Only a variant with several fields gives its doc comment to the whole object. Otherwise the
+                    // comment describes the variant's single field.
                     let doc = if matches!(variant.schema, Schema::Flat(_)) { variant.doc } else { "" };
                     ObjectForm { title: variant.key, doc, ..self.clone() }.with(*variant)
                 };

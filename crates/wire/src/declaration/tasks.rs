@@ -132,7 +132,7 @@ macro_rules! tasks {
             Ok(None)
         }
 
-        /// Matches the messages in the task table.
+        /// Expands to a pattern that matches every `Body` variant in the task table.
         macro_rules! declared_message {
             () => { $( $( | Body::$ask { .. } )* $( | Body::$tell { .. } )* )+ };
         }

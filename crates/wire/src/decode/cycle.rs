@@ -49,7 +49,7 @@ pub(super) fn is_answer(fields: &LineFields) -> bool {
     is_one_of(status(fields), &["ACK", "PONG"]) || is_one_of(task(fields), &["NO_TASK", WORKER_RESPONSE])
 }
 
-/// The task with which the drafts of 2025/2 answer a request for workers.
+/// The `TASK` of the answer to a request for workers, in the draft specifications of generation 2025/2.
 const WORKER_RESPONSE: &str = "WORKER_RESPONSE";
 
 /// Whether `task` is `WORKER_RESPONSE`, in any letter case.
@@ -67,7 +67,7 @@ pub(super) fn read_answer(fields: &LineFields) -> Option<(Body, LineShape)> {
         return task_name.map(|(_, shape)| (Body::NoTask, shape));
     }
     let (_, shape) = status(fields)?;
-    // The drafts of 2025/2 also send a STATUS `ACK` with other tasks, which are about loans.
+    // The draft specifications of 2025/2 also use STATUS `ACK` in loan messages. Leave those out by their `TASK`.
     if task_name.is_some() && !is_one_of(task_name, &["QUERY", "REQUEST", "JOB", "KEEPALIVE", "ALIVE"]) {
         return None;
     }
@@ -84,7 +84,8 @@ pub(super) fn read_answer(fields: &LineFields) -> Option<(Body, LineShape)> {
 }
 
 fn read_election(fields: &LineFields) -> Option<(Body, LineShape)> {
-    // Take the letter case from the name keys, because `type` is lower-case in official envelopes too.
+    // Detect the letter case from the key that names the master, such as `SELECTED_MASTER`. The key `type` does not
+    // show it, because it is lower-case even in the course's specification.
     let name = |upper: &str, lower: &str| {
         let (text, shape) = text_in_either_case(fields, upper, lower)?;
         Some((ServerId::new(text)?.as_str().to_owned(), shape))
@@ -174,8 +175,8 @@ const NON_FINAL_STATUSES: [&str; 12] = [
     "WORKING",
 ];
 
-/// Whether the line reports a result: `STATUS` `OK` or `NOK`, or another word of a third-party worker, which counts as
-/// `NOK`.
+/// Whether the line reports a result, with `STATUS` `OK` or `NOK`. From a third-party worker, any other status that is
+/// not in `NON_FINAL_STATUSES` is a result too, and counts as `NOK`.
 pub(super) fn is_status(fields: &LineFields) -> bool {
     let reported = status(fields).filter(|(word, _)| !word.is_empty());
     let is_about_query = || match task(fields) {

@@ -122,7 +122,7 @@ fn request_help(reader: &LenientReader, line: &JsonParts) -> Result<LoanRequest,
         &["worker_address", "workers_address", "master_address", "reply_address"],
         &[("master_host", "master_port"), ("host", "port"), ("target_host", "target_port")],
     )?;
-    // Workers will be sent to this address, and some borrowers use a separate port for them.
+    // Lent workers will be sent to `address`. Some borrowers accept workers on a separate port, so prefer that port.
     let worker_port = reader.find(&["worker_port", "workers_port"], lenient::port)?;
     let mut port = worker_port.or(reader.find(&["master_port", "port", "target_port"], lenient::port)?);
     if let Some(address) = &mut address {
@@ -194,7 +194,7 @@ fn worker_address(raw: &str) -> Option<crate::Address> {
     detail.address(&["address", "worker_address"], &host_port_keys).ok()?
 }
 
-/// `LOANS`: the terms that a native master adds to its offers.
+/// Reads `LOANS`, in which a native master gives the loan terms for each worker that it offers.
 fn terms(line: &JsonParts) -> Result<Vec<(ServerId, OfferTerms)>, IgnoreReason> {
     if !line.has_any(&["LOANS"]) {
         return Ok(Vec::new());
@@ -242,8 +242,8 @@ fn release(reader: &LenientReader, line: &JsonParts) -> Result<WorkerMove, Ignor
     ];
     let target = reader.address(&whole, &host_port_keys)?;
     let native = native_move(line)?;
-    // A native command without a target tells a worker at its home master to stay there, so an invalid address must not
-    // be treated as absent.
+    // In a native command, an absent target means "stay at your home master". So reject an invalid address instead of
+    // treating it as absent.
     if native.is_some() && target.is_none() && reader.has(&["original_master_address", "return_to_master_host"])? {
         return Err(BAD_HOME_ADDRESS);
     }
@@ -279,7 +279,7 @@ fn register(reader: &LenientReader) -> Result<Registration, IgnoreReason> {
     let whole = reader.address(&["worker_address"], &[])?;
     let wants_ack = master_id.is_some() || whole.is_some();
     let owner = if wants_ack { master_id } else { reader.id(&["original_master_uuid"])? };
-    // Some programs use the official keys, but send the worker's host and port separately.
+    // Some programs otherwise follow the specification, but send the worker's host and port as separate fields.
     let listens = whole.or(reader.address(&[], &[("worker_host", "worker_port")])?);
     Ok(Registration {
         worker: reader.require(WORKER_KEYS, lenient::id, BAD_WORKER_ID)?,

@@ -74,7 +74,8 @@ pub(super) fn kind_from_lower_task(task: &str, fields: &LineFields) -> Option<Lo
     if redirect { Some(LoanLineKind::Redirect) } else { kind_from_task(task) }
 }
 
-/// The shape of a request for workers. It can be read even if the request is invalid.
+/// Detects the version (final or draft) and letter case of a request for workers. This works even if the request is
+/// invalid.
 pub(super) fn shape_of_request(text: &str, fields: &LineFields) -> LineShape {
     let line = LenientReader::read(text);
     let has = |key: &str| line.as_ref().is_some_and(|line| line.has(&[key]) == Ok(true));

@@ -9,7 +9,7 @@ use crate::declaration::parts::{ParseMode, string, truncated};
 use crate::message::TASKS;
 use crate::{Body, ErrorAnswer, ErrorCode, Json, Message, RequestId};
 
-/// The tasks that new users try first.
+/// The tasks that someone typing requests by hand tries first. Error answers suggest them.
 const BASIC_TASKS: [&str; 4] = ["HEARTBEAT", "LOAD", "REDIRECT", "ELECT"];
 
 /// The hint for a line that names no task.
@@ -59,8 +59,9 @@ pub fn is_error(line: &[u8]) -> bool {
 
 /// The error to send for a line that [`super::read`] ignores, if it looks hand-typed.
 ///
-/// Answers never get an error. An envelope with a `payload` gets one only as the first line of its connection
-/// (`is_first`), and never if it is complete but of an unknown type, because the course requires those to be ignored.
+/// Answers never get an error. A line with a `payload` gets one only if it is the first of its connection (`is_first`),
+/// or if its `type` is the name of a task. A first line with a `request_id` and an unknown `type` gets none, because
+/// the course requires it to be ignored.
 pub(crate) fn error_for_ignored(line: &[u8], is_first: bool) -> Option<Message> {
     let (_, fields) = fields_of(line)?;
     let has = |key| matches!(fields.parts.any_case(key), Ok(Some(_)));
@@ -83,7 +84,8 @@ pub(crate) fn error_for_ignored(line: &[u8], is_first: bool) -> Option<Message> 
     Some(Message { id: fields.text("ID").and_then(RequestId::new), body: Body::Error(Box::new(error)) })
 }
 
-/// Suggests a valid line similar to a refused one. `None` if the sender is already using a task beyond the basic ones.
+/// Suggests a valid request similar to the refused `line`. `None` if the line names a known task outside `BASIC_TASKS`,
+/// or comes from a native worker.
 pub(crate) fn example(line: &[u8], error: &ErrorAnswer) -> Option<String> {
     let is_basic_task = BASIC_TASKS.iter().any(|task| task.eq_ignore_ascii_case(&error.task));
     if !is_basic_task && !error.task.is_empty() && error.code != ErrorCode::UnknownTask {

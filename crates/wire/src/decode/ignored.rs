@@ -13,7 +13,7 @@ pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
     let Some((text, fields)) = fields_of(line) else {
         return json_mistake(line).unwrap_or("the message is not a JSON object");
     };
-    // `envelope::read` and `gen2025::read` also report duplicate fields.
+    // Try the loan messages before checking for duplicate fields, because their readers report duplicates themselves.
     if let Some(kind) = envelope::kind(&fields) {
         let read = envelope::read(kind, text, &fields);
         return read.err().unwrap_or("the reply does not match any request from this node");
@@ -63,7 +63,8 @@ pub(crate) fn refusal(line: &[u8]) -> Option<(Message, LineShape)> {
     Some((Message { id, body: Body::LoanAnswer(Box::new(answer)) }, shape))
 }
 
-/// Explains why a line cannot be the expected answer, if it is an invalid answer or not a JSON object.
+/// For a line that could not be decoded while an answer was expected: returns what is wrong with it, if it is a
+/// malformed answer or not a JSON object.
 ///
 /// Returns `None` for any other line, in which case the answer may still arrive.
 pub(crate) fn wrong_answer(line: &[u8]) -> Option<&'static str> {

@@ -16,7 +16,7 @@ use crate::{Address, Host, ServerId};
 /// Why a line was ignored, for the log.
 pub(crate) type IgnoreReason = &'static str;
 
-/// The reason for a line with a duplicate field.
+/// The reason logged when a line is ignored because it has a duplicate field.
 pub(super) const DUPLICATE_FIELD: IgnoreReason = "a field appears twice in the message";
 
 /// The objects in which to search for a field, in order: the payload comes before the enclosing object.

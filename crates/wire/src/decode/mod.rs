@@ -60,13 +60,13 @@ pub(super) enum LineShape {
     Id,
     /// A heartbeat with `SERVER_UUID`, but without a complete [`Presence`].
     Uuid,
-    /// A heartbeat with a complete [`Presence`], or a native line of the worker cycle, such as one with `SLOTS` or
-    /// `JOB_ID`.
+    /// A heartbeat with a complete [`Presence`], or a native message between a worker and its master, such as one with
+    /// `SLOTS` or `JOB_ID`.
     Native,
-    /// A line of the worker cycle with the official upper-case keys.
+    /// A message between a worker and its master, with upper-case keys as in the course's specification.
     Upper,
-    /// A heartbeat or a line of the worker cycle with lower-case keys. One family of programs writes everything in
-    /// lower case.
+    /// A heartbeat, or a message between a worker and its master, with lower-case keys. Some third-party programs write
+    /// everything in lower case.
     Lower,
     /// An envelope of 2026/1: `type`, `request_id`, `payload`.
     Envelope,
@@ -76,7 +76,7 @@ pub(super) enum LineShape {
     UpperPayload,
     /// A loan message in the format of generation 2025/2.
     Gen2025,
-    /// A loan message in the format of the 2025/2 drafts.
+    /// A loan message in the format of the draft specifications that preceded 2025/2.
     Draft,
     /// Like `Gen2025`, with lower-case keys.
     LowerGen2025,

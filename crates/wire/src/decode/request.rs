@@ -24,9 +24,9 @@ type ParseOutcome = Result<(Body, LineShape), Option<FieldError>>;
 
 /// Reads a line that is not an answer. `worker` is the worker that last reported on this link.
 ///
-/// Users and their programs may write the task name and keys in any letter case. Such a line is parsed twice:
-/// case-insensitively, and with exact keys only. This way a key that a program adds for its own use cannot make a valid
-/// task fail.
+/// The task name and keys may have any letter case. A line that is not in the standard case is parsed twice: ignoring
+/// case, and with exact keys only. The first result is used unless only the second is valid. So a program's own key,
+/// such as `priority`, cannot make a valid request fail by being mistaken for `PRIORITY`.
 pub(super) fn read(
     text: &str,
     fields: &LineFields,
@@ -34,7 +34,7 @@ pub(super) fn read(
 ) -> Result<(Message, LineShape), Undecoded> {
     let exact = ExactKeyReader { text, fields, worker }.read();
     let Some((name, task)) = task_in_other_case(fields) else { return exact };
-    // The line belongs to an exchange in which this node takes no part.
+    // An ignored line is not a request to this node, so do not retry it in another letter case.
     if matches!(exact, Err(Undecoded::Ignored)) {
         return exact;
     }
@@ -55,7 +55,7 @@ fn task_in_other_case<'f>(fields: &'f LineFields) -> Option<(Cow<'f, str>, &'sta
     (!is_exact || (task.mode == ParseMode::Typed && fields.has_lower_case())).then_some((name, task))
 }
 
-/// Reads a task whose messages are declared. `None` if the task has none.
+/// Reads a request that is defined in the `tasks!` table. `None` if no request of this task matches the line.
 fn read_declared(fields: &LineFields, task: &TaskDeclaration, mode: ParseMode) -> Result<Option<Body>, FieldError> {
     let parts = fields.parts.with_mode(mode);
     // Users send a task without other fields to get its usage text.
@@ -77,7 +77,7 @@ fn read_declared(fields: &LineFields, task: &TaskDeclaration, mode: ParseMode) -
         return Ok(Some(Body::Login(Token::new(token))));
     }
     Ok(match read_request(task.name, parts)? {
-        // A SUBMIT whose options all have their defaults becomes a plain SUBMIT.
+        // `Body::submit` turns `SubmitWith` into the simpler `Submit` if all options have their defaults.
         Some(Body::SubmitWith(with)) => Some(Body::submit(with.submit, with.options)),
         body => body,
     })
@@ -155,7 +155,8 @@ impl ExactKeyReader<'_, '_> {
         self.cycle(name, LineShape::Upper)
     }
 
-    /// Reads a task of the worker cycle or of a third-party master. Any other task is unknown.
+    /// Reads a message between a worker and its master, or a third-party master's loan message. Any other task is
+    /// reported as unknown.
     fn cycle(&self, task: &str, shape: LineShape) -> ParseOutcome {
         if let Some(found) = self.worker_line() {
             return found;
@@ -229,8 +230,8 @@ impl ExactKeyReader<'_, '_> {
         Err(Some(wrong))
     }
 
-    /// Whether the line belongs to an exchange in which this node takes no part: between workers and masters, or in
-    /// `type` envelopes.
+    /// Whether the line has a key that marks a worker's message or a `type` envelope. If such a line cannot be read, it
+    /// is ignored instead of getting an error about `TASK`.
     fn is_envelope(&self) -> bool {
         ["type", "TYPE", "WORKER", "worker", "STATUS"].iter().any(|key| !self.fields.is_absent(key))
     }
@@ -243,7 +244,8 @@ impl ExactKeyReader<'_, '_> {
             (Some(_), _, _) => LineShape::Native,
             (None, Some(_), _) => LineShape::Uuid,
             (None, None, Some(_)) => LineShape::Id,
-            // A sender that has no usable id yet still expects the answer to use its generation's key for the id.
+            // The sender's id is empty or invalid, but its key shows that the sender expects `SERVER_UUID` in the
+            // answer.
             (None, None, None) if self.fields.has_key("SERVER_UUID") || self.fields.has_key("WORKER_UUID") => {
                 LineShape::Uuid
             }

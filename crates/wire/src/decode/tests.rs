@@ -538,7 +538,8 @@ fn user_tasks_are_read_in_any_letter_case_and_ignored_fields_are_named() {
         ignored.starts_with("ignored: `PRAMS`, `ATTEMPT`; the fields of SUBMIT are SERVICE, METHOD, PARAMS"),
         "{ignored}"
     );
-    // A field that would be invalid for the task is treated as the program's own.
+    // `id` and `priority` would be invalid as `ID` and `PRIORITY`, so they are taken for the sender's own keys and
+    // ignored.
     let odd = submit(r#"{"TASK":"SUBMIT","SERVICE":"x","id":5,"priority":"high"}"#);
     assert!(odd.priority == DEFAULT_PRIORITY && odd.ignored.unwrap().contains("`id`, `priority`"));
     assert_eq!(body(r#"{"task":"load"}"#), Body::Load);

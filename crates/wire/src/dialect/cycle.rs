@@ -30,7 +30,8 @@ pub(super) enum CycleForm {
     Lower,
     /// Tasks come with the answers to heartbeats, and results get no ACK.
     Piggyback,
-    /// The dialect with `version` "1.0", which has no tasks and its own error format.
+    /// The minimal classroom dialect with `version` "1.0". It cannot give workers any work, and has its own error
+    /// format.
     Version1,
 }
 
@@ -103,8 +104,9 @@ pub(super) fn form_for_dialect(dialect: Option<Dialect>) -> Option<CycleForm> {
     }
 }
 
-/// Updates a link's form after receiving `body` in `shape`. Some lines are identical in the native and official forms,
-/// so a native link only changes form on an ALIVE, which may come from a different worker.
+/// Returns the link's encoding (`form`) after receiving `body`, whose line had the syntax `shape`. Some native lines
+/// look exactly like upper-case third-party ones, so a native link changes form only on an ALIVE, which may come from a
+/// different worker.
 pub(super) fn infer_form(form: Option<CycleForm>, body: &Body, shape: LineShape) -> Option<CycleForm> {
     // All programs write election messages the same way, so they do not reveal the form.
     if matches!(body, Body::ElectionAck { .. } | Body::ElectionAccepted { .. }) {
@@ -137,8 +139,8 @@ pub(super) fn render(message: &Message, form: Option<CycleForm>, out: &mut Vec<u
             let line = ObjectWriter::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(&alive.worker));
             line.maybe("SERVER_UUID", alive.owner.as_deref()).listens(alive, "WORKER_HOST", "WORKER_PORT").end();
         }
-        // Write a STATUS that every program can parse. This is needed because some masters answer only one message per
-        // connection, and on each new connection the form is unknown.
+        // The master's form is unknown, so write a STATUS with both upper-case and lower-case keys. This happens with
+        // masters that answer only one message per connection, so that every STATUS is the first line of a new one.
         (Body::WorkerStatus(status), None) if status.attempt.is_none() => {
             lower_status(official_status(status, out), status).end()
         }
@@ -198,9 +200,10 @@ fn lower_status<'o>(line: ObjectWriter<'o>, status: &WorkerStatus) -> ObjectWrit
     line.maybe("worker_uuid", status.worker.as_ref().map(|id| id.as_str()))
 }
 
-/// Adds those members of a result that third-party masters understand, such as `CPF` and `SALDO`.
+/// Copies the fields of a job's result to the top level of a STATUS line, where third-party masters expect them.
+/// Examples are `CPF` and `SALDO` in the course's exercise.
 ///
-/// Only members with upper-case names and scalar values are added. Names that have another meaning in a STATUS are
+/// Only fields with upper-case names and scalar values are copied. Names that have another meaning in a STATUS are
 /// skipped.
 fn add_result_fields<'o>(
     mut line: ObjectWriter<'o>,

@@ -70,16 +70,17 @@ pub struct Edge {
     form: Option<CycleForm>,
     /// The form of loan messages on this link, once it is known.
     loan_form: Option<LoanForm>,
-    /// The shape of the last envelope received.
+    /// The key case of the last 2026/1 loan message received: `Envelope` or `UpperPayload`. `None` until there is one.
     envelope: Option<LineShape>,
-    /// A cached ID for reuse: that of the worker that last reported on this link or, in the `Piggyback` form, this
-    /// node's own ID for the answers.
+    /// The ID of the worker that last reported on this link, kept to avoid allocating it for each line. In the
+    /// `Piggyback` form, this instead holds this node's own ID, which the answers include.
     cached_id: Option<Box<ServerId>>,
-    /// A registration that is held back, because an ALIVE may follow it.
+    /// A borrowed worker's `register_temporary_worker`, held back so that it can be merged with an ALIVE that may
+    /// follow.
     held: Option<Box<HeldRegistration>>,
-    /// Whether to decode extra keys into [`Body::Explained`]: `CAUSE` in a failed attempt, `BY` in `CANCEL`, and
-    /// `READER` in `RESULT`.
-    /// On an outbound link, only the `FACTS` of pages are decoded.
+    /// Whether to decode extra keys into [`Body::Explained`]. On an accepted link, these are `CAUSE` in a failed
+    /// attempt, `BY` in `CANCEL`, and `READER` in `RESULT`. On an outbound link, only `FACTS` in paged answers is
+    /// decoded.
     pub(crate) reads_causes: bool,
     pub(crate) probe: Option<PeerProbe>,
 }
@@ -182,8 +183,8 @@ impl Edge {
                     return None;
                 }
             }
-            // Fast path for bare heartbeats. It is skipped while a registration is held back, to keep the answers in
-            // order.
+            // Fast path for heartbeats that have only `TASK`. It is skipped while a borrowed worker's registration is
+            // held back, because that must be answered first.
             if self.lines.is_idle() && self.held.is_none() {
                 let count = seed::take_bare(input);
                 self.answer_bare(prepared, count, out);
@@ -207,9 +208,9 @@ impl Edge {
         }
     }
 
-    /// A fast path for [`Edge::poll`]: takes a complete job line from the front of `input`, if doing so changes no
-    /// codec state. It reads the line in one pass, without first searching for its end. Consumes nothing if it returns
-    /// `None`.
+    /// A fast path for [`Edge::poll`]: takes a complete SUBMIT, CALL or STATUS line from the front of `input`, if doing
+    /// so changes no codec state. It reads the line in one pass, without first searching for its end. Consumes nothing
+    /// if it returns `None`.
     #[inline(always)]
     pub(crate) fn poll_job(&self, input: &mut &str) -> Option<Message> {
         let is_idle = self.phase == EdgePhase::Lines && self.lines.is_idle() && self.held.is_none();
@@ -220,7 +221,8 @@ impl Edge {
         fast_path::read(input, "\n", |id| known.filter(|known| known.as_str() == id).cloned())
     }
 
-    /// Returns the result to deliver now. A registration is held back until the next message or its deadline.
+    /// Returns what to pass to the caller now, usually `decoded` itself. A borrowed worker's registration is held back
+    /// until the next message or its deadline, in case an ALIVE follows.
     #[inline]
     fn deliver(&mut self, decoded: Option<Decoded>, now: Time) -> Option<Decoded> {
         let decoded = decoded?;
@@ -313,7 +315,8 @@ impl Edge {
             Body::NoTask if self.form == Some(CycleForm::Piggyback) => {
                 Piggyback::Ack(None).write(self.cached_id.as_deref(), out)
             }
-            // A borrowed worker's registration does not show in which letter case it reads its tasks.
+            // This borrowed worker has only registered, which does not show the letter case that it expects in a QUERY.
+            // Write the keys in both cases.
             Body::Query { .. }
                 if self.form.is_none() && self.loan_form == Some(LoanForm::Envelope) && !self.is_outbound() =>
             {
@@ -412,7 +415,8 @@ impl Edge {
         None
     }
 
-    /// Like [`Edge::decode_line`], for a line that is complete even if it is not JSON.
+    /// Like [`Edge::decode_line`], but treats invalid JSON as an invalid line, instead of returning it for the caller
+    /// to rescan.
     fn decode_final_line(&mut self, prepared: &Prepared, line: &[u8], out: &mut Vec<u8>) -> Option<Decoded> {
         self.decode_line(prepared, line, true, out).unwrap_or_default()
     }
@@ -535,8 +539,9 @@ impl Edge {
             Err(Undecoded::Ignored) => None,
         };
         Ok(match refused {
-            // On a link that this node opened, an invalid line is a failed answer. A third-party peer might answer an
-            // error in turn, and so on for ever. A native peer never does.
+            // On a link that this node opened, treat an invalid line as a bad answer and send no error, because a
+            // third-party peer might reply with another error, endlessly. A native peer never does, so it gets the
+            // error.
             Some(_) if self.is_outbound() && self.peer_dialect != Some(Dialect::Native) => Some(self.stray(line)),
             None if self.is_outbound() => Some(self.stray(line)),
             Some(answer) => {
@@ -575,7 +580,8 @@ impl Edge {
             // Native programs never answer an error.
             Err(_) if self.peer_dialect == Some(Dialect::Native) || self.form == Some(CycleForm::Native) => false,
             Err(_) if guess::is_error(line) => return Some("error messages are never answered"),
-            // A client may pipeline many invalid requests, and expects an error for each.
+            // A refused line with an `ID` or a known task does not count, because a client may pipeline many invalid
+            // requests and expects an error for each.
             Err(Undecoded::Refused(answer)) => {
                 answer.id.is_none() && !matches!(&answer.body, Body::Error(error) if guess::is_task(&error.task))
             }
@@ -624,12 +630,12 @@ impl Edge {
     fn learn_dialect(&mut self, message: &Message, shape: LineShape) {
         match &message.body {
             Body::Heartbeat(_) => self.heartbeat_shape = shape,
-            // A slow native peer also answers the plain fallback heartbeat. That answer must not make it count as
-            // third-party.
+            // If a native peer is slow to answer, it is also sent a heartbeat without native fields, and answers in
+            // kind. That answer must not make it count as third-party.
             Body::HeartbeatAnswer(_) if self.probe.is_some() && self.peer_dialect == Some(Dialect::Native) => return,
             Body::HeartbeatAnswer(_) => {}
-            // This ACK does not reveal the form: native masters acknowledge a registration identically, and still need
-            // the native fields in the next ALIVE.
+            // Do not infer the form from the ACK of a borrowed worker's registration. Native and third-party masters
+            // send the same ACK, and a native one still needs the native fields in the next ALIVE.
             Body::StatusAck(_) if self.is_outbound() && self.loan_form.is_some() && self.form.is_none() => {}
             body => {
                 self.form = cycle::infer_form(self.form, body, shape);
@@ -678,7 +684,8 @@ impl Edge {
     fn render_heartbeat(&self, heartbeat: &Heartbeat, id: Option<&RequestId>, out: &mut Vec<u8>) {
         let sender = heartbeat.presence.as_ref().map(|presence| &presence.server_id).or(heartbeat.sender.as_ref());
         match (self.opened_as.or(self.peer_dialect), &heartbeat.presence, sender) {
-            // Third-party programs do not know `ID`, and some compare whole lines, so leave it out.
+            // The `seed` dialect has only `TASK`. Omit the request `ID`, because third-party programs do not know it,
+            // and some compare whole lines.
             (Some(Dialect::Seed), _, _) => seed::heartbeat(out),
             (Some(Dialect::Gen2025_2 | Dialect::Gen2026_1), ..) if heartbeat.names_only_worker() => {
                 gen2025_2::worker_heartbeat(heartbeat, out)

@@ -9,8 +9,9 @@ use crate::Body;
 use crate::declaration::parts::JsonParts;
 use crate::decode::LineShape;
 
-/// The keys that the 2026/1 specification defines for requests, commands and notifications. Also includes the master's
-/// address, which the specification omits, and the other keys under which some workers look for their destination.
+/// The `payload` keys that may be written in both letter cases in requests, commands and notifications. Besides those
+/// of the 2026/1 specification, they include `master_address`, and the alternative keys under which some workers look
+/// for the master to move to.
 const OFFICIAL_KEYS: [&str; 12] = [
     "master_id",
     "master_address",
@@ -32,8 +33,8 @@ const ANSWER_KEYS: [&str; 3] = ["workers_offered", "worker_details", "reason"];
 /// The maximum size of a value that is written under both keys. Many programs read only 1024 bytes of a line.
 const MAX_REPEATED_BYTES: usize = 300;
 
-/// Adapts the keys of the envelope of `body`, which is `out[start..]`. `received` is the shape of the last envelope
-/// received on this link.
+/// Adds `payload` keys in the other letter case to the encoded `body`, which is `out[start..]`, if the peer may need
+/// them. `received` gives the key case of the last envelope received on this link.
 pub(super) fn adapt_payload_keys(body: &Body, received: Option<LineShape>, start: usize, out: &mut Vec<u8>) {
     const KEY: &[u8] = b"\"payload\":";
     let Some(begin) = memchr::memmem::find(&out[start..], KEY).map(|at| start + at + KEY.len()) else { return };

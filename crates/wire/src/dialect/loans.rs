@@ -75,7 +75,8 @@ impl KnownForms {
         }
     }
 
-    /// The form of a move command to a worker. The worker's own letter case takes precedence over that of the borrower.
+    /// Chooses the form of a move command to a worker. `named` is the form in which the borrower asked, if any. If the
+    /// worker uses another letter case, the worker's case wins.
     fn form_of_command(self, named: Option<LoanForm>) -> LoanForm {
         match (self.form(named), self.observed, self.cycle) {
             (LoanForm::Older, Some(observed), _) if observed.to_upper() == LoanForm::Draft => observed,
@@ -94,7 +95,7 @@ impl KnownForms {
     }
 }
 
-/// Appends a loan message, or an answer whose form depends on one. Returns the form used.
+/// Appends a loan message, or a master's answer to a borrowed worker's registration. Returns the form used.
 ///
 /// Returns `None`, and appends nothing, for any other message.
 pub(super) fn render(message: &Message, known: KnownForms, out: &mut Vec<u8>) -> Option<LoanForm> {
@@ -111,8 +112,8 @@ pub(super) fn render(message: &Message, known: KnownForms, out: &mut Vec<u8>) ->
     Some(form)
 }
 
-/// Like [`render`], but always writes 2025/2 in upper case. Returns a lower-case form only if the message or the link
-/// specifies one.
+/// The first step of [`render`]: writes the message in its generation's standard letter case, which `render` then
+/// converts. The returned form is lower-case only if the message or the link specifies that.
 fn render_upper(message: &Message, known: KnownForms, out: &mut Vec<u8>) -> Option<LoanForm> {
     let id = message.id.as_ref();
     let form = match &message.body {
@@ -142,9 +143,9 @@ fn render_upper(message: &Message, known: KnownForms, out: &mut Vec<u8>) -> Opti
     Some(form)
 }
 
-/// Appends a worker-cycle message that is sent in reply to an envelope.
+/// Appends an `ACK`, `QUERY` or `NO_TASK` that answers a 2026/1 envelope, such as a borrowed worker's registration.
 ///
-/// An `ACK` echoes the request id under the envelope's key. Other answers omit it.
+/// An `ACK` echoes the request id as `request_id`, in the envelope's letter case. The other answers omit the id.
 fn render_cycle_answer(message: &Message, known: KnownForms, out: &mut Vec<u8>) -> Option<LoanForm> {
     let form = known.observed.filter(|form| matches!(form, LoanForm::Envelope | LoanForm::UpperEnvelope))?;
     let id = message.id.as_ref()?;
@@ -200,7 +201,7 @@ pub(super) fn record_request_form(body: &mut Body, shape: LineShape) {
     }
 }
 
-/// A registration that is held back, because an ALIVE may follow it.
+/// A borrowed worker's `register_temporary_worker`, held back so that it can be merged with an ALIVE that may follow.
 #[derive(Debug)]
 pub(super) struct HeldRegistration {
     /// The registration or, once that has been delivered, the deferred message that followed it.
@@ -713,7 +714,7 @@ mod tests {
         let mut lower = LoanHarness::new(Edge::inbound());
         lower.feed("{\"worker\":\"alive\",\"worker_uuid\":\"W\"}\n").feed(&format!("{REGISTER}\n")).wait(250);
         assert_eq!(lower.send(Some("r"), ack()), r#"{"status":"ack","worker_uuid":"W","request_id":"r"}"#);
-        // On a link without envelopes, the request ID has the native key.
+        // On a link that has seen no 2026/1 envelope, the request ID is written as `ID` instead of `request_id`.
         assert_eq!(
             LoanHarness::new(Edge::inbound()).send(Some("r"), ack()),
             r#"{"STATUS":"ACK","ID":"r","WORKER_UUID":"W"}"#

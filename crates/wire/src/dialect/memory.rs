@@ -37,7 +37,8 @@ struct DialectEntry {
 /// The progress of dialect detection, which determines the heartbeat that opens the next connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum DetectionStage {
-    /// The universal heartbeat, or the native one if the peer is known to be native.
+    /// Open with the universal heartbeat, which combines the fields of all generations, or with the native one if the
+    /// peer is known to be native.
     #[default]
     Universal,
     /// Try this dialect, because the peer did not answer other forms.
@@ -55,7 +56,7 @@ impl DialectMemory {
         self.entries.entry(address.clone()).or_default().configured = Some(dialect);
     }
 
-    /// Whether the peer is configured as one of the course's generations.
+    /// Whether the operator has configured a dialect other than `native` for the peer.
     #[doc(hidden)]
     pub fn is_configured_course(&self, address: &Address) -> bool {
         self.entries

@@ -52,7 +52,8 @@ pub enum Decoded {
     Stray {
         /// The beginning of the line: at most [`super::MAX_QUOTE`] characters, without control characters.
         line: String,
-        /// Why the line is invalid, if it is an answer or not a JSON object.
+        /// What is wrong with the line, if it is a malformed answer or not a JSON object. `None` for any other line,
+        /// after which the expected answer may still arrive.
         wrong: Option<&'static str>,
     },
     /// An invalid or unknown line on an accepted link, which the codec answers only if it looks hand-typed. Pass it to
@@ -62,7 +63,8 @@ pub enum Decoded {
         why: &'static str,
         /// The beginning of the line: at most [`super::MAX_QUOTE`] characters, without control characters.
         line: String,
-        /// A refusal to send anyway, if the line is clearly a request for workers. The core adds this node's id.
+        /// If the line is clearly a request for workers, a rejection to send, because the sender is waiting for an
+        /// answer. The core adds this node's id.
         refusal: Option<Box<Message>>,
     },
     /// Flush the queued output and close the connection, without reading any more.

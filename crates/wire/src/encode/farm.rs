@@ -3,7 +3,7 @@
 use super::object::ObjectWriter;
 use crate::{Address, Heartbeat, Listens, RequestId, ServerId, StatusAck, WorkerAlive, WorkerStatus};
 
-/// Appends the result of an attempt or of a query.
+/// Appends a worker's STATUS line, with the result of a job's attempt or of a classroom `QUERY`.
 pub(super) fn worker_status(status: &WorkerStatus, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let line = ObjectWriter::begin(out).text("STATUS", if status.ok { "OK" } else { "NOK" });
     let line = line.text("TASK", if status.attempt.is_some() { "JOB" } else { "QUERY" });
@@ -58,8 +58,8 @@ impl<'o> ObjectWriter<'o> {
         }
     }
 
-    /// Where a third-party worker listens. One family of masters reads the port under `port`, whatever form its other
-    /// keys have.
+    /// Writes a third-party worker's listening address under the keys `host` and `port`. Also repeats the port under
+    /// the literal key `"port"`, the only one that some masters read.
     pub(crate) fn listens(self, alive: &WorkerAlive, host: &str, port: &str) -> ObjectWriter<'o> {
         match &alive.listens {
             Some(listens) if alive.native.is_none() => {
@@ -71,7 +71,8 @@ impl<'o> ObjectWriter<'o> {
         }
     }
 
-    /// The worker's ID and where the worker listens, for its heartbeat to a master that is third-party or not known.
+    /// Writes the worker's ID and listening address into its heartbeat, for a master that is third-party or of unknown
+    /// dialect.
     ///
     /// Some masters identify their workers only by these fields.
     pub(crate) fn worker_listens(self, heartbeat: &Heartbeat) -> ObjectWriter<'o> {

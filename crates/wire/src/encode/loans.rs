@@ -11,7 +11,7 @@ use crate::{
     ReleaseAnswer, RequestId, Returned, ServerId, ServiceName, WorkerMove,
 };
 
-/// The form of 2025/2, which has no envelopes.
+/// The loan message format of generation 2025/2, which has no `type` and `payload` envelope.
 const GEN2025: Option<LoanForm> = Some(LoanForm::Older);
 
 /// Bytes reserved at the end of a line for the fields after its last list.

@@ -1,9 +1,9 @@
-//! Writes messages as lines in native form: compact JSON with `TASK`, `RESPONSE` and `ID` first, and the other fields
+//! Encodes messages as lines in native form: compact JSON with `TASK`, `RESPONSE` and `ID` first, and the other fields
 //! in a fixed order.
 //!
 //! - `object`: writes JSON.
-//! - `report`: writes the report to a supervisor, which is not a message.
-//! - `nodes`, `jobs`, `farm`, `loans`: write messages that are not declared.
+//! - `report`: writes the report to the course's supervisor, which is not a message.
+//! - `nodes`, `jobs`, `farm`, `loans`: hand-written encoders for messages that `declare!` does not generate.
 
 mod farm;
 mod jobs;
@@ -25,7 +25,8 @@ use crate::cause::{CauseCodes, ExtraKeys};
 use crate::declaration::declare::{Codec, Declared, PAGE_END_RESERVE, PlainCodec, Sparse, TaggedEnum};
 use crate::needs::WorkerResources;
 
-/// The maximum size of cause codes with `UNMET`, in bytes.
+/// The bytes that must be free in a line for cause codes to include `UNMET`, which describes the needs of a job that no
+/// worker can run.
 const UNMET_RESERVE: usize = 1024;
 
 /// The maximum size of `NON_VOTERS` with one entry, in bytes.
@@ -33,8 +34,8 @@ const NON_VOTER_RESERVE: usize = 4096;
 
 /// Appends `message` as a line in native form, newline included.
 ///
-/// If the line would exceed [`super::MAX_LINE_BYTES`], a page is cut after the last entry that fits, and `MORE` is set.
-/// Human-readable texts are truncated too, without any marker.
+/// If the line would exceed [`super::MAX_LINE_BYTES`], a paginated list is cut after the last entry that fits, and
+/// `MORE` is set. Human-readable texts are truncated too, without any marker.
 pub fn encode(message: &Message, out: &mut Vec<u8>) {
     encode_body(&message.body, message.id.as_ref(), out);
 }
@@ -132,7 +133,7 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
     }
     let start = out.len();
     encode_body(body, id, out);
-    // Reopen the object to append the extra keys. Texts are truncated so that a cause code still fits.
+    // Reopen the object to append the extra keys. Its human-readable texts left room for a cause code.
     out.truncate(out.len() - "}\n".len());
     // The members of a very large group may already have filled the line. `NON_VOTERS` must then be left out, because a
     // list always includes its first entry, which might not fit.
@@ -164,12 +165,13 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
     }
 }
 
-/// Appends a request with declared fields. It is monomorphised for each type, so that writing the keys is inlined.
+/// Appends a request whose fields are defined with `declare!`. It is monomorphised for each type, so that writing the
+/// keys is inlined.
 pub(super) fn write_request<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
     request(task, id, out).flatten(fields).end();
 }
 
-/// Appends an answer with `RESPONSE` `OK` and declared fields.
+/// Appends an answer with `RESPONSE` `OK`, and fields defined with `declare!`.
 pub(super) fn write_answer<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
     response(task, "OK", id, out).flatten(fields).end();
 }
@@ -189,7 +191,7 @@ pub(super) fn response<'o>(
     ObjectWriter::begin(out).text("TASK", task).text("RESPONSE", response).id(id)
 }
 
-/// Begins a line with `key` and `word`.
+/// Starts a message: writes its first field, `key` with the value `word`, and then the request `ID`, if any.
 fn line<'o>(key: &str, word: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> ObjectWriter<'o> {
     ObjectWriter::begin(out).text(key, word).id(id)
 }

@@ -9,10 +9,11 @@ use crate::{Address, Json, MAX_LINE_BYTES, Permille, RequestId};
 /// Writes one JSON object. Keys are not escaped, because they are constants of this program.
 pub struct ObjectWriter<'o> {
     pub(super) out: &'o mut Vec<u8>,
-    /// The offset of the object in `out`. Every key is written with a leading comma, so the first comma sits here until
-    /// `{` replaces it.
+    /// The offset of the object in `out`. Every key is written with a leading comma, and the first comma, at this
+    /// offset, is later replaced by `{`.
     pub(super) start: usize,
-    /// Whether the last page written was truncated. `None` if there was no page, or if a field has already reported it.
+    /// Whether the last paginated list written was truncated. `None` if there was no such list, or if its `MORE` flag
+    /// has already been written.
     pub(crate) page: Option<bool>,
 }
 
@@ -75,7 +76,8 @@ impl<'o> ObjectWriter<'o> {
 
     /// Writes a list, cut after the last item that keeps the line within `space` bytes. Returns whether it was cut.
     ///
-    /// The first item is always written: with an empty page, a client would ask for the same page for ever.
+    /// The first item is always written. Otherwise a paginating client would get an empty page and request it again for
+    /// ever.
     pub(crate) fn list<T>(
         mut self,
         key: &str,
@@ -234,7 +236,7 @@ pub(crate) fn push_thousandths(out: &mut Vec<u8>, number: u64) {
     }
 }
 
-/// Writes a number with `digits` decimals, from 1 to 3. `rest` holds the decimals as a whole number.
+/// Writes a decimal number. `rest` is its fractional part, as an integer of `digits` digits (1 to 3).
 pub(crate) fn push_decimal(out: &mut Vec<u8>, whole: u64, rest: u64, digits: usize) {
     push_number(out, whole);
     out.push(b'.');
@@ -348,7 +350,7 @@ mod tests {
     use super::*;
 
     fn line(write: impl for<'o> FnOnce(ObjectWriter<'o>) -> ObjectWriter<'o>) -> String {
-        // Write after another line, as in the output of a connection.
+        // Start with a non-empty buffer, as when a connection already has output queued.
         let mut out = b"before\n".to_vec();
         // Reserve spare capacity, or short texts would not take their fast path.
         out.reserve(100);

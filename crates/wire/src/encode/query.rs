@@ -12,7 +12,7 @@ pub(crate) fn plain(params: &Json) -> Body {
     Body::Query { user: params.member("USER").unwrap_or_else(Json::null) }
 }
 
-/// Inserts the remaining keys of `params` into the line `out[start..]`, skipping any that do not fit.
+/// Inserts the keys of `params` that are not in `RESERVED` into the line `out[start..]`, skipping any that do not fit.
 pub(crate) fn add_other_keys(params: &Json, start: usize, out: &mut Vec<u8>) {
     let Ok(members) = JsonParts::read(params.as_str()) else { return };
     for (key, json) in members.all() {

@@ -8,15 +8,15 @@ use crate::{
     ThresholdsReport, WorkersReport,
 };
 
-/// The maximum size of the list of lent and borrowed workers, enough for about three hundred. The counts beside the
-/// list include all of them.
+/// The maximum size of the list of lent and borrowed workers, enough for about three hundred. The report's worker
+/// counts also include any workers cut from the list.
 const MAX_LOAN_LIST_BYTES: usize = 24 * 1024;
 
-/// Maximum number of bytes of `performance` up to the end of its list of neighbours. The fields before `performance`
-/// have room in the rest of the line, so the line is never longer than [`MAX_LINE_BYTES`].
+/// The size of the `performance` object, in bytes, at which its list of neighbours is cut. It leaves 4 KiB for the
+/// report's other fields, so the line never exceeds [`MAX_LINE_BYTES`].
 const NEIGHBOURS_END: usize = MAX_LINE_BYTES - 4 * 1024;
 
-/// Maximum number of bytes of the name of a machine or of another master, as JSON.
+/// The maximum size of a host name or of another master's name, in bytes of JSON.
 const MAX_NAME_JSON_BYTES: usize = 1024;
 
 /// The user-assigned names of the master and its workers, which a [`Report`] lacks.

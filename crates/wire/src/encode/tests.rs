@@ -44,7 +44,7 @@ fn millis() -> impl Strategy<Value = Duration> {
     any::<u64>().prop_map(Duration::from_millis)
 }
 
-/// Generates thousandths up to the largest value that a double represents exactly.
+/// Generates fixed-point numbers, in thousandths, up to the largest that a double represents exactly.
 fn thousandths() -> impl Strategy<Value = u64> {
     prop_oneof![0..5000u64, 0..=crate::declaration::field_types::MAX_THOUSANDTHS]
 }

@@ -94,7 +94,7 @@ pub fn decode_datagram(bytes: &[u8], from: SocketAddr) -> Result<Datagram, Undec
     }
 }
 
-/// The error for a datagram that is not JSON. It is a warning if the datagram seems to be meant for discovery.
+/// The error for a datagram that is not JSON: `Bad` if it contains a discovery keyword, otherwise `Noise`.
 fn invalid_json_error(line: &[u8], from: SocketAddr) -> Undecodable {
     // Remove the NUL bytes, so that the search also works on UTF-16 text.
     let text: Vec<u8> = line.iter().filter(|byte| **byte != 0).map(u8::to_ascii_uppercase).collect();

@@ -18,11 +18,11 @@ use std::num::NonZeroU64;
 use crate::time::Time;
 use crate::{Decoded, Dialect, Edge, ErrorCounts, Message, Prepared, SniffedProtocol};
 
-/// A connection with more unanswered requests than this is full, and is not read until half of them are answered. The
+/// Reading pauses when a connection has more unanswered requests than this, and resumes once half are answered. The
 /// limit is high enough for a client that pipelines its requests to keep the disk busy.
 pub const MAX_WAITING: u32 = 1024;
 
-/// A connection is also full if its buffered out-of-order answers exceed this many bytes.
+/// Reading also pauses when a connection's buffered out-of-order answers exceed this many bytes.
 const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
 /// The sequence number of a request on its connection. Answers are sent in this order.
@@ -30,7 +30,7 @@ const MAX_BUFFERED_BYTES: usize = 1 << 20;
 pub struct Turn(NonZeroU64);
 
 impl Turn {
-    /// The turn of a request whose answer may be sent out of order, such as one with an `ID`.
+    /// The placeholder sequence number for a request that may be answered out of order, such as one with an `ID`.
     pub const ANY: Turn = Turn(NonZeroU64::MAX);
 
     /// Wraps a sequence number, counted from 1. Returns `None` for 0.
@@ -50,7 +50,8 @@ impl Turn {
 /// The protocol state of one connection: its codec, and the ordering of its answers.
 pub struct Session {
     edge: Edge,
-    /// Allocated on the first request for the core, because there may be tens of thousands of idle connections.
+    /// Allocated only when a request is first passed on to the node, because there may be tens of thousands of idle
+    /// connections.
     turns: Option<Box<AnswerOrder>>,
 }
 
@@ -59,7 +60,7 @@ pub struct Session {
 struct AnswerOrder {
     /// The last sequence number assigned to a request.
     last_issued: u64,
-    /// All turns up to this number are completed.
+    /// All requests up to this sequence number are complete, and their answers have been written.
     completed: u64,
     /// Encoded answers that are waiting for earlier ones. An entry may be empty, because not every request has an
     /// answer.
@@ -89,8 +90,8 @@ impl Session {
         self
     }
 
-    /// Enables decoding of the incomplete answers of third-party peers. It is off by default, because library users
-    /// would not recognise the resulting messages.
+    /// Enables decoding of third-party peers' answers to heartbeats or `LOAD`, which lack native fields. It is off by
+    /// default, because library users would not recognise the resulting messages.
     #[doc(hidden)]
     pub fn with_probe(mut self, probe: Option<crate::PeerProbe>) -> Session {
         self.edge.probe = probe;
@@ -101,16 +102,17 @@ impl Session {
         Session { edge, turns: None }
     }
 
-    /// Detects the connection's protocol, assuming that `input` comes next, and also returns the bytes buffered so far.
-    /// `None` if the protocol was decided earlier. A session refuses HTTP and TLS, so a caller that serves them must
-    /// call this first.
+    /// Detects the connection's protocol from the buffered bytes followed by `input`, and returns it with the buffered
+    /// bytes. `None` if it was detected earlier. A session refuses HTTP and TLS, so a caller that serves them must call
+    /// this first.
     #[inline]
     #[doc(hidden)]
     pub fn sniff(&self, input: &[u8]) -> Option<(SniffedProtocol, &[u8])> {
         self.edge.sniff(input)
     }
 
-    /// Like [`Edge::poll`], but the codec's own answers are also kept in request order.
+    /// Decodes the next message from `input`, like [`Edge::poll`]. Answers that the codec sends itself, such as errors,
+    /// are kept in request order.
     pub fn poll(&mut self, prepared: &Prepared, input: &mut &[u8], now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         self.decode(out, |edge, out| edge.poll(prepared, input, now, out))
     }
@@ -122,12 +124,12 @@ impl Session {
         self.edge.poll_job(input)
     }
 
-    /// Like [`Edge::expire`].
+    /// Handles an expired deadline. See [`Edge::expire`].
     pub fn expire(&mut self, prepared: &Prepared, now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         self.decode(out, |edge, out| edge.expire(prepared, now, out))
     }
 
-    /// Like [`Edge::finish`].
+    /// Handles the end of the stream. See [`Edge::finish`].
     pub fn finish(&mut self, prepared: &Prepared, now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         self.decode(out, |edge, out| edge.finish(prepared, now, out))
     }
@@ -154,8 +156,8 @@ impl Session {
         Turn::new(turns.last_issued)
     }
 
-    /// Completes a turn with its answer, or with `None` if there is none. Appends to `out` all answers that are now in
-    /// order.
+    /// Completes the request numbered `turn`. `message` is its answer, if it has one. Appends to `out` every answer
+    /// that no longer waits for an earlier one.
     #[inline]
     pub fn answer(&mut self, turn: Turn, message: Option<&Message>, out: &mut Vec<u8>) {
         let turns = self.turns.get_or_insert_default();
@@ -163,7 +165,7 @@ impl Session {
         turns.waiting = turns.waiting.saturating_sub(1);
         match message {
             Some(message) if turn != Turn::ANY && turn.number() != turns.completed + 1 => {
-                // Encode the answer now, while the peer's current form is still that of the request.
+                // Encode the answer now, because a later request may change the format in which the peer is answered.
                 let mut bytes = Vec::new();
                 self.edge.render(message, &mut bytes);
                 turns.buffer(turn.number(), &bytes);
@@ -177,7 +179,8 @@ impl Session {
         turns.update_full();
     }
 
-    /// Lets the answers to later requests overtake this turn's, which is completed later as [`Turn::ANY`].
+    /// Takes a request out of the answer order, so that later answers need not wait for it. Answer it afterwards with
+    /// [`Turn::ANY`].
     pub fn postpone(&mut self, turn: Turn, out: &mut Vec<u8>) {
         self.turns.get_or_insert_default().postpone(turn, out);
     }
@@ -197,7 +200,7 @@ impl Session {
         self.turns.as_ref().is_some_and(|turns| turns.full)
     }
 
-    /// The number of bare heartbeats that the codec has answered since the last call.
+    /// The number of plain heartbeats that the codec has answered itself since the last call.
     pub fn take_heartbeats(&mut self) -> u64 {
         self.edge.take_heartbeats()
     }
@@ -268,7 +271,8 @@ impl AnswerOrder {
         self.buffered_bytes += bytes.len();
     }
 
-    /// Marks the next turn as completed, and flushes the buffered answers that directly follow it.
+    /// Marks the oldest pending request as completed, and flushes the buffered answers that directly follow it. Does
+    /// nothing for `Turn::ANY`.
     #[inline]
     fn complete(&mut self, turn: Turn, out: &mut Vec<u8>) {
         if turn == Turn::ANY {

@@ -28,15 +28,16 @@ pub const WAITS_FOR_RETRY: &str = "waits for a retry: ";
 pub struct After {
     /// `AFTER`: 1 to 32 job ids and batch names.
     pub names: Vec<ServiceName>,
-    /// `AFTER_JOBS`: the number of jobs that the names covered when the master accepted the job. A master with a
-    /// replica of the job uses it to check that it has all of them. A client's value is ignored.
+    /// `AFTER_JOBS`: how many jobs `names` referred to when the master accepted this job. A master with a replica of
+    /// this job does not start it if it knows fewer. A client's value is ignored.
     #[doc(hidden)]
     pub jobs: u64,
-    /// `AFTER_METHODS`: the patterns of the methods whose results the submitter may read; `None` for all. A protected
-    /// master takes them from the token.
+    /// `AFTER_METHODS`: patterns for the methods whose results the submitter may read; `None` allows all. A master that
+    /// requires authentication takes them from the submitter's token.
     #[doc(hidden)]
     pub methods: Option<Vec<String>>,
-    /// `TAKE`: at most 32 patterns. If there are any, the job gets only the files of its dependencies that they match.
+    /// `TAKE`: up to 32 file patterns. If there are any, the job receives only the matching outputs of its
+    /// dependencies.
     #[doc(hidden)]
     pub take: Vec<String>,
     /// `AFTER_ANY`: the subset of `names` whose jobs only need to finish, not succeed.
@@ -57,8 +58,8 @@ impl After {
         After::with_any(names, [])
     }
 
-    /// Like [`After::of`], but the job also waits for the jobs and batches in `any` to finish with any outcome. The
-    /// failed ones are listed for it in `after/NAME.failed`.
+    /// Like [`After::of`], but the job also waits for the jobs and batches in `any` to finish with any outcome. The job
+    /// can read which ones failed in the file `after/NAME.failed`.
     pub fn with_any(
         names: impl IntoIterator<Item = ServiceName>,
         any: impl IntoIterator<Item = ServiceName>,

@@ -1,8 +1,8 @@
 //! Messages about a batch as a whole: the BATCH task, which lists and edits its jobs, and the record of which jobs are
 //! missing from it.
 //!
-//! Two kinds of shared values show that jobs may be missing. An *open mark* says that a client has not finished
-//! submitting the batch. A *part* records that a master has jobs of the batch.
+//! Masters learn that jobs may be missing from two kinds of shared values (gossiped key-value pairs). An *open mark*
+//! says that a client has not finished submitting the batch. A *part* says that a given master has jobs of the batch.
 
 pub use mutirao_primitives::fingerprint::digest;
 
@@ -15,13 +15,13 @@ use crate::{BatchName, JobId, JobOptions, JobStatus, Json, OPEN_PREFIX, ServiceN
 /// The flag in the answer to `HELLO` with which a master announces support for BATCH, `IDENTITY` and `AFTER_ANY`.
 pub const HELLO_FLAG: &str = "BATCH_RECORDS";
 
-/// The [`JobOptions::newer_option`] text for jobs that need a master with `HELLO_FLAG`.
+/// The option names that [`JobOptions::newer_option`] returns for a job whose master must announce `HELLO_FLAG`.
 pub const OPTIONS: &str = "--update or --after-any";
 
 /// The key prefix of the shared values `mutirao.part:BATCH:MASTER`, each of which holds a [`Part`].
 pub const PART_PREFIX: &str = "mutirao.part:";
 
-/// The maximum number of submitters, and of other masters, that [`Gaps`] lists.
+/// The maximum length of each list in [`Gaps`]: unfinished submitters, and other masters.
 pub const MAX_MARKS: usize = 32;
 
 declare! {
@@ -51,7 +51,7 @@ declare! {
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct OpenMark {
-        /// `RUN`: the last part of the shared value's key. The master fills it in.
+        /// `RUN`: identifies the client's submission. The master copies it from the end of the shared value's key.
         pub run: String = "RUN" as Sparse,
         /// `JOBS`: the number of jobs that the client intended to submit, if known.
         pub jobs: Option<u64> = "JOBS",
@@ -67,9 +67,9 @@ declare! {
     pub struct Part {
         /// `MASTER`: the first eight characters of the master's id.
         pub master: String = "MASTER" as IdString,
-        /// `COPIED`: all of this master's jobs are replicated, and none has expired.
+        /// `COPIED`: all jobs of the batch that this master accepted are replicated, and none has expired.
         pub is_copied: bool = "COPIED" as Sparse,
-        /// `EMPTY`: all of this master's jobs have expired.
+        /// `EMPTY`: all jobs of the batch that this master accepted have expired.
         pub is_empty: bool = "EMPTY" as Sparse,
         /// `OWNERS` of the batch, according to this master's jobs.
         pub owners: Vec<String> = "OWNERS" as Sparse,
@@ -88,7 +88,8 @@ declare! {
         pub wants_size: bool = "SIZE" as Sparse,
         /// `CHECK`: check for lost outputs, and return `LOST` instead of listing the jobs.
         pub wants_check: bool = "CHECK" as Sparse,
-        /// `DISPLACED`: also list the results that updates have removed from the batch but kept.
+        /// `DISPLACED`: also list the jobs that an update removed from the batch but kept, so that they can be
+        /// restored.
         pub with_displaced: bool = "DISPLACED" as Sparse,
     }
 
@@ -108,8 +109,8 @@ declare! {
         pub is_outdated: bool = "OUTDATED" as Sparse,
         /// `UNDECIDED`: `OUTDATED` may change once the job's dependencies have finished.
         pub is_undecided: bool = "UNDECIDED" as Sparse,
-        /// `CHANGED`: a file of the dependencies that made the job `OUTDATED`. Only a few jobs per page have this
-        /// field.
+        /// `CHANGED`: a dependency's output file whose change made the job `OUTDATED`. Only a few jobs per page have
+        /// this field.
         pub changed: Option<String> = "CHANGED" as MessageText<200>,
         /// `LOST`: the job is `OUTDATED` because its own outputs are no longer stored.
         pub is_lost: bool = "LOST" as Sparse,
@@ -131,12 +132,12 @@ declare! {
     /// The fields of `EDIT` that make an update reversible.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct UndoOptions {
-        /// `DISPLACE`: keep the jobs in `REMOVE` as displaced results, which can be restored, if their outputs are
-        /// stored.
+        /// `DISPLACE`: instead of deleting the jobs in `REMOVE`, keep those with stored outputs, so that they can be
+        /// restored.
         pub displaces: bool = "DISPLACE" as Sparse,
-        /// `RESTORE`: the displaced results to put back into the batch.
+        /// `RESTORE`: jobs removed earlier with `DISPLACE`, to put back into the batch.
         pub restore: Vec<JobId> = "RESTORE" as Sparse,
-        /// `DISCARD`: all displaced results of the batch are deleted.
+        /// `DISCARD`: delete all jobs that were removed from the batch with `DISPLACE`.
         pub discards: bool = "DISCARD" as Sparse,
     }
 
@@ -151,9 +152,10 @@ declare! {
         pub removed: u64 = "REMOVED" as Sparse,
         /// `NOT_RAISED`: the number of running jobs whose limits could not be raised.
         pub not_raised: u64 = "NOT_RAISED" as Sparse,
-        /// `DISPLACED`: the query has asked for displaced results, and this master supports them.
+        /// `DISPLACED`: confirms that the list includes the removed but restorable jobs that the query asked for.
         pub with_displaced: bool = "DISPLACED" as Sparse,
-        /// The file sets whose size the event loop must add to `BYTES` before answering, or else must delete.
+        /// File sets for the event loop to process before it answers. If `bytes` is set, it adds their sizes to it;
+        /// otherwise it deletes them. Never sent.
         pub sets: Vec<SetName> = "" as LocalOnly,
         /// `JOBS`, in the order in which they were accepted.
         pub jobs: Vec<BatchJob> = "JOBS" as PagedList,
@@ -176,7 +178,8 @@ declare! {
             moves: Vec<NewPosition> = "MOVE" as Sparse,
             /// `FORGET_EXPIRED`: the jobs that have expired no longer count as missing.
             forgets_expired: bool = "FORGET_EXPIRED" as Sparse,
-            /// How to handle displaced results. Earlier releases ignore these fields.
+            /// Whether to keep removed jobs, and whether to restore or delete those kept earlier. Older releases ignore
+            /// these fields.
             undo: UndoOptions = "" as Flat,
             /// `RESCHEDULE`: new scheduling options for some jobs.
             reschedule: Option<super::schedule::Reschedule> = "RESCHEDULE",
@@ -226,8 +229,8 @@ impl BatchChange {
 }
 
 impl Gaps {
-    /// Adds the open mark or part stored in a shared value. The key must belong to this batch according to
-    /// [`marked_batch`].
+    /// Records the `OpenMark` or `Part` that a shared value holds. The caller must have checked with [`marked_batch`]
+    /// that `key` belongs to this batch.
     #[doc(hidden)]
     pub fn add_mark(&mut self, key: &str, value: &[u8]) {
         let json = str::from_utf8(value).unwrap_or_default();
@@ -245,13 +248,15 @@ impl Gaps {
         self.open.iter().any(|mark| !mark.is_stopped)
     }
 
-    /// Whether results have expired, are lost or are mixed. Only an update can fix that.
+    /// Whether results have expired, are lost, or stem from two versions of the dependencies. Only `--update` can fix
+    /// that.
     #[doc(hidden)]
     pub fn needs_update(&self) -> bool {
         self.expired > 0 || self.lost > 0 || self.is_mixed
     }
 
-    /// One message for each kind of missing jobs, with advice for the user. `cut` is not covered.
+    /// One message for each reason why the batch is incomplete, with advice for the user. Truncated outputs (`cut`) are
+    /// not reported.
     #[doc(hidden)]
     pub fn describe(&self, batch: &str) -> Vec<String> {
         let or_close = format!("or mark the batch complete with `mutirao batch close {batch}`");

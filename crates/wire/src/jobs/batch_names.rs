@@ -1,5 +1,5 @@
-//! Message fields for labs with several users, whose batches may have the same name. The `conventions` crate decides
-//! which stored batch a user means by a name.
+//! Message fields for labs with several users: the names of batches that collide, and who has cancelled a job. The
+//! `conventions` crate decides which stored batch a user means by a name.
 
 use crate::declaration::declare::{FieldValue, declare};
 use crate::{BatchName, JobOptions};
@@ -14,7 +14,7 @@ declare! {
         pub name: BatchName = "NAME",
     }
 
-    /// The extra key of `CANCEL`.
+    /// An optional field of `CANCEL` that says who sent it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct CancelledBy {
         /// `BY`: the user who cancels the job.

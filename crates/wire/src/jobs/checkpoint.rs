@@ -1,5 +1,5 @@
 //! The job options `CHECKPOINT` (the state that a command saves for its next attempt) and `STOP_WITHIN_MS` (its grace
-//! period after SIGTERM).
+//! period after SIGTERM), and the names under which checkpoints are stored.
 //!
 //! A master adds [`NEED`] to the needs of a job with either option. Workers do not list that need among their
 //! resources, but announce support in a separate field, which earlier releases ignore. So a master, lender or backup
@@ -22,8 +22,8 @@ pub const NEED_PATHS: &str = "mutirao-checkpoint-paths";
 /// The metadata file in a saved checkpoint, for the next worker. It is not one of the job's own files.
 pub const NOTES_FILE: &str = ".mutirao-checkpoint";
 
-/// The series (folder prefix) of a checkpoint that a job inherits from the job that it replaces. Such a job has its own
-/// file set.
+/// The folder prefix for a checkpoint copied from a replaced job into the file set of its replacement. That set is
+/// never shared with other jobs.
 pub const INHERITED: &str = "inherited_checkpoint-";
 
 /// The key in a result that holds the [`UnsavedOutput`] of earlier attempts.
@@ -61,7 +61,7 @@ impl UnsavedOutput {
 /// The flag in the answer to `HELLO` with which a master announces support for `CHECKPOINT` and `STOP_WITHIN_MS`.
 pub const HELLO_FLAG: &str = "CHECKPOINTS";
 
-/// The [`JobOptions::newer_option`] text for jobs with `CHECKPOINT` or `STOP_WITHIN_MS`.
+/// The option names that [`JobOptions::newer_option`] returns for a job with `CHECKPOINT` or `STOP_WITHIN_MS`.
 pub const OPTIONS: &str = "--checkpoint or --stop-within";
 
 /// The default grace period after SIGTERM for a command with a checkpoint.
@@ -92,8 +92,8 @@ pub fn folder_of(job: &JobId, attempt: u32, number: u32) -> String {
     format!("{job}{INFIX}{attempt}-{number}")
 }
 
-/// Splits a name from [`folder_of`] into its series and its rank (attempt and number). The newest checkpoint has the
-/// highest rank.
+/// Splits a name from [`folder_of`] into the job's prefix and `(attempt, number)`. The newest checkpoint has the
+/// highest pair.
 pub fn rank_of(folder: &str) -> Option<(&str, (u32, u32))> {
     let (series, rank) = folder.split_at(folder.rfind(INFIX)? + INFIX.len());
     let (attempt, number) = rank.split_once('-')?;

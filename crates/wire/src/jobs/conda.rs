@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 /// datasets.
 pub const NEED: &str = "mutirao-conda";
 
-/// The additional resource for a bundle that has its own pip, [`PROJECTS`] or no conda packages. Workers without it
-/// would ignore these parts.
+/// The additional named resource that a job requires if its bundle has its own pip, has [`PROJECTS`], or has no conda
+/// packages. Older workers do not support these bundles.
 pub const NEED_PYTHON_PARTS: &str = "mutirao-software";
 
 /// The bundle's directory with the source files of editable packages. A worker updates it without reinstalling the rest.
@@ -21,7 +21,7 @@ pub const PYTHON_VERSION_FILE: &str = "python-version";
 /// The prefix of the resource name for a glibc version, such as `glibc-2-28`.
 pub const GLIBC: &str = "glibc-2-";
 
-/// The key under which the answer about a job's inputs lists the bundle's files.
+/// The JSON key that lists the bundle's files when a master lists a job's inputs.
 pub const MEMBER: &str = "conda";
 
 /// The path of the bundle among the datasets of a job.

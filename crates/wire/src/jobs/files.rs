@@ -13,25 +13,25 @@ use crate::{Attempt, JobId, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName
 
 /// The folder that clients upload to.
 pub const INPUTS: &str = "in";
-/// The name of the folder, and of the file in it, that records who created a set. Being a file, it is encrypted and
-/// replicated like the others.
+/// The name of a set's folder, and of the file in it, that records who created the set. The record is stored as a file
+/// so that it is encrypted and replicated with the set.
 pub const OWNER: &str = "owner";
 /// The name of the folder, and of the file in it, that keeps a set from being deleted while no job uses it.
 pub const HOLD: &str = "hold";
 /// The metadata file that lists a folder's executables, one per line.
 pub const EXECUTABLES: &str = ".mutirao-executables";
-/// The suffix of a set that only one job uses, so that the worker need not cache it.
+/// The name suffix of a file set that only one job uses. Workers need not cache such a set.
 pub const SINGLE_USE_SUFFIX: &str = "-once";
-/// The prefix of a set with an app's inputs. It is followed by a hash of the set's only file, the first archive.
+/// The name prefix of a file set with an app's inputs. The set holds a single archive, whose hash completes the name.
 pub const APP_SET_PREFIX: &str = "mutirao-service-";
-/// The file name in an attempt's folder under which a worker reads the outputs of the job's dependencies.
+/// The name of a virtual file in a job's file set. A worker downloads it to get the outputs of the job's dependencies.
 pub const AFTER_FILE: &str = ".mutirao-after";
-/// The file name under which a worker reads an identifier of the dependencies' outputs. Two jobs have the same
+/// The name of a virtual file that gives a worker an identifier of the dependencies' outputs. Two jobs have the same
 /// identifier only if they get the same outputs.
 pub const AFTER_VERSION_FILE: &str = ".mutirao-after-version";
 /// The input that a command reads as its standard input.
 pub const STDIN_FILE: &str = "stdin";
-/// The input file that replaces `PARAMS`.
+/// The input file that holds a job's parameters when they are sent as a file instead of in `PARAMS`.
 pub const PARAMS_FILE: &str = "params.json";
 /// An empty marker input which says that [`PARAMS_FILE`] replaces `PARAMS`. It is not passed to the job.
 pub const PARAMS_MARK: &str = ".mutirao-params";
@@ -45,15 +45,15 @@ pub const RESULT_IN_FILE: &str = r#"{"RESULT_FILE":"result.json"}"#;
 pub const LEFT_BEHIND_FIELD: &str = "FILES_LEFT_BEHIND";
 /// The output file that lists undeliverable files when the result cannot have `LEFT_BEHIND_FIELD`.
 pub const LEFT_BEHIND_FILE: &str = "left-behind.txt";
-/// The `RESULT` of a `PROGRESS` with which a worker reports that it is waiting for inputs, and will ask before it
-/// starts the job.
+/// The `RESULT` of a `PROGRESS` with which a worker reports that it is waiting for inputs, and will check with its
+/// master before it starts the job.
 pub const FETCHING: &str = r#"{"mutirao.fetching":true}"#;
 /// Like `FETCHING`, while the worker installs an environment or runs a setup.
 pub const PREPARING: &str = r#"{"mutirao.fetching":"setup"}"#;
 /// The `RESULT` of a `PROGRESS` with which a worker reports that it is no longer waiting for inputs.
 pub const FETCHED: &str = r#"{"mutirao.fetching":false}"#;
-/// Maximum number of plain files in one folder. Each costs a request and a disk sync, so more files should be sent as
-/// an archive.
+/// The maximum number of files uploaded individually to one folder. Each costs a request and a disk sync, so more files
+/// should be sent as an archive.
 pub const MAX_FILES: usize = 1000;
 /// Maximum number of files and directories in the archives of one folder.
 pub const MAX_TREE_ENTRIES: usize = 100_000;
@@ -81,7 +81,7 @@ pub fn archive_name(number: usize) -> String {
     format!(".mutirao-{number}.tar")
 }
 
-/// Whether the file is a tar archive that stands for the files inside it.
+/// Whether the file is one of the tar archives in which a folder's files are packed for transfer.
 pub fn is_archive(name: &str) -> bool {
     name.starts_with(".mutirao-") && name.ends_with(".tar")
 }
@@ -91,13 +91,14 @@ pub fn is_reserved(name: &str) -> bool {
     name == EXECUTABLES || is_archive(name)
 }
 
-/// Whether a set is only used to store a command's long output. Such a set has no inputs, and need not exist.
+/// Whether a file set exists only to store a command's printed output if that is too long for its result. The set has
+/// no inputs, and may never be created.
 pub fn is_optional(set: &str) -> bool {
     set.starts_with('_')
 }
 
-/// The parent set, whose `HOLD` file also keeps this set from being deleted. A job with its own inputs has a set named
-/// after its batch's set, followed by `-` and a suffix.
+/// The name of the batch's file set, given that of a job's own set, which adds `-` and a suffix. The `HOLD` file of the
+/// batch's set protects both from deletion.
 pub fn parent_of(set: &str) -> Option<&str> {
     set.rsplit_once('-').map(|(parent, _)| parent)
 }
@@ -139,7 +140,8 @@ pub struct FolderListing {
     /// 0.1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The maximum file size that the master accepts. Version 0.1 does not report it, and is sent no archives.
+    /// The maximum file size that the master accepts. Masters of release 0.1 omit it, and clients then send no
+    /// archives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
     /// The size of [`EXECUTABLES`]. It is sent separately, because version 0.1 would mistake an entry in `files` for a
@@ -158,22 +160,23 @@ pub struct FileInstructions {
     pub service: String,
     /// The maximum file size that the master accepts.
     pub max_bytes: u64,
-    /// The ticket that authorises access to the set's plain files on a protected master.
+    /// The credential for reading and writing the set's files by name, if the master requires authentication.
     pub ticket: Option<String>,
     /// The address of the master that stores the set, if it is not the worker's own master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<String>,
-    /// Whether the job gets the outputs of dependencies. It then has a directory even if its set is optional.
+    /// Whether the job gets the outputs of dependencies. If so, it always gets a private directory, even without input
+    /// files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after: bool,
     /// The transfer token with which the worker exchanges this attempt's files with its own master over a link. Without
-    /// one, the worker uses plain files.
+    /// one, the worker transfers files by name over HTTP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pass: Option<String>,
     /// The root hashes of the input trees, if included so that the worker need not request them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roots: Option<Vec<String>>,
-    /// The listing of the last root, inlined if it is short, to save the worker a round trip.
+    /// The directory listing for the last hash in `roots`, included if it is short, to save the worker a round trip.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listing: Option<String>,
     /// The borrower, for a guest job. The worker keeps each borrower's files separate.
@@ -182,7 +185,7 @@ pub struct FileInstructions {
     /// Whether the batch's next job may have different inputs, which the worker can prefetch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub next: bool,
-    /// The path of the checkpoint. The job then has a directory even if its set is optional.
+    /// The path of the checkpoint. A job with one always gets a private directory, even without input files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<String>,
     /// The job's grace period between SIGTERM and SIGKILL.
@@ -213,8 +216,10 @@ impl FileInstructions {
         !is_optional(&self.set) || self.after || self.checkpoint.is_some()
     }
 
-    /// Embeds these instructions in an assignment's `PARAMS`. If the result is too long, an optional set is dropped;
-    /// for any other set the job's parameters are dropped, which the worker reports.
+    /// Embeds these instructions in an assignment's `PARAMS`.
+    ///
+    /// If that would be too long, a job that needs no private directory is sent without the instructions. Any other job
+    /// is sent without its parameters, and the worker reports the error.
     pub fn wrap(&self, order: &mut JobOrder) {
         let own = WRAPPED_PREFIX.to_owned() + &serde_json::to_string(self).expect("it has only texts and numbers");
         let fitting = |text: String| Json::new(&*text).filter(|_| text.len() <= MAX_JSON_BYTES);

@@ -192,8 +192,8 @@ words! {
         Nok = "NOK",
         /// The job was cancelled.
         Cancelled = "CANCELLED",
-        /// The job ran out of attempts, or a user buried it. The master keeps it until it is kicked or cancelled, or
-        /// expires.
+        /// The job ran out of attempts, or a user set it aside with `BURY`. The master keeps it until it is requeued
+        /// with `KICK`, is cancelled or expires.
         Buried = "BURIED",
     }
 }

@@ -70,7 +70,7 @@ declare! {
         pub options: JobOptions = "" as Flat,
     }
 
-    /// The data that a master stores about a job in addition to the fields of its log format.
+    /// The options and state that a master stores for a job but that have no field of their own in its on-disk log.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct StoredOptions {
@@ -89,7 +89,8 @@ declare! {
         /// `STARTED_WITH`: the original limits of an attempt whose limits were raised while it ran.
         #[doc(hidden)]
         pub started_with: Option<Box<super::schedule::AttemptLimits>> = "STARTED_WITH",
-        /// `SUBMITTED`: the scheduling options that the job's `IDENTITY` covers, if `RETRY` has changed them since.
+        /// `SUBMITTED`: the original scheduling options, from which `IDENTITY` was computed. Set only if `RETRY` has
+        /// changed them.
         #[doc(hidden)]
         pub submitted: Option<Box<super::schedule::SchedulingOptions>> = "SUBMITTED",
         /// `DISPLACED_FROM`: the batch from which an update removed the job. The job then has no `BATCH`.
@@ -140,8 +141,8 @@ impl JobOptions {
 }
 
 impl StoredOptions {
-    /// Builds a job's stored key: the client's key (which has no control characters), a line break, and these options
-    /// as JSON.
+    /// Packs these options into the key that is stored with a job. The result is the client's key (which has no control
+    /// characters), a line break, and the options as JSON.
     #[doc(hidden)]
     pub fn join(&self, key: Option<&str>) -> Box<str> {
         let mut json = Vec::new();
@@ -171,7 +172,8 @@ impl Body {
         }
     }
 
-    /// The [`JobOptions::newer_option`] of a `SUBMIT`. `None` for other messages.
+    /// For a `SUBMIT`, names an option that older releases do not support; see [`JobOptions::newer_option`]. `None` for
+    /// other messages.
     #[doc(hidden)]
     pub fn newer_option(&self) -> Option<&'static str> {
         match self {

@@ -23,7 +23,7 @@ pub const MAX_NEEDED: usize = 8;
 pub const MAX_WORKER_RESOURCES: usize = 32;
 /// The maximum count of a named resource. A job is told the index of each unit that it gets.
 pub const MAX_COUNT: u32 = 1024;
-/// The maximum memory of a job or worker, in bytes. Other programs cannot read larger numbers exactly.
+/// The maximum memory of a job or worker, in bytes: 2^53 - 1, the largest integer that all JSON parsers read exactly.
 pub const MAX_MEMORY: u64 = MAX_TERM;
 
 /// The prefix of internal needs, which keep a job away from workers of earlier releases. Users did not type them, so
@@ -109,22 +109,23 @@ declare! {
         pub named: NamedAmounts<MAX_NEEDED> = "NEEDS" as AmountList,
     }
 
-    /// A worker's resources other than slots, and its lending policy. A worker that reports them supports the newer job
-    /// options.
+    /// A worker's resources other than slots, and its lending policy. Only workers that support the job options added
+    /// after version 0.1 report them.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct WorkerResources {
         /// `MEMORY` in bytes.
         pub memory: u64 = "MEMORY",
         /// `NAMED`: the worker's named resources.
         pub named: NamedAmounts<MAX_WORKER_RESOURCES> = "NAMED" as AmountList,
-        /// `TERMS`: the worker's owner can set a lending policy, so the worker must be told which jobs are guests.
+        /// `TERMS`: the worker supports lending policies, so its master must tell it which jobs are guests.
         pub terms: bool = "TERMS" as Sparse,
         /// `NOT_LENT`: why the worker is not accepting guests at the moment.
         pub not_lent: Option<String> = "NOT_LENT",
         /// `LEND_SLOTS`: the maximum number of slots that all masters outside the worker's lab may use together.
         /// Default: all slots.
         pub lend_slots: Option<u32> = "LEND_SLOTS",
-        /// `ONLY_LIMITED`: `NOT_LENT` is set only for the sake of masters that do not support `LEND_SLOTS`.
+        /// `ONLY_LIMITED`: the worker does accept guests, up to `LEND_SLOTS`. It sets `NOT_LENT` only so that older
+        /// masters, which would ignore that limit, send none.
         pub is_only_limited: bool = "ONLY_LIMITED" as Sparse,
         /// `TRUSTED_CIRCLES`: the circles whose members get the access that the worker's owner has granted to invited
         /// neighbours.
@@ -132,8 +133,8 @@ declare! {
         /// `OWNERS`: set if the worker is a desktop. Its lending policy then applies to the jobs of everyone except
         /// these users.
         pub owners: Option<Vec<String>> = "OWNERS",
-        /// `OWNER_SLOTS`: the real slot count of a desktop that is not currently lent. It then reports 0 `SLOTS`, for
-        /// the sake of older masters.
+        /// `OWNER_SLOTS`: the real slot count of a desktop that currently accepts only its owners' jobs. It reports 0
+        /// `SLOTS`, so that older masters send it nothing.
         pub owner_slots: Option<u32> = "OWNER_SLOTS" as InRange<0, { MAX_SLOTS as u64 }>,
         /// `FREE_CORES`: the number of cores that the owner's programs leave free for sandboxed guests. Omitted if all
         /// are free.
@@ -155,7 +156,7 @@ declare! {
         pub attempt: Attempt = "" as Flat,
         /// `GUEST`: the job belongs to another master.
         pub is_guest: bool = "GUEST" as Sparse,
-        /// `CIRCLE`: the circle through which the guest's master is a neighbour.
+        /// `CIRCLE`: the circle of labs to which the guest's master belongs, if that is what makes it a neighbour.
         pub circle: Option<String> = "CIRCLE",
         /// `USER`: the job's owner. This may also be sent after the `JOB`.
         pub user: Option<String> = "USER",
@@ -272,7 +273,7 @@ impl Needs {
         self.0.is_none()
     }
 
-    /// Whether the job requires more than a single slot on a recent worker: several slots, memory or named resources.
+    /// Whether the job requires several slots, memory, or a named resource other than checkpoint support.
     #[doc(hidden)]
     #[inline]
     pub fn is_large(&self) -> bool {
@@ -281,13 +282,14 @@ impl Needs {
         })
     }
 
-    /// The effective needs of a job. A job with any newer option needs a worker that reports its [`WorkerResources`].
+    /// The needs by which a job is placed. A job with an option that version 0.1 lacks needs a worker that reports its
+    /// [`WorkerResources`].
     #[doc(hidden)]
     #[inline]
     pub fn for_job(submit: &Submit, options: Option<&JobOptions>) -> Needs {
         let is_newer = match options {
-            // An earlier release stored this job's replica without its checkpoint options, so the job must not run on
-            // this master.
+            // An earlier release stored this job's replica without its checkpoint options. Return a need that no worker
+            // meets, so that this master never runs the job.
             Some(options) if options.needs.has_checkpoints() && options.stop_grace_period().is_none() => {
                 return Needs::default().with_named(["a-master-that-knows-its-checkpoint"]).expect("it is a name");
             }
@@ -328,7 +330,7 @@ impl fmt::Display for WorkerResources {
     }
 }
 
-/// Formats a size in option syntax, rounded down to a tenth of the unit: `512M`, `15.5G`.
+/// Formats a size as on the command line, rounded down to a tenth of the unit: `512M`, `15.5G`.
 fn size_text(bytes: u64) -> String {
     let units = [(40, "T"), (30, "G"), (20, "M"), (10, "K")];
     let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((0, "B"));
@@ -340,7 +342,7 @@ fn size_text(bytes: u64) -> String {
 }
 
 codec! {
-    /// The fields of [`Needs`], flattened into the message and normalised for placement.
+    /// A codec that flattens [`Needs`] into the message, and treats an explicit `"SLOTS":1` as the default.
     PlacementNeeds for Needs {
         schema(Schema::Flat(NeedsFields::FIELDS))
         read(parts, _) { NeedsFields::read(parts).map(|fields| Needs::from_fields(fields).for_placement()) }
@@ -397,8 +399,8 @@ impl WorkerResources {
         self.owners.as_ref().is_some_and(|owners| owners.iter().all(|owner| owner != user))
     }
 
-    /// Encodes the resources as the pseudo-offer that a worker appends to the services of its [`NativeWorker`], to be
-    /// sent as `HAS`.
+    /// Encodes the resources as a dummy service entry. A worker appends it to the services of its [`NativeWorker`], and
+    /// the codec sends it as `HAS`.
     pub fn as_offer(&self) -> ServiceOffer {
         let mut json = Vec::new();
         self.write_json(&mut json);
@@ -420,7 +422,7 @@ impl NativeWorker {
         Some(resources)
     }
 
-    /// The names of the worker's services, without the pseudo-offer for `HAS`.
+    /// The names of the worker's services, without the dummy entry that carries its resources.
     #[doc(hidden)]
     pub fn service_names(&self) -> impl Iterator<Item = &ServiceName> + Clone {
         self.services.iter().map(|offer| &offer.name).filter(|name| !name.as_str().starts_with('{'))

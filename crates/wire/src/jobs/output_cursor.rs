@@ -16,7 +16,7 @@ declare! {
         pub attempt: u32 = "READ_ATTEMPT" as Sparse,
         /// `READ_THROUGH`: the byte offset just past the last output received.
         pub through: u64 = "READ_THROUGH" as Sparse,
-        /// `READ_HERE`: the client receives the output on this connection.
+        /// `READ_HERE`: send the output on this connection, and close the reader's previous one.
         pub is_here: bool = "READ_HERE" as Sparse,
         /// `READ_DONE`: the client wants no more output.
         pub is_done: bool = "READ_DONE" as Sparse,

@@ -128,7 +128,7 @@ declare! {
         /// `COMPLETE`: this master has all jobs of the batch and their outputs, and all have finished. Older masters
         /// omit it.
         pub is_complete: Option<bool> = "COMPLETE",
-        /// `OUTDATED`: an earlier step of the pipeline has changed since the batch's jobs ran. Older masters omit it.
+        /// `OUTDATED`: a direct or indirect dependency has changed since the batch's jobs ran. Older masters omit it.
         pub is_outdated: Option<bool> = "OUTDATED",
         /// `OWNERS`: at most 16 users who own the batch. Earlier releases omit it.
         pub owners: Vec<String> = "OWNERS" as Sparse,
@@ -195,7 +195,7 @@ impl Default for Share {
 }
 
 impl Share {
-    /// Reads a shared value. `None` if it is not a valid share.
+    /// Parses a queue's fair-share settings from JSON. `None` if they are invalid.
     pub fn parse(value: &[u8]) -> Option<Share> {
         Share::read_json(str::from_utf8(value).ok()?)
     }

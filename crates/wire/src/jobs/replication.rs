@@ -12,7 +12,8 @@ pub const COPY_MAX_BYTES: usize = MAX_LINE_BYTES - 1200;
 /// The maximum number of jobs in each list of a `COPY`.
 pub const COPY_MAX_JOBS: usize = 500;
 
-/// Part of the `STORE_SLOW` message for a job that is only waiting to be replicated. It tells a client to keep waiting.
+/// Part of the `STORE_SLOW` error text when a job is only waiting to be replicated. A client that sees it keeps
+/// waiting.
 pub const BEING_COPIED: &str = "it is being copied";
 
 /// The reason with which a worker refuses an attempt that it already received from another master. This happens because
@@ -30,7 +31,8 @@ declare! {
         pub address: Address = "ADDRESS",
         /// `TO`: the id of the receiver. Another master at the same address stores nothing.
         pub to: ServerId = "TO",
-        /// `SESSION`: changes whenever the sender has lost the state that it received from this peer.
+        /// `SESSION`: changes whenever the sender has lost the job states that it got from the receiver, which must
+        /// then resend them.
         pub session: u64 = "SESSION",
         /// `SEQ`: increases with each request, so that a delayed request can be ignored.
         pub seq: u64 = "SEQ",
@@ -48,14 +50,14 @@ declare! {
     pub struct JobCopy {
         /// `JOB_ID`.
         pub job_id: JobId = "JOB_ID",
-        /// `FROM_BACKUP`: the sender holds the replica, and got it from the receiver.
+        /// `FROM_BACKUP`: the sender is the job's backup, and the receiver is its primary.
         pub from_backup: bool = "FROM_BACKUP" as Sparse,
         /// `SPEC`: the job's description, omitted if the receiver is known to have it. It is sent as `SPEC_2` if the
         /// job has an option that version 0.1 would ignore, so that such a master never stores the job.
         pub spec: Option<CopiedSpec> = "SPEC" | "SPEC_2" as VersionedSpec,
         /// `REVISION`, if `RETRY` has changed the job.
         pub revision: Option<crate::Revision> = "REVISION",
-        /// `STATUS`. A delayed job is QUEUED.
+        /// `STATUS`. A DELAYED job is reported as QUEUED.
         pub status: JobStatus = "STATUS",
         /// `ATTEMPT`: the number of attempts that have ended.
         pub attempt: u32 = "ATTEMPT" as Sparse,
@@ -70,7 +72,8 @@ declare! {
         /// `N`: for a job with an `IDENTITY`, its position in the batch, which may have changed since its `SPEC` was
         /// sent.
         pub place: Option<u64> = "N",
-        /// `AFTER_SEEN`, which may also have changed since the `SPEC` was sent.
+        /// `AFTER_SEEN`: a digest of the dependency outputs that the job started with. It may have changed since `SPEC`
+        /// was sent.
         pub seen: Option<ServiceName> = "AFTER_SEEN",
         /// `DISPLACED_FROM`: the batch from which an update removed the job.
         #[doc(hidden)]
@@ -109,7 +112,7 @@ declare! {
     pub struct CopyAnswer {
         /// `SERVER_ID` of the master that answers.
         pub master: ServerId = "SERVER_ID",
-        /// `SESSION` of the responding master.
+        /// `SESSION`: changes whenever the responding master has lost the job states that it got from the requester.
         pub session: u64 = "SESSION",
         /// `MISSING`: the master does not know a job that was sent without `SPEC`.
         pub missing: bool = "MISSING" as Sparse,
@@ -139,7 +142,7 @@ codec! {
 }
 
 impl CopiedSpec {
-    /// Whether the job has a [`JobOptions::newer_option`].
+    /// Whether the job has an option that version 0.1 does not support; see [`JobOptions::newer_option`].
     #[doc(hidden)]
     pub fn has_newer_option(&self) -> bool {
         let params = self.params.clone().unwrap_or_else(Json::null);
@@ -157,8 +160,8 @@ impl JobCopy {
         json.len() + 1
     }
 
-    /// Shrinks the entry to [`COPY_MAX_BYTES`]. Returns true if the job's state had to be omitted and must be sent
-    /// separately.
+    /// Shrinks the entry to [`COPY_MAX_BYTES`]. Returns true if the job's status and result did not fit beside its
+    /// `SPEC`, and must be sent separately.
     #[doc(hidden)]
     pub fn shrink_to_limit(&mut self) -> bool {
         if self.size() <= COPY_MAX_BYTES {

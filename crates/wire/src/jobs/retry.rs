@@ -38,8 +38,8 @@ declare! {
         pub tree: bool = "TREE" as Sparse,
     }
 
-    /// The values of everything that `RETRY` can change about a job, after the change. Of two revisions, the greater
-    /// one wins.
+    /// The settings that `RETRY` can change, as they are after a retry. If two masters have different revisions of a
+    /// job, the one that compares greater wins.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub struct Revision {
         /// `FIRST_ATTEMPT`: attempts with lower numbers are from before the change.

@@ -26,7 +26,8 @@ declare! {
     pub struct SchedulingInfo {
         /// The job's current scheduling options.
         pub current: SchedulingOptions = "" as Flat,
-        /// `SUBMITTED`: the scheduling options that the job's `IDENTITY` covers, if `RETRY` has changed them since.
+        /// `SUBMITTED`: the original scheduling options, from which `IDENTITY` was computed. Set only if `RETRY` has
+        /// changed them.
         pub submitted: Option<SchedulingOptions> = "SUBMITTED",
         /// `DEFAULT_TIMEOUT_MS` of the master.
         pub default_timeout: Duration = "DEFAULT_TIMEOUT_MS",

@@ -41,7 +41,7 @@ pub const ORIGIN_BYTES: usize = 1024;
 pub struct SetupSpec {
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// Setups with different names never share a directory.
+    /// The setup's name. Setups with different names never share a directory.
     #[serde(default)]
     pub name: String,
     /// Jobs with the same value share one execution of the setup. By default, all jobs with the same shared file set
@@ -54,13 +54,14 @@ pub struct SetupSpec {
     /// The datasets common to all jobs of the run, as named in `PARAMS`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datasets: Option<Vec<String>>,
-    /// The `TAKE` patterns common to all jobs of the run, if they differ between jobs.
+    /// File patterns that select which dependency outputs the setup gets: the `TAKE` patterns common to all jobs of the
+    /// run. Set only if the jobs' patterns differ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub take: Option<Vec<String>>,
     /// Whether a later run with the same inputs reuses the setup's result instead of running it again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub once: bool,
-    /// Whether this run always starts with an empty directory.
+    /// Whether the setup must start in an empty directory, instead of reusing an earlier one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub afresh: Option<bool>,
 }
@@ -70,7 +71,7 @@ pub fn describes_python(name: &str) -> bool {
     name.starts_with(PYTHON_PREFIX) || super::software::is_platform(name)
 }
 
-/// The neighbour that produced a result, under the names used in this cluster.
+/// The neighbouring cluster that produced a result, as this cluster names it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NeighbourOrigin {
     /// The neighbour's name.
@@ -79,7 +80,8 @@ pub struct NeighbourOrigin {
     pub circle: Option<String>,
 }
 
-/// Records in a resident command's result which neighbour produced it, if any. `None` for other results.
+/// Adds a record to a resident command's result that says which neighbour produced it, if any. Returns `None` for any
+/// other result, or if the record does not fit.
 ///
 /// The client trusts a result only if this record contains the job's `key`. Neighbours never see that key, so they
 /// cannot forge the record, even through a master that is too old to write it.
@@ -93,7 +95,7 @@ pub fn with_origin(result: &Json, key: &str, producer: Option<&NeighbourOrigin>)
     (text.len() <= MAX_JSON_BYTES).then(|| Json::trusted(text))
 }
 
-/// Whether `result` is a resident command's result, unmodified since its worker wrote it.
+/// Whether `result` starts with the key `ANSWER`, as a resident command's result does when its worker writes it.
 #[inline]
 pub fn has_answer(result: &Json) -> bool {
     result.as_str().starts_with("{\"ANSWER\":")

@@ -7,7 +7,7 @@ use crate::declaration::declare::{FieldValue, Sparse, declare};
 /// `mutirao-runs-python3-11`.
 pub const RUNS_PYTHON: &str = "mutirao-runs-python3-";
 
-/// Like `RUNS_PYTHON`, for sandboxed guests, if they get a different version.
+/// The prefix of the resource for the `python3` version that sandboxed guests get, if it differs from the worker's own.
 pub const GUESTS_PYTHON: &str = "mutirao-guests-python3-";
 
 /// Like `GUESTS_PYTHON`, for guests from a circle that the worker does not trust, if they get a different version from
@@ -18,7 +18,8 @@ declare! {
     /// Extra keys of the answer to `WHY`, for a command in a batch, or a job that depends on its worker's software.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct SoftwareAdvice {
-        /// `NOTES`: who cannot run jobs like this one, and why. A note's text does not change while it remains true.
+        /// `NOTES`: which workers or neighbours cannot run the job's workload, and why. A note's text does not change
+        /// while it remains true.
         pub notes: Vec<String> = "NOTES" as Sparse,
         /// `INSTALLING`: a status message, if jobs like this one are waiting for an installation. It changes every 30
         /// seconds.

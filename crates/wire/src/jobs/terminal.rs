@@ -23,8 +23,9 @@ pub const DIFFERENCES: &str = "DIFFERENCES";
 /// The name of the folder in a file set, and of the file in it, that stores [`InheritedVariables`].
 pub const VARIABLES_FILE: &str = "variables";
 
-/// The prefix of the inherited variables that each hold a [`ProgramDirectory`] as JSON. They are for the worker, which
-/// does not pass them on. As variables, they are stored once for all jobs of a run, also by older masters.
+/// The name prefix of internal variables that each hold a [`ProgramDirectory`] as JSON. The worker reads them, and
+/// hides them from the command. They are sent as inherited variables because even older masters store those only once
+/// for all jobs submitted together.
 pub const PROGRAMS_PREFIX: &str = "MUTIRAO_PROGRAMS_";
 
 /// The maximum encoded size of [`InheritedVariables`]. Linux usually allows a process 2 MiB.
@@ -33,7 +34,8 @@ pub const MAX_VARIABLES_BYTES: usize = 3 << 20;
 /// The maximum length of each [`TerminalSnapshot`] list that is only used for warnings.
 pub const MAX_NAMES: usize = 12;
 
-/// The variables that name the directory of an active environment, each with its kind.
+/// The variables that hold the directory of an active virtual or conda environment, each with a name for that kind of
+/// environment.
 pub const ENVIRONMENTS: [(&str, &str); 2] = [("VIRTUAL_ENV", "venv"), ("CONDA_PREFIX", "conda environment")];
 
 /// The variable that lists the loaded environment modules.
@@ -42,7 +44,7 @@ pub const MODULES: &str = "LOADEDMODULES";
 /// Advice on running commands in a directory that the workers do not share.
 pub const SEND_DIRECTORY: &str = "`mutirao each --input . --output .` sends the directory and brings the changes back";
 
-/// The warning for [`TerminalDifferences::shares_slurm_id`], as a clause whose grammatical subject is the worker.
+/// The warning for [`TerminalDifferences::shares_slurm_id`]. It continues a sentence that begins with the worker.
 pub const SHARED_SLURM_ID: &str = "gives all its jobs the same $SLURM_JOB_ID, because this command needs the real one for \
     Slurm's commands or directories. Files that are named after it collide; name them after $JOB_ID";
 
@@ -76,10 +78,11 @@ pub struct TerminalSnapshot {
     /// Checksums of the files in the working directory that the command mentions.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, u16>,
-    /// Whether a worker that lacks the directory may run the command in its own working directory.
+    /// Whether a worker that lacks the client's working directory may run the command in its own instead.
     #[serde(skip_serializing_if = "Not::not")]
     pub runs_anywhere: bool,
-    /// Whether a worker that has only a copy of the directory must refuse the command.
+    /// Whether a worker must refuse the command if it has only a copy of the client's working directory, rather than
+    /// sharing it.
     #[serde(skip_serializing_if = "Not::not")]
     pub refuses_copy: bool,
 }
@@ -95,12 +98,12 @@ pub struct TerminalDifferences {
     pub settings: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub programs: Vec<String>,
-    /// Whether the worker has only a copy of the directory.
+    /// Whether the worker has only a copy of the client's working directory, rather than sharing it.
     #[serde(skip_serializing_if = "Not::not")]
     pub is_copy: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<String>,
-    /// The programs that the command has started, and of which the worker has another version at the same path.
+    /// The programs that the command started whose version on the worker differs from the submitter's at the same path.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<String>,
     /// The requested time zone and locales that are not installed on the worker.

@@ -18,12 +18,13 @@ declare! {
     /// A record of the job's attempts that were interrupted because workers reached their time limits.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
     pub struct TimeLimitLosses {
-        /// `OUTLASTED`: the number of workers that the job has outlasted since its last checkpoint.
+        /// `OUTLASTED`: how many attempts since the job's last checkpoint ran for at least half of their worker's
+        /// lifetime and were still interrupted by its end.
         pub outlasted: u32 = "OUTLASTED",
         /// `LONGEST_MS`: the duration of the longest interrupted attempt. 0 for a job with a checkpoint.
         pub longest: Duration = "LONGEST_MS",
-        /// `CHECKPOINT`: a digest of the last checkpoint that the job has saved since it was first interrupted. It
-        /// tells a new checkpoint, which resets this record, from the same one saved again.
+        /// `CHECKPOINT`: a digest of the job's latest checkpoint since it was first interrupted. Only a checkpoint with
+        /// a different digest resets this record.
         pub checkpoint: Option<u32> = "CHECKPOINT",
     }
 }

@@ -60,7 +60,8 @@ declare! {
         pub workers: Vec<String> = "WORKERS",
         /// `NAMES` of the workers in `WORKERS`. An unknown name is empty.
         pub names: Vec<String> = "NAMES",
-        /// `KINDS`: the attributes shared by several attempts.
+        /// `KINDS`: the distinct combinations of attributes, such as state and service, that `ATTEMPTS` refers to by
+        /// index.
         pub kinds: Vec<AttemptKind> = "KINDS" as AtMost<{ usize::MAX }>,
         /// `ATTEMPTS`: six numbers per attempt: its index in `WORKERS`, its index in `KINDS`, the number at the end of
         /// its job id, the attempt number, the milliseconds since it ended, and its duration in milliseconds.

@@ -41,8 +41,8 @@ impl ResourceUsage {
     }
 }
 
-/// The prefix of a report on how many cores a command could keep busy. It starts like a guest's usage report, so
-/// earlier releases do not mistake it for output.
+/// The prefix of a `PROGRESS` result that says how many cores a command could keep busy. Earlier releases recognise
+/// `MEASURED` from the usage reports of guests, so they do not mistake this report for job output.
 const BUSY_CORES_PREFIX: &str = r#"{"MEASURED":true,"CORES":"#;
 
 /// Builds the message with which a worker reports that a command could keep `cores` cores busy, far more than its

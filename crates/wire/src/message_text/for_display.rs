@@ -1,7 +1,8 @@
-//! Extracts parts of message texts, only in order to display them in another form.
+//! Parses parts of this program's own human-readable messages, so that they can be displayed in another form.
 //!
-//! The functions that return [`Facts`] are the fallback for earlier releases and stored history. The public ones serve
-//! callers that have only a log line, or an event or error of the public API.
+//! The functions that return [`Facts`] are a fallback for messages from earlier releases and stored history, which have
+//! only the text. The public functions are for callers that have only a log line, or an event or error of the public
+//! API.
 //!
 //! Nothing here may decide what happens to a job, or who may see what.
 
@@ -10,21 +11,24 @@ use crate::facts::Facts;
 use crate::guests::{AT_HOST, HAS_PREFIX, NOT_LENT};
 use crate::{ErrorAnswer, Event, EventKind, HistoryEntry, LoanView, NodeEntry, WorkerView};
 
-/// Starts the error of a node that requires TLS. Other releases send and match these words.
+/// The prefix of the error message from a node that requires TLS. Other releases send and match this text, so it must
+/// not change.
 pub const TLS_ONLY: &str = "this node serves this only over TLS";
-/// Starts the error of a worker that cannot check tokens. Other releases send and match these words.
+/// The prefix of the error message from a worker that cannot check tokens. Other releases send and match this text, so
+/// it must not change.
 pub const NO_SECRET: &str = "this worker has no secret";
-/// Starts the reason of an app instance without a worker. Other releases send and match these words.
+/// The prefix of the `REASON` text of an app instance that has no worker. Other releases send and match this text, so
+/// it must not change.
 pub const UNPLACED: &str = "no worker takes it: ";
-/// The reason of a master that gossip reports as alive.
+/// The status explanation shown for a master that gossip reports as alive.
 pub const GOSSIP_ALIVE: &str = "alive according to gossip";
-/// Starts the reason of a master that gossip reports as down.
+/// The prefix of the status explanation shown for a master that gossip reports as down.
 pub const GOSSIP_SUSPECTED: &str = "suspected by ";
-/// Starts the log line of a message between masters.
+/// The prefix of a log line that records a loan message between masters.
 pub const LOAN_MESSAGE: &str = "loan message ";
 
-/// Splits a worker's reason into the explanation of its status and its resources. The latter is empty for an older
-/// worker.
+/// Splits a worker's `REASON` text into two parts: why the worker has its status, and the list of its resources. The
+/// second part is empty for a worker of an older release.
 pub(crate) fn reason_and_resources(worker: &WorkerView) -> (&str, &str) {
     let resources = worker.reason.rsplit_once(HAS_PREFIX).filter(|(_, resources)| resources.starts_with("memory="));
     resources.unwrap_or((&worker.reason, ""))
@@ -110,7 +114,8 @@ fn borrower(entry: &HistoryEntry) -> Option<&str> {
     named.or_else(|| between(detail.split_once(": loan ")?.1, " to ", ": "))
 }
 
-/// An entry's detail without the leading worker name, which may contain any words.
+/// A history entry's detail text without the leading worker name. The name is removed because it could contain the
+/// phrases that callers search for.
 fn after_worker(entry: &HistoryEntry) -> &str {
     let detail = entry.detail.trim_start_matches("free slots of ").trim_start_matches("the slots of ");
     entry.worker_name.as_ref().and_then(|name| detail.strip_prefix(name)).unwrap_or(detail)
@@ -160,7 +165,8 @@ fn requester(detail: &str) -> Option<&str> {
     before(detail, ": ").split_once(" asked for ").map(|(name, _)| name).or_else(granted)
 }
 
-/// Simplifies a loan refusal for display, dropping the protocol's code and all figures except `keep`.
+/// Simplifies a loan refusal for display. Drops the protocol's reason code and all figures, except the number of
+/// workers that the lender keeps for itself.
 pub fn plain_refusal(detail: &str) -> String {
     let mut text = detail.to_owned();
     for code in ["no_workers_available", "high_load", "refused"] {

@@ -98,14 +98,14 @@ pub fn status_cause(status: &WorkerStatus) -> Cause {
     look_up(detail, if status.retry && status.result.is_none() { NOT_RUN_PATTERNS } else { COMMAND_PATTERNS })
 }
 
-/// Whether `detail` says that SIGTERM ended the run. Needed when a program drives a node through the inputs of the
-/// public API, which carry no cause.
+/// Whether `detail` says that SIGTERM ended the run. The text must be parsed when a program that embeds a node reports
+/// the outcome through the public API, which has no field for a cause code.
 pub fn is_terminated(detail: &str) -> bool {
     matches!(detail.split(';').next(), Some("ended by signal 15" | "exit status 143"))
 }
 
-/// Whether a connection failed because nothing listens at the address. The input of the public API carries only the
-/// system's error text.
+/// Whether a connection failed because nothing listens at the address. The text must be searched, because the public
+/// API reports a failed connection with only the operating system's error message.
 pub fn is_connection_refused(reason: &str) -> bool {
     reason.contains("connection refused")
 }
@@ -148,7 +148,7 @@ pub fn delay_cause(reason: &str) -> Cause {
     look_up(reason, DELAYED_PATTERNS)
 }
 
-/// Infers the cause codes for a job's status from its reason text.
+/// Infers the cause codes that explain a job's status, from the job's `REASON` text.
 pub fn job_causes(job: &JobView) -> CauseCodes {
     let Some(reason) = &job.reason else { return CauseCodes::default() };
     CauseCodes::from(match job.status {
@@ -173,14 +173,16 @@ pub fn queued_causes(reason: &str) -> CauseCodes {
     if first.starts_with("waits: no worker of this master") {
         codes.help.push(Cause::MayBorrow);
     }
-    // The first clause of a busy job's reason may quote an error, so the clauses after it cannot be found reliably.
+    // If the cause is `Busy`, the first clause may quote an error that itself contains `; `. The later clauses then
+    // cannot be split off reliably, so skip them.
     if codes.cause() != Cause::Busy {
         codes.help.extend(clauses.map(lender_cause).filter(|cause| *cause != Cause::Other));
     }
     codes
 }
 
-/// The cause in a clause about other masters. The clause may start with a name, so match on its end where possible.
+/// Infers the cause from a clause of a wait reason that says why other masters lend no slot. The clause may start with
+/// an arbitrary master name, so match on its end where possible.
 fn lender_cause(clause: &str) -> Cause {
     if clause.ends_with(" no free slot for it") {
         Cause::Busy
@@ -195,7 +197,8 @@ fn lender_cause(clause: &str) -> Cause {
     }
 }
 
-/// The cause in a clause that ends with a job's needs, optionally followed by the workers' Python versions.
+/// Infers the cause from a clause that lists a job's unmet needs, optionally followed by the workers' Python versions:
+/// `NoPython` if none of those versions is suitable, or else `NeedsUnmet`.
 fn needs_cause(clause: &str) -> Cause {
     let Some((before, found)) = clause.rsplit_once(PYTHONS_FOUND) else { return Cause::NeedsUnmet };
     let needs = before.split_once("t needs").map_or(before, |(_, needs)| needs);
@@ -246,7 +249,8 @@ pub fn instance_cause(reason: &str) -> Cause {
     }
 }
 
-/// Parses a worker's named resources from its reason text. Memory is left at 0, because the text has it rounded.
+/// Parses a worker's named resources from its `REASON` text. Memory is left at 0, because the text gives only a rounded
+/// amount.
 pub(crate) fn resources_of(worker: &WorkerView) -> Option<WorkerResources> {
     let mut resources = WorkerResources::default();
     for amount in for_display::reason_and_resources(worker).1.split(' ').skip(1) {

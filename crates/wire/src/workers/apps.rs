@@ -90,7 +90,8 @@ declare! {
         pub env: Option<Environment> = "ENV",
         /// `DRY_RUN`: report what would change, without changing it.
         pub dry_run: bool = "DRY_RUN" as Sparse,
-        /// `OPEN`: set by the master that receives the request if it is unauthenticated, so that anyone can reach it.
+        /// `OPEN`: set by the master that receives the request, if that master accepts requests from anyone without
+        /// authentication.
         pub open: bool = "OPEN" as Sparse,
     }
 
@@ -100,9 +101,11 @@ declare! {
     pub struct AppChanged {
         /// `REVISION` that the app should now run; 0 if the app does not exist.
         pub revision: u64 = "REVISION",
-        /// `CHANGES`: with `DRY_RUN`, a line for each difference. It names variables, but not their values.
+        /// `CHANGES`: with `DRY_RUN`, one line for each setting that would change. Environment variables are named, but
+        /// their values are not shown.
         pub changes: Vec<String> = "CHANGES" as PagedList,
-        /// `NEWER`: confirms that the leader received a setting that older masters ignore.
+        /// `NEWER`: true if the request reached the leader with a setting that older masters ignore. Clients check this
+        /// in a dry run, to detect an older master that would drop the setting.
         pub newer: bool = "NEWER" as Sparse,
     }
 
@@ -178,8 +181,8 @@ declare! {
         pub restarts: u32 = "RESTARTS" as Sparse,
         /// `FAILURES`: the number of consecutive failures.
         pub failures: u32 = "FAILURES" as Sparse,
-        /// `TOLD`, only in workers' reports: the number of restarts that a leader has already been told of. Older
-        /// workers omit it.
+        /// `TOLD`, only in workers' reports: how many of the `RESTARTS` have already been reported to a leader, so that
+        /// a new leader does not treat them as new. Older workers omit it.
         pub told: Option<u32> = "TOLD",
         /// `REASON` why the instance is not running, or why it last failed.
         pub reason: Option<String> = "REASON" as MessageText<200>,
@@ -194,9 +197,9 @@ declare! {
     pub struct AppLogs {
         /// `LOGS`: the name of the app.
         pub name: AppName = "LOGS",
-        /// `TERM` from the previous answer, to continue after it.
+        /// `TERM` from the previous answer. Together with `THROUGH`, it is the cursor from which to continue reading.
         pub term: u64 = "TERM" as Sparse,
-        /// `THROUGH` from the previous answer, to continue after it.
+        /// `THROUGH` from the previous answer: the position of the last line received. Only later lines are returned.
         pub through: u64 = "THROUGH" as Sparse,
     }
 
@@ -204,7 +207,7 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct AppLines {
-        /// `TERM` of the leader. After a change of leader, the log restarts from the oldest lines.
+        /// `TERM`: the leader's Raft term. After a change of leader, reading restarts from the oldest log lines.
         pub term: u64 = "TERM",
         /// `THROUGH`: the position of the last line.
         pub through: u64 = "THROUGH",
@@ -224,7 +227,7 @@ declare! {
         pub name: AppName = "NAME",
         /// `INDEX` of the instance.
         pub index: u32 = "INDEX",
-        /// `SESSION` of the worker.
+        /// `SESSION`: the random number that identifies the worker process that sent the line.
         pub session: u64 = "SESSION",
         /// `SEQ`: the line's sequence number within the worker's session.
         pub seq: u64 = "SEQ",
@@ -239,13 +242,14 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct AppSync {
-        /// `SESSION`: a random number for each start of the worker.
+        /// `SESSION`: a random number that identifies this worker process. It changes each time the worker starts.
         pub session: u64 = "SESSION",
         /// `FROM`: the id of the worker.
         pub worker: ServerId = "FROM",
         /// `ON`: the worker's name.
         pub name: String = "ON" as crate::declaration::declare::NodeName,
-        /// `FOLLOWS`: the sessions of the worker's previous starts, which have ended.
+        /// `FOLLOWS`: the `SESSION` numbers of this worker's earlier processes, which have exited. The leader transfers
+        /// their instances to this session.
         pub follows: Vec<u64> = "FOLLOWS" as Sparse,
         /// `MACHINE`: a number that the workers of one machine share. Older workers leave it out.
         pub machine: Option<u64> = "MACHINE",
@@ -253,26 +257,29 @@ declare! {
         pub slots: u32 = "SLOTS" as Sparse,
         /// `HAS`: the worker's memory and named resources.
         pub stock: Option<WorkerResources> = "HAS",
-        /// `DRAINED`: set by the worker's master. The worker's instances move once another worker can take them.
+        /// `DRAINED`: set by the worker's master if the worker is drained. Its instances are then moved once another
+        /// worker can take them.
         pub drained: bool = "DRAINED" as Sparse,
         /// `STOPPING`: the worker is shutting down.
         pub stopping: bool = "STOPPING" as Sparse,
-        /// `OPEN`: anyone can reach the worker's master, or another member of the group.
+        /// `OPEN`: the worker's master, or another member of the group, accepts requests from anyone without
+        /// authentication.
         pub open: bool = "OPEN" as Sparse,
-        /// `FOR_ANYBODY`: the worker runs commands even if `OPEN` is set.
+        /// `FOR_ANYBODY`: the worker runs apps' commands even if unauthenticated users may have submitted them (see
+        /// `OPEN`).
         pub for_anybody: bool = "FOR_ANYBODY" as Sparse,
         /// `ANSWERED_MS`: the time since the worker last got an answer with `ORDERS`. Omitted if it never has.
         pub answered: Option<Duration> = "ANSWERED_MS",
         /// `INSTANCES`: the state of each instance on the worker.
         pub instances: Vec<InstanceReport> = "INSTANCES" as AtMost<256>,
-        /// `LOGGED`: echoed from the previous answer.
+        /// `LOGGED`: the `SEQ` of the last log line that the leader has acknowledged, copied from its previous answer.
         pub logged: u64 = "LOGGED" as Sparse,
         /// `LINES`: the log lines after `LOGGED`.
         pub lines: Vec<LogLine> = "LINES" as Sparse,
     }
 
-    /// The answer to a worker's report, with its instance assignments. Without an `ID`, it asks the worker to start
-    /// reporting.
+    /// The answer to a worker's report, with its instance assignments. A master also sends this message unsolicited,
+    /// without a request `ID`, to ask the worker to start reporting.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     #[non_exhaustive]
     pub struct AppOrders {
@@ -282,8 +289,8 @@ declare! {
         pub logged: u64 = "LOGGED" as Sparse,
         /// `ORDERS`: all instances assigned to the worker, which stops any others.
         pub orders: Vec<Order> = "ORDERS" as AtMost<256>,
-        /// `ELSEWHERE`, only without an `ID`: voters that the master cannot reach, and that may have a majority without
-        /// it.
+        /// `ELSEWHERE`: the addresses of the voters that this master cannot reach, if they may form a majority without
+        /// it. Sent only in an unsolicited message, which has no request `ID`.
         pub elsewhere: Vec<Address> = "ELSEWHERE" as Sparse,
     }
 
@@ -299,14 +306,14 @@ declare! {
         pub revision: u64 = "REVISION",
         /// `FENCE`: the fencing token.
         pub fence: u64 = "FENCE",
-        /// `LEASE_MS`, counted from when the report was sent.
+        /// `LEASE_MS`: the duration of the instance's lease, counted from when the worker sent its report.
         pub lease: Duration = "LEASE_MS" as InRange<1000, 3_600_000>,
         /// `STOP`: stop the instance, and report it as STOPPED.
         pub stop: bool = "STOP" as Sparse,
         /// `SPEC`: how to run the instance. Sent only if the worker's report did not list it.
         pub spec: Option<Spec> = "SPEC",
-        /// `TICKET`: sent by a protected master with a `SPEC` that has `INPUT`. It authorises the worker to read those
-        /// files.
+        /// `TICKET`: a signed token that authorises the worker to read the instance's input files. A secured master
+        /// sends it with a `SPEC` that has `INPUT`.
         pub ticket: Option<String> = "TICKET",
     }
 
@@ -338,8 +345,8 @@ declare! {
         pub input: Option<String> = "INPUT",
         /// `OPEN`: the app was declared through an unauthenticated master, so anyone may have declared it.
         pub open: bool = "OPEN",
-        /// `ENV`: the environment variables. They may be secret, so they come last: older masters show the start of a
-        /// record to read-only users.
+        /// `ENV`: the environment variables. They may be secret, so they are serialised last: older masters show the
+        /// beginning of each ledger record to read-only users.
         pub env: Environment = "ENV",
     }
 
@@ -514,7 +521,7 @@ impl AppChange {
     }
 }
 
-/// A type that is converted to and from JSON, to be stored or measured.
+/// A type that can be converted to and from JSON, in order to store it or to check its serialised size.
 pub trait JsonRecord: Sized {
     fn to_json(&self) -> Json;
     fn from_json(json: &Json) -> Option<Self>;

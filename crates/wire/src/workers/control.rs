@@ -23,7 +23,8 @@ pub struct DrainMark {
     /// Whether the node is a master.
     #[serde(default)]
     pub master: bool,
-    /// If set, the mark applies only at this master, because third-party worker ids are not unique across masters.
+    /// If set, the only master at which the worker is drained. This is needed because third-party worker ids are not
+    /// unique across masters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
 }

@@ -6,11 +6,12 @@ use crate::ServerId;
 use crate::declaration::codecs::RaftNumber;
 use crate::declaration::declare::{MessageText, MoreFlag, PagedList, declare};
 
-/// The maximum total: the largest number of milliseconds that other programs can parse exactly.
+/// The upper limit for a total of slot time: the largest number of milliseconds that a JSON parser using doubles can
+/// represent exactly.
 pub const MAX_TOTAL: Duration = Duration::from_millis((1 << 53) - 1);
 
-/// The maximum number of bytes of JSON for the name of a partner. A third-party master may be named by its id or its
-/// address.
+/// The maximum size of another master's name, in bytes of JSON. It is large because a third-party master's id or
+/// address may serve as its name.
 const NAME_BYTES: usize = 1024;
 
 declare! {

@@ -212,7 +212,8 @@ words! {
         Busy = "BUSY",
         /// `DRAINING`: the worker accepts no new jobs.
         Draining = "DRAINING",
-        /// `QUARANTINED`: the worker gets no jobs for a while, because it failed quickly where others succeeded.
+        /// `QUARANTINED`: the worker gets no jobs for a while, because jobs failed quickly on it but succeeded on other
+        /// workers.
         Quarantined = "QUARANTINED",
         /// `AWAY`: the worker is disconnected. It can still reconnect and resume until the master declares it lost.
         Away = "AWAY",
@@ -248,8 +249,8 @@ pub enum Datagram {
         /// `SERVER_UUID`: name or id of the master that the worker looks for. `None` means any master.
         master: Option<ServerId>,
     },
-    /// `{"TASK":"MASTER_FOUND","SERVER_UUID":...,"MASTER_IP":...,"MASTER_PORT":...}`: the answer to `FIND_MASTER`.
-    /// `SERVER_UUID` is the name of the offer, because some workers accept only an answer with the `SERVER_UUID` that
+    /// `{"TASK":"MASTER_FOUND","SERVER_UUID":...,"MASTER_IP":...,"MASTER_PORT":...}`: the answer to `FIND_MASTER`. The
+    /// offer's `name` is sent as `SERVER_UUID`, because some workers accept only an answer with the `SERVER_UUID` that
     /// they asked for.
     Found(MasterOffer),
 }

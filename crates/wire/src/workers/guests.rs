@@ -16,7 +16,7 @@ pub const NOT_LENT: &str = "; not lent: ";
 /// In a worker's `REASON` in `WORKERS`, this text precedes the host of an unnamed worker.
 pub const AT_HOST: &str = "; it is at ";
 
-/// Introduces the last clause of a worker's reason, which lists its resources.
+/// In a worker's `REASON` in `WORKERS`, this text precedes the last clause, which lists the worker's resources.
 pub const HAS_PREFIX: &str = "; it has ";
 
 declare! {
@@ -38,8 +38,8 @@ declare! {
     pub struct GuestsAnswer {
         /// `NEIGHBOURS`: as many neighbours as fit, with the disconnected ones first.
         pub neighbours: Vec<NeighbourView> = "NEIGHBOURS" as AtMost<{ usize::MAX }>,
-        /// `THRESHOLD`: whether this master follows the threshold rule, under which it lends and borrows only whole
-        /// workers.
+        /// `THRESHOLD`: whether this master uses the course's lending rule (`--lending threshold`), under which it
+        /// lends and borrows whole workers rather than slots.
         pub threshold: bool = "THRESHOLD",
         /// `NEXT`: the cursor to pass as `FROM`, to get the next page or to poll for newly finished jobs.
         pub next: u64 = "NEXT",
@@ -59,7 +59,7 @@ declare! {
         pub circle: Option<String> = "CIRCLE",
         /// `ADDRESS` of the neighbour, if it is connected or this master connects to it.
         pub address: Option<Address> = "ADDRESS",
-        /// `CALLED`: this master opens the connections.
+        /// `CALLED`: whether this master opens the connections to the neighbour, rather than accepting them.
         pub is_outbound: bool = "CALLED",
         /// `CONNECTED`: whether the neighbour is currently connected.
         pub is_connected: bool = "CONNECTED",
@@ -69,7 +69,8 @@ declare! {
         pub running: u32 = "RUNNING",
         /// `BORROWED`: the number of this master's jobs running at the neighbour.
         pub borrowed: u32 = "BORROWED",
-        /// `REASON`: why the neighbour is not connected, or what one side refuses. May be empty.
+        /// `REASON`: why the neighbour is not connected, or what it or this master refuses to do for the other. May be
+        /// empty.
         pub reason: String = "REASON" as MessageText<400>,
     }
 
@@ -177,8 +178,8 @@ pub fn usage_report(attempt: Attempt, usage: ResourceUsage) -> AttemptProgress {
     AttemptProgress { attempt, result: Json::of(&result) }
 }
 
-/// The result in a report that a guest is starved of CPU time. It starts like a usage report, so lenders of earlier
-/// releases do not forward it as output.
+/// The `RESULT` of a report that a guest is starved of CPU time. It has the same prefix as a resource usage report, so
+/// that lenders of earlier releases do not forward it as the job's output.
 const STARVED: &str = r#"{"MEASURED":true,"STARVED":true}"#;
 
 /// Builds the message with which a worker reports that a guest is starved of CPU time.

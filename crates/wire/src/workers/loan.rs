@@ -69,15 +69,16 @@ impl LoanForm {
 /// lose to those of the new home master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Epoch {
-    /// The number of times the worker has been adopted. At most 2^53 - 1, like all numbers in the protocol.
+    /// The number of times that a new home master has adopted the worker. At most 2^53 - 1, like all numbers in the
+    /// protocol.
     pub generation: u64,
     /// Counts the home master's move commands. It may skip numbers.
     pub counter: u64,
 }
 
 impl Epoch {
-    /// A native master counts its move commands in this many low bits of an epoch's counter, and its own starts in the
-    /// bits above.
+    /// The number of low bits of an epoch's counter in which a native master counts its move commands. The higher bits
+    /// hold the master's boot number, which rises each time it starts.
     #[doc(hidden)]
     pub const ORDER_BITS: u32 = 24;
 }
@@ -117,8 +118,8 @@ declare! {
     /// A native worker's home master and lease, as sent in a master's welcome.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Terms {
-        /// `OWNER`: `SERVER_ID` of the worker's home master. This is the sender, the lender, or a former home master
-        /// that is gone.
+        /// `OWNER`: `SERVER_ID` of the worker's home master. That is the sender for its own workers, the lender for a
+        /// borrowed worker, or the lost home master for an orphaned worker.
         pub owner: ServerId = "OWNER",
         /// `OWNER_ADDRESS`: the address of the worker's home master, if known.
         pub owner_address: Option<Address> = "OWNER_ADDRESS",
@@ -140,10 +141,11 @@ pub struct LoanRequest {
     pub master: Option<ServerId>,
     /// `master_name`: the requester's name.
     pub name: Option<String>,
-    /// `master_address`, or one of its other spellings: the address at which the requester says that it can be reached.
-    /// The others are `master_host` and `master_port`, `host` and `port`, `target_host` and `target_port`,
-    /// `reply_address`, and `REQUESTOR_INFO`. The receiver trusts it only if the host is that of the connection or a
-    /// configured one.
+    /// `master_address`: the address at which the requester says that it can be reached. The receiver trusts it only if
+    /// its host is the connection's remote host or a configured one.
+    ///
+    /// Some programs send it as `master_host` and `master_port`, `host` and `port`, `target_host` and `target_port`,
+    /// `reply_address`, or `REQUESTOR_INFO`.
     pub address: Option<Address>,
     /// The requester's port, if it sent a port but no host.
     pub port: Option<u16>,
@@ -154,10 +156,13 @@ pub struct LoanRequest {
     /// `workers_needed`, `WORKERS_NEEDED`, `needed`: how many workers the requester wants. Default 1, at most
     /// [`crate::MAX_WORKERS_NEEDED`].
     pub needed: u32,
-    /// The form of the request. In a received request, `None` means [`LoanForm::Envelope`]. A third-party worker that
-    /// is lent to the requester gets its move command in the same form. In an outgoing request, `Some` selects the
-    /// form, and `None` means the form that the peer has used on the connection, else the one configured for it, else
-    /// an envelope.
+    /// The wire format of the request.
+    ///
+    /// In a received request, `None` means [`LoanForm::Envelope`]. A third-party worker that is lent to the requester
+    /// gets its move command in the same format.
+    ///
+    /// In an outgoing request, `Some` selects the format. `None` selects the format that the peer has used on this
+    /// connection, or else the one configured for the peer, or else an envelope.
     pub dialect: Option<LoanForm>,
     /// Fields that only native masters send.
     pub native: Option<NativeLoanRequest>,
@@ -238,13 +243,15 @@ pub struct WorkerMove {
     pub target_id: Option<ServerId>,
     /// `new_master_name`: the name of the target master.
     pub target_name: Option<String>,
-    /// The form of a command to a third-party worker. `None` means the form that the worker has used for loans on this
-    /// connection, else an envelope. The sender must choose, because ALIVE looks the same in all forms. A received
-    /// `REDIRECT` or `RETURN` has [`LoanForm::Older`].
+    /// The wire format of a command to a third-party worker. The sender must choose it, because the worker's ALIVE
+    /// looks the same in all formats. `None` selects the format that the worker has used for loan messages on this
+    /// connection, or else an envelope.
+    ///
+    /// A received `REDIRECT` or `RETURN` has [`LoanForm::Older`].
     pub dialect: Option<LoanForm>,
-    /// Whether the worker sends a [`Registration`] to the new master before it asks for work, as 2026/1 programs
-    /// expect. An envelope from a third-party master implies it, and a native master sets `REGISTER`. It is never set
-    /// in a return command.
+    /// Whether the worker must send a [`Registration`] to the new master before it asks for work, as 2026/1 programs
+    /// expect. True if a third-party master sent the command as an envelope, or a native master set `REGISTER`. Always
+    /// false in a return command.
     pub registers: bool,
     /// Fields that only native masters send.
     pub native: Option<NativeMove>,
@@ -291,7 +298,8 @@ pub struct Registration {
     pub owner: Option<String>,
     /// `worker_address`: where the worker itself listens, for masters that connect to their workers.
     pub listens: Option<Address>,
-    /// Whether the worker expects an `ACK`, which is implied by `worker_address` or `original_master_id`.
+    /// Whether the worker expects an `ACK`. This is assumed if its message contains `worker_address` or
+    /// `original_master_id`.
     pub wants_ack: bool,
 }
 
@@ -317,7 +325,8 @@ pub struct ReleaseAnswer {
 }
 
 /// `notify_worker_returned`: a borrower has sent a worker back. The lender answers `ACK` only if the message has a
-/// `request_id` or the borrower is native. Only the worker's arrival proves its return.
+/// `request_id` or the borrower is native. The lender counts the worker as returned only once the worker itself
+/// reconnects.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Returned {
     /// The worker's id, sent as `worker_id` or `worker_uuid`.
@@ -368,7 +377,7 @@ declare! {
         pub worker: ServerId = "WORKER_UUID",
         /// `OWNER`: the master to which the worker belonged.
         pub owner: ServerId = "OWNER",
-        /// `GENERATION`: the highest generation that the worker has seen.
+        /// `GENERATION`: the highest epoch generation (the number of adoptions) that the worker has seen.
         pub generation: u64 = "GENERATION" as RaftNumber,
     }
 }

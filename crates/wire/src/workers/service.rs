@@ -44,7 +44,8 @@ impl ServiceName {
         ServiceName(inline_str(text))
     }
 
-    /// The version and description, if this is the pseudo-entry that [`ServiceOffer::described`] adds.
+    /// Splits this name into a service's version and description, if it is not a real name but the placeholder in which
+    /// [`ServiceOffer::described`] stores those two.
     fn version_and_description(&self) -> Option<(&str, &str)> {
         self.0.split_once('\n')
     }
@@ -71,7 +72,8 @@ pub struct ServiceOffer {
     /// `METHODS`, at most 64. If empty, the service accepts any method.
     pub methods: Vec<ServiceName>,
     /// `IDEMPOTENT`: methods that can safely run twice, so that a lost CALL is retried elsewhere.
-    /// [`ServiceOffer::described`] adds a pseudo-entry, which is not a valid name and so matches no method.
+    /// [`ServiceOffer::described`] also stores the service's version and description here, as an extra entry that is
+    /// not a valid name and so matches no method.
     pub idempotent: Vec<ServiceName>,
 }
 
@@ -194,7 +196,7 @@ impl Broadcast {
 }
 
 declare! {
-    /// A node or worker that offers services, as a bare `CALL` lists it.
+    /// A node or worker that offers services, as listed in the answer to a `CALL` without other fields.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Instance {
         /// `SERVER_ID`.

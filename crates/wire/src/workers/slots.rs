@@ -25,11 +25,11 @@ use crate::encode::push_text;
 use crate::needs::NestedNeeds;
 use crate::{Attempt, JobOrder, JobOutput, Json, Needs, OutputTaken, ServerId, ServiceName};
 
-/// Maximum number of methods in one `WANT`. The line then fits even with the longest names and with the lists below at
-/// their limits.
+/// Maximum number of methods in one `WANT`. It is chosen so that the message fits in one protocol line, even with the
+/// longest names and with all its other lists full.
 pub const MAX_SLOT_REQUESTS: usize = 128;
 
-/// Maximum number of entries with `NEEDS` in `WANTS` of one `WANT`, and in its `UNUSED`.
+/// Maximum number of entries that have `NEEDS`, in each of the `WANTS` and `UNUSED` lists of a `WANT` message.
 pub const MAX_WITH_NEEDS: usize = 10;
 
 /// Maximum number of workers in all `EXCEPT` lists of one `WANT` together.
@@ -38,23 +38,26 @@ pub const MAX_EXCEPTED: usize = 128;
 /// Maximum number of workers in `UNUSED` of one `WANT`.
 pub const MAX_UNUSED: usize = 64;
 
-/// Maximum number of `METHODS` in an `ENDED`, so that they fit beside the longest result.
+/// Maximum number of `METHODS` for which an `ENDED` message offers the freed slot again. It is small, so that they fit
+/// in one protocol line with the longest result.
 pub const MAX_REOFFERED_METHODS: usize = 4;
 
 /// The `system` method with which a worker advertises that it can exchange files with masters other than its own. Only
 /// such workers' slots are lent.
 pub const FEATURES_METHOD: &str = "features";
 
-/// The `shell` method under which a lender gives its worker a neighbour's sandboxed command. It is a method, not a
-/// field, because a worker that cannot sandbox refuses an unknown method but would silently ignore an unknown field.
+/// The method of the `shell` service that runs a neighbour's command in a sandbox. The lender requests sandboxing
+/// through a method rather than a field, because a worker that cannot sandbox refuses an unknown method but would
+/// silently ignore an unknown field.
 pub const GUEST_METHOD: &str = "guest";
 
-/// The `shell` method for a command from a member of a circle. It is sandboxed without the access that the owner has
-/// granted to other neighbours. A worker that trusts the circle runs it as [`GUEST_METHOD`] instead.
+/// The method of the `shell` service for a command from a member of a circle. The command is sandboxed, and does not
+/// get the extra access that the machine's owner has granted to other neighbours. A worker that trusts the circle runs
+/// it as [`GUEST_METHOD`] instead.
 pub const CIRCLE_METHOD: &str = "circle";
 
-/// Whether members of any circle may use a service. This holds only for built-in services with reserved names, which
-/// cannot refer to one of the owner's own programs.
+/// Whether members of any circle, even an untrusted one, may use a service. Only these built-in services qualify: their
+/// names are reserved, so they cannot refer to a program of the machine's owner.
 pub fn is_open_to_circles(service: &str) -> bool {
     matches!(service, "shell" | "system" | "sleep" | "query" | "primes")
 }
@@ -62,12 +65,13 @@ pub fn is_open_to_circles(service: &str) -> bool {
 /// The suffix of the `DETAIL` of a sandboxed command that failed.
 pub const RAN_SANDBOXED: &str = "; it ran confined";
 
-/// The key in a guest's result that explains how the sandbox may have affected it. The job's master reruns the job if
-/// it can.
+/// The key in a guest job's result whose value says what the sandbox denied to the job. The result may then be wrong,
+/// so the job's master reruns the job if it can.
 pub const SANDBOX_VIOLATION: &str = "SANDBOX_DOUBT";
 
-/// The method of `shell` for speculative attempts: sandboxed, without a network, and at the usual priority. A worker
-/// offers this method only if its [`GUEST_METHOD`] commands are sandboxed and have no network either.
+/// The method of the `shell` service for speculative attempts (duplicates that race a running attempt). They run
+/// sandboxed, without a network, and at normal priority. A worker offers this method only if its [`GUEST_METHOD`]
+/// commands are sandboxed and have no network either.
 pub const ISOLATED_METHOD: &str = "isolated";
 
 /// [`ISOLATED_METHOD`] as a name.
@@ -138,7 +142,8 @@ words! {
         Lost = "LOST",
         /// The lender stopped the attempt, or could not start it. The attempt does not count towards the job's limit.
         Returned = "RETURNED",
-        /// The worker lacks what the job needs. The attempt does not count, and the worker gets no more such jobs.
+        /// The worker lacks something that the job needs. The attempt does not count towards the job's limit, and the
+        /// borrower excludes the worker from its slot requests for similar jobs.
         Unfit = "UNFIT",
     }
 }
@@ -183,7 +188,8 @@ declare! {
             /// `RECEIVED`: the number of `ENDED` messages on this connection that the borrower has stored.
             received: u64 = "RECEIVED" as Sparse,
         } = "WANT",
-        /// The borrower starts a job on an offered slot. Its request for that method then shrinks by one slot.
+        /// The borrower starts a job on an offered slot. Both sides then subtract one from the number of slots
+        /// requested for the job's method.
         Run {
             /// `WORKER_UUID`.
             worker: ServerId = "WORKER_UUID",
@@ -207,21 +213,23 @@ declare! {
             /// `REASON` for stopping the attempt.
             reason: String = "REASON" as MessageText<REASON_BYTES>,
         } = "STOP",
-        /// The borrower acknowledges a job's output.
+        /// The borrower acknowledges that it has received a job's output.
         Taken(taken: OutputTaken) = "TAKEN",
-        /// The borrower raises the limits of an attempt, if the lender has offered that in its `HELLO`.
+        /// The borrower raises the time or memory limit of a running attempt. Sent only if the lender announced support
+        /// for `RAISE` in its `HELLO`.
         Raise(limits: crate::schedule::AttemptLimits) = "RAISE",
         /// The lender offers slots. This message also serves as its keepalive.
         Offer {
             /// `WORKERS` with free slots.
             workers: Vec<OfferedSlots> = "WORKERS" as OrDefault,
-            /// `WHOLE`: the lender has workers that it lends only whole, to a master that sends `request_help`.
+            /// `WHOLE`: the lender has workers whose individual slots it does not lend. A master can borrow them as
+            /// whole workers by sending `request_help`.
             whole: bool = "WHOLE" as Sparse,
             /// `REFUSAL`: why the lender has no slots for this borrower or for some of its jobs, with one clause per
             /// reason.
             refusal: Option<String> = "REFUSAL" as MessageText<REASON_BYTES>,
-            /// `REFUSALS`: the clauses of `REFUSAL` in structured form. Sent only without `WORKERS`, and not by earlier
-            /// releases.
+            /// `REFUSALS`: the clauses of `REFUSAL` in structured form. Sent only if the offer lists no `WORKERS`.
+            /// Earlier releases omit it.
             refusals: Vec<SlotRefusal> = "REFUSALS" as Sparse,
         } = "OFFER",
         /// The lender reports an attempt that it still holds from an earlier connection. All `HOLD` messages precede
@@ -257,20 +265,20 @@ declare! {
         pub timeout: Duration = "TIMEOUT_MS",
         /// `SIDE` of the sender on this connection.
         pub side: LoanSide = "SIDE",
-        /// `OPEN`: whether anybody on other machines can submit jobs to the sender.
+        /// `OPEN`: whether the sender accepts jobs from other machines without authentication.
         pub open: bool = "OPEN" as Sparse,
-        /// `PROGRESS`: whether the sender understands the message of that name.
+        /// `PROGRESS`: whether the sender understands `PROGRESS` messages.
         pub accepts_progress: bool = "PROGRESS" as Sparse,
         /// `STARVED`: whether the sender wants to know which of its jobs get almost no CPU.
         pub accepts_starved: bool = "STARVED" as Sparse,
-        /// `RAISE`: whether the sender understands the message of that name.
+        /// `RAISE`: whether the sender understands `RAISE` messages.
         pub accepts_raise: bool = "RAISE" as Sparse,
-        /// `NEEDS`: whether the sender understands the fields of that name.
+        /// `NEEDS`: whether the sender understands the `NEEDS` fields of `SLOTS` messages.
         pub accepts_needs: bool = "NEEDS" as Sparse,
         /// `QUIET`: the sender needs no frequent keepalives from this neighbour while no slot is in use.
         pub is_quiet: bool = "QUIET" as Sparse,
-        /// `FILES`: set if the lender relays files. A borrower that opened the connection uses this transfer token to
-        /// open file links.
+        /// `FILES`: a transfer token, sent only by a lender that relays jobs' files. If the borrower opened this
+        /// connection, it uses the token to open file transfer connections to the lender.
         pub files: Option<String> = "FILES",
     }
 
@@ -283,20 +291,20 @@ declare! {
         pub count: u64 = "COUNT",
         /// `EXCEPT`: workers that must not be offered for these jobs.
         pub except: Vec<ServerId> = "EXCEPT" as Sparse,
-        /// `HAS_HOME`: the borrower's own workers can also run these jobs, so they should not wait for a busy core at
-        /// the lender.
+        /// `HAS_HOME`: the borrower's own workers can also run these jobs. The lender should therefore offer only idle
+        /// cores, so that the jobs do not wait for CPU time there.
         pub can_run_locally: bool = "HAS_HOME" as Sparse,
         /// `NEEDS`: each job's resource requirements. If present, `COUNT` is a number of jobs rather than slots.
         pub needs: Needs = "NEEDS" as NestedNeeds,
-        /// `PERSON`: of the users who own these jobs, the one with the fewest slots. Sent only to a master of the same
-        /// lab.
+        /// `PERSON`: for fair sharing, the user whose turn is next: the one who holds the fewest slots among the owners
+        /// of these jobs. Sent only to a master of the same lab.
         pub next_user: Option<UserShare> = "PERSON",
-        /// `RUNNING`: with `PERSON`, the number of jobs that the borrower had at this lender when it counted the user's
-        /// slots.
+        /// `RUNNING`: the number of jobs that the borrower had at this lender when it counted the `SLOTS` in `PERSON`.
+        /// Sent only with `PERSON`.
         pub running: u32 = "RUNNING" as Sparse,
     }
 
-    /// The current share of a lab that is held by a user with waiting jobs.
+    /// The slot usage and weight of a user who has waiting jobs, for fair sharing between the masters of a lab.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct UserShare {
         /// `USER`.
@@ -357,7 +365,8 @@ declare! {
     /// A guest job, as its lender persists it across a graceful restart. It is never sent.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct StoredGuest {
-        /// `BORROWER`: the borrower's id. For a neighbour, it starts with the name of the neighbour's grant.
+        /// `BORROWER`: the borrower's id. A neighbour's id is prefixed with the name under which this cluster has
+        /// granted it access.
         pub borrower: ServerId = "BORROWER",
         /// `BORROWER_NAME`.
         pub borrower_name: String = "BORROWER_NAME",
@@ -398,10 +407,11 @@ declare! {
         pub detail: Option<String> = "DETAIL" as MessageText<REASON_BYTES>,
         /// `RETRY`, with NOK: whether another attempt may succeed.
         pub retry: bool = "RETRY" as Sparse,
-        /// `METHODS`: if not empty, the slot is offered again for these methods. The job has just freed the slot, so
-        /// renewing the offer here lets the borrower send its next job without waiting for a separate offer.
+        /// `METHODS`: if not empty, the slot that the job has just freed is offered again for these methods. The
+        /// borrower can then send its next job without waiting for a separate `OFFER`.
         pub methods: Vec<QualifiedMethod> = "METHODS" as Sparse,
-        /// `ISOLATED` flag of the renewed offer in `METHODS`.
+        /// `ISOLATED`: if `METHODS` offers the slot again, whether commands on it run in a sandbox without network
+        /// access.
         pub is_isolated: bool = "ISOLATED" as Sparse,
         /// `RESULT`, with OK and NOK.
         pub result: Option<Json> = "RESULT" as OpaqueJson,

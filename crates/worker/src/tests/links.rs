@@ -4,7 +4,8 @@
 use super::*;
 
 impl WorkerHarness {
-    /// A worker that a master of 2026/1 at host 1 has lent to host 7, and the link on which it has registered there.
+    /// Creates a worker whose 2026/1 master at host 1 has lent it to host 7. Also returns the link on which it
+    /// registered with host 7.
     fn registering() -> (WorkerHarness, LinkId) {
         let mut harness = WorkerHarness::new(&[1]);
         let link = harness.open();

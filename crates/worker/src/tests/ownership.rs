@@ -199,7 +199,7 @@ fn a_lease_counts_from_when_it_was_asked_for_and_ends_by_itself() {
         if harness.sent().iter().any(|body| matches!(body, Body::WorkerAlive(_))) {
             let rest = Duration::from_secs(30).saturating_sub(harness.now.since(started_at)).as_secs();
             harness.advance(Duration::from_millis(500));
-            // The worker may have left meanwhile, because it asks more often when little time is left.
+            // The worker may have left during the delay, because it sends ALIVE more often near the end of its lease.
             harness.worker.on_message(link, None, welcome_with_terms("M7", "M1", epoch(0, 5), Some(rest)), harness.now);
             harness.collect();
         }
@@ -262,7 +262,7 @@ fn leased(rest: Duration) -> Body {
 fn a_one_second_lease_is_refreshed_in_time_at_the_default_intervals() {
     let (mut harness, link) = lent();
     let started_at = harness.now;
-    // The borrower renews the lease after each third.
+    // The borrower renews the 1 s lease every 333 ms.
     let rest = |now: Time| {
         let past = u64::try_from(now.since(started_at).as_millis() % 333).unwrap();
         Duration::from_millis(1000 - past)

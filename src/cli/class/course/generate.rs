@@ -78,12 +78,14 @@ pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Gener
         .unwrap_or_else(Party::unknown);
     let (master, may_be_native) = match identify(connection, &listed) {
         Err(error) if error.is_unreachable() => return Err(error.into()),
-        // A master may ignore a worker that has not registered.
+        // The probe poses as an unregistered worker, which a master may ignore. Continue, and treat the master as
+        // third-party.
         Err(_) => (listed, false),
         Ok((answer, line)) => (answer.source.clone(), answer.line() == line.trim_end()),
     };
-    // Send WORKERS only if the master's answer matched a native one byte for byte. Add it as a key to the probe, so
-    // that a third-party master still sees a harmless request.
+    // Find out whether the master is native by sending WORKERS, but only if its answer to the probe was byte for byte
+    // what a native master would send. WORKERS is added as an extra key to the probe, so that a third-party master
+    // still sees a harmless request.
     let question = probe(&master).line().replacen('{', r#"{"TASK":"WORKERS","#, 1);
     let is_native = may_be_native && connection.ask(&question).is_ok_and(|answer| answer.contains("\"WORKERS\":["));
     connection.disconnect();
@@ -175,8 +177,8 @@ impl TaskLoadArgs {
         Ok((seconds, format!("{tasks} right sums in {seconds:.1} s, {borrowed} ({share} %) by borrowed workers")))
     }
 
-    /// Starts an in-process master with two workers for each group, and submits the tasks to the last one. All nodes
-    /// use the 2026/2 protocol.
+    /// Starts an in-process master and two workers for each team number in `groups`, and submits the tasks to the last
+    /// master. All nodes use the 2026/2 protocol.
     fn run(&self, groups: &[u8], work: Duration) -> GenerateResult<(f64, String)> {
         let mut nodes = Vec::new();
         let mut masters = Vec::new();

@@ -44,7 +44,7 @@ pub(crate) struct TeamArgs {
 /// A node's course settings, derived from the options and the manifests.
 #[derive(Default)]
 pub(crate) struct Team {
-    /// Whether the defaults of the course apply.
+    /// Whether `--group-label` or `--label` was given, which makes the node use the course's default settings.
     pub(crate) is_enrolled: bool,
     pub(crate) name: Option<NameArg>,
     /// The manifest entry of this master or, on a worker, of its master.
@@ -62,7 +62,7 @@ impl TeamArgs {
         TeamArgs { group_label: self.group_label.or(other.group_label), label, manifest }
     }
 
-    /// Reads the manifests for a node with this role, `--name` and `--master`.
+    /// Derives a node's course settings from the manifests, given its role and the values of `--name` and `--master`.
     pub(crate) fn team(&self, role: Role, name: Option<NameArg>, masters: &[PeerArg]) -> Result<Team, OptionError> {
         let party = |label: &str| Party::labelled(Default::default(), label);
         let mut team = Team { is_enrolled: self.group_label.is_some() || self.label.is_some(), ..Team::default() };

@@ -52,7 +52,8 @@ pub(super) fn add_credits(members: &mut [MemberRow], parts: &[MasterAnswer<Maste
     }
 }
 
-/// The entries of one member, one for each pair of masters. The connected ones come first.
+/// The rows for one member lab of a circle: one for each pair of a local master and a master of that lab. Connected
+/// pairs come first.
 type MemberEntries<'a> = Vec<(&'a MemberRow, &'a CircleMemberStats)>;
 
 fn is_connected(member: &MemberRow) -> bool {

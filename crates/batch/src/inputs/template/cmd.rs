@@ -45,12 +45,13 @@ impl CommandTemplate {
     }
 }
 
-/// Fails if double quotes do not keep `text` as it is, when it follows `before`.
+/// Fails if `cmd.exe` could read `text` as code even within double quotes. `before` is the command line up to that
+/// point.
 fn check(text: &str, before: &str) -> Result<(), String> {
     let why = if text.contains(|it: char| it.is_control() || "\"%".contains(it)) {
         "it has a double quote, a percent sign or a control character"
     } else if before.contains("^\"") {
-        // When `cmd.exe` parses a pipe's side again, it takes `^"` for an opening quote.
+        // `cmd.exe` parses each side of a pipe twice, and the second time it takes `^"` for an opening quote.
         "it follows ^\" in the command"
     } else {
         return Ok(());

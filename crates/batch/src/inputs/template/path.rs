@@ -41,8 +41,9 @@ impl PathTemplate {
         self.substitutions.is_empty()
     }
 
-    /// Expands the template for the input with this number. It gives one path per value if a placeholder stands for all
-    /// values, and otherwise a single path, or none if a value is missing. `add` appends each substituted part.
+    /// Expands the template for the input with this number. Returns one path per value if a placeholder, such as `{}`,
+    /// stands for all values, and otherwise a single path. Returns no path if a placeholder's value is missing. `add`
+    /// appends each substituted value to the path.
     pub fn fill(&self, number: u64, values: &[Vec<u8>], add: fn(&mut Vec<u8>, &[u8])) -> Vec<Vec<u8>> {
         let has_all = self.substitutions.iter().any(|(_, it)| matches!(it, Placeholder::Part(_, None)));
         let fill = |each: usize| {

@@ -115,8 +115,8 @@ pub(super) fn validate(message: &Value) -> Vec<CaseFinding> {
     let mut all = vec![
         check(message, "ENVELOPE", kind),
         schema_fields(kind).ok_or(differs("ct-own-type").with(kind)).and_then(|_| check(payload, kind, kind)),
-        // Any label is allowed in these messages, because they come from a team's own tools and never reach another
-        // team.
+        // The sender's label need not follow the naming rules in these two messages, because they come from a team's
+        // own tools and never reach another team.
         require(fits || ["task_submit", "metrics_request"].contains(&kind), failed("ct-label").with(label)),
         require(kind != "notify_worker_returned" || role == "master", failed("ct-worker-notifies")),
     ];

@@ -28,7 +28,8 @@ use crate::check::{
 };
 use crate::socket::{JsonListener, LoggedChannel, ReceivedLine, TranscriptEvent, lock};
 
-/// Slightly longer than the time for which a lender refuses a requester after its last request.
+/// Slightly longer than a lender's cool-down: the time after a request for help during which it refuses further
+/// requests from the same master.
 const COOL_DOWN: Duration = Duration::from_millis(5500);
 /// Slightly longer than a master takes to sample its queue three times.
 const SAMPLING_TIME: Duration = Duration::from_millis(3500);
@@ -280,8 +281,8 @@ impl<'a> LendingCase<'a> {
         require_equal(&payload(&got, "loan_status")?, &json!({"loan_state": state}), "loan_state")
     }
 
-    /// Plays a committed loan to its end. `away` runs while the worker is lent. The worker then registers at home
-    /// `returns` times.
+    /// Runs a committed loan to its end. `away` is called while the worker is lent. Afterwards the worker registers
+    /// with its home master `returns` times.
     fn complete_loan(&self, returns: usize, away: impl FnOnce() -> CaseOutcome) -> CaseOutcome {
         let run = self.run;
         let loan = &self.loan;
@@ -314,8 +315,8 @@ impl<'a> LendingCase<'a> {
         self.full_loan_with(|| Ok(()))
     }
 
-    /// Runs a complete loan, including the stale and duplicate confirmations of CT_12 if that case is covered. `away`
-    /// runs while the worker is lent.
+    /// Runs a complete loan. If this loan also serves case CT_12, it includes that case's stale and duplicate
+    /// confirmations. `away` is called while the worker is lent.
     fn full_loan_with(&self, away: impl FnOnce() -> CaseOutcome) -> CaseOutcome {
         let tests_bad_confirmations = self.run.covers("CT_12-LEND");
         let is_plain = self.run.covers("CT_08-LEND");
@@ -353,8 +354,8 @@ impl<'a> LendingCase<'a> {
         if let Some(at) = reserved.filter(|_| run.can_yield()) {
             let other = checked_master(run)?.number_of(&self.workers[1 - at].me).unwrap_or_default();
             self.workers[1 - at].link.close();
-            // While CT_13 is queued, yield only well before the offer expires. After that, a lending case might be
-            // offered the same worker.
+            // While CT_13 has yet to run, only start other cases well before the offer expires. Once it has expired,
+            // another lending case might be offered the same worker.
             let may_begin = || Instant::now() + 4 * SHORT_DELAY < self.expires || !run.is_queued("CT_13");
             self.workers[at].keep_alive_during(|| yield_to_other_cases(run, &self.loan["worker"], may_begin))?;
             // The lender needs a cool-down before its next offer, so run a borrowing case in the meantime.
@@ -409,8 +410,8 @@ impl<'a> LendingCase<'a> {
                 }
                 yield_to_other_cases(self.run, &self.loan["worker"], || true)?;
             }
-            // Wait for a report with only this loan. If it also had a borrowed worker, swapped lent and borrowed counts
-            // would go unnoticed.
+            // Wait for a report that lists only this loan. If the master had also borrowed a worker, the check could
+            // not tell whether it has swapped the lent and borrowed counts.
             let has_one_loan = |report: &Value| loans(report).filter(|it| it["loan_state"] != "offered").count() == 1;
             let fits =
                 |it: &Value| lists_loan(it, &self.loan, "committed") && (has_one_loan(it) || !self.run.is_shared());
@@ -419,7 +420,7 @@ impl<'a> LendingCase<'a> {
     }
 }
 
-/// Marks as passed the cases that were covered along with the current one.
+/// Marks as passed each case whose flag is true, meaning that the current case has done its checks too.
 fn pass_covered_cases(run: &CheckRun, cases: impl IntoIterator<Item = (bool, &'static str)>) {
     cases.into_iter().filter(|(is_played, _)| *is_played).for_each(|(_, id)| run.finish_covered(id, Ok(())));
 }
@@ -454,7 +455,7 @@ fn wait_until_unsaturated(run: &CheckRun) -> CaseOutcome<Rc<[FakeNeighbour; 2]>>
     let both = FakeNeighbour::both(run)?;
     require(!run.options.neighbours.is_empty(), not_reached("ct-stranger").with(&both[0].me["node_label"]))?;
     drain(&[register_free_worker(run, 0)?])?;
-    // A case that runs alone cannot assume that the master was unsaturated beforehand.
+    // If this case runs alone, the master may have been saturated until now, so wait for the whole sampling time.
     let emptied = checked_master(run)?.emptied_at.get().or_else(|| (!run.is_shared()).then(Instant::now));
     let rest = || emptied.map_or(Duration::ZERO, |at| SAMPLING_TIME.saturating_sub(at.elapsed()));
     while !rest().is_zero() && run.can_yield() {
@@ -466,7 +467,8 @@ fn wait_until_unsaturated(run: &CheckRun) -> CaseOutcome<Rc<[FakeNeighbour; 2]>>
     Ok(both)
 }
 
-/// Saturates an idle master so that it asks the first neighbour for help. The time until it asks decides CT_07.
+/// Saturates an idle master so that it asks the first neighbour for help. Can also do the check of case CT_07: that the
+/// master does not ask too soon.
 fn first_request(run: &CheckRun) -> CaseOutcome<IncomingMessage> {
     let is_timed = run.covers("CT_07");
     let both = wait_until_unsaturated(run)?;
@@ -486,7 +488,7 @@ pub(super) fn thresholds(run: &CheckRun) -> CaseOutcome {
 }
 
 /// Checks that the master can still borrow after its first neighbour has died and a request has been refused. The
-/// second neighbour refuses if it is asked; otherwise the first does.
+/// refusal comes from the second neighbour if the master asks it, and otherwise from the first, once it is back.
 pub(super) fn recovery(run: &CheckRun) -> CaseOutcome {
     let both = FakeNeighbour::both(run)?;
     let start = Some(Instant::now());
@@ -511,8 +513,8 @@ pub(super) enum BorrowVariant {
     Reported,
 }
 
-/// Lends one worker to the checked master. With `BorrowVariant::None` the loan can also cover CT_12 (a worker that
-/// arrives early), and with the other variants CT_11 (a lost answer).
+/// Lends one worker to the checked master. The same loan can also serve another case: CT_12 (a worker that arrives
+/// early) with `BorrowVariant::None`, or CT_11 (a lost answer) with the other variants.
 pub(super) fn borrow(run: &CheckRun, variant: BorrowVariant) -> CaseOutcome {
     let is_plain = variant == BorrowVariant::None && run.covers("CT_08-BORROW");
     let is_early = variant == BorrowVariant::None && run.covers("CT_12-BORROW");
@@ -566,14 +568,16 @@ pub(super) fn borrow(run: &CheckRun, variant: BorrowVariant) -> CaseOutcome {
     Ok(())
 }
 
-/// Plays a borrowed worker from the answer to its registration until its release. `before` is a report from before the
-/// loan.
+/// Acts as a borrowed worker until the master releases it. `welcome` is the answer to its registration. If
+/// `is_reported`, also checks the worker counts in the master's performance report, against the earlier report `before`
+/// if there is one.
 fn run_borrowed_worker(guest: &EnvelopeConn, welcome: &Value, is_reported: bool, before: Option<Value>) -> CaseOutcome {
     let run = guest.run;
     let loan = &guest.assignment;
     let mut done = 0;
     let refusal = failed("ct-guest-refused").with(reason(welcome));
-    // The worker used in the report case is not in the checker's manifest, so refusing it is not a failure.
+    // The case that checks performance reports uses a worker that is not in the checker's manifest, so the master may
+    // refuse it.
     require(!is_refusal(welcome), if is_reported { refusal.into_not_reached() } else { refusal })?;
     require_equal(&payload(welcome, "registration_ack")?, loan, "assignment_epoch")?;
     if is_reported {

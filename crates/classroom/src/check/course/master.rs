@@ -30,9 +30,11 @@ pub(super) struct CheckedMaster {
     epochs: [Cell<u64>; WORKER_COUNT],
     /// The ids of the workers that are reserved by a waiting case.
     pub(super) reserved_workers: RefCell<Vec<Value>>,
-    /// When a long queue was last emptied, unless the master has since shown that it is not saturated.
+    /// When the checker last emptied a queue long enough to saturate the master. Reset to `None` once the master shows
+    /// that it is no longer saturated.
     pub(super) emptied_at: Cell<Option<Instant>>,
-    /// How long a fake worker waited for a heartbeat in another case, and the heartbeat that it received.
+    /// How long a fake worker idled during a lending case, and the master's heartbeat if one arrived. The heartbeat
+    /// case uses this instead of waiting again.
     pub(super) listened: RefCell<(Duration, Option<Value>)>,
     /// The reason why the master does not lend, once a case has waited in vain for an offer.
     pub(super) refusal: RefCell<Option<CaseFinding>>,
@@ -99,8 +101,8 @@ pub(super) fn register_free_worker(run: &CheckRun, index: usize) -> CaseOutcome<
     register_worker(run, (0..WORKER_COUNT).filter(is_free).nth(index).ok_or(not_reached("ct-not-alone"))?)
 }
 
-/// Registers a worker. Earlier checks may have left it lent, or raised its epoch. A refusal does not reveal the epoch,
-/// so it is guessed.
+/// Registers a fake worker. Earlier checks may have left it lent, or raised its assignment epoch. A refusal does not
+/// reveal the right epoch, so successive values are tried.
 pub(super) fn register_worker(run: &CheckRun, index: usize) -> CaseOutcome<EnvelopeConn<'_>> {
     let known = checked_master(run)?;
     let me = worker_of(&known.master, index);
@@ -193,7 +195,8 @@ fn busy_worker(run: &CheckRun) -> CaseOutcome<(EnvelopeConn<'_>, Value)> {
     Ok((worker, result))
 }
 
-/// Checks that the master sends a heartbeat every 10 s. Time that a worker spent listening in another case counts too.
+/// Checks that the master sends a heartbeat every 10 s. If a fake worker has already waited for one in another case,
+/// that result is reused.
 pub(super) fn heartbeats(run: &CheckRun) -> CaseOutcome {
     let worker = register_free_worker(run, 0)?;
     let (listened, received) = checked_master(run)?.listened.take();

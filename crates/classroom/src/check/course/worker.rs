@@ -58,7 +58,7 @@ fn next_message(conn: &EnvelopeConn, at: &JsonListener, kind: &str) -> CaseOutco
 
 pub(super) fn identity(conn: &EnvelopeConn, home: &JsonListener) -> CaseOutcome {
     let is_twin = |got: &Value| got["type"] == "register_worker" && got["source"]["node_id"] == conn.peer["node_id"];
-    // Workers try to connect at least every 5 s.
+    // Wait for a second worker with the same id. If there is one, it tries to connect at least every 5 s.
     let twin = await_message(conn.run, home, 22 * SHORT_DELAY, is_twin)?;
     if let Some(twin) =
         twin.filter(|it| it.0.channel != conn.link.channel).map(|it| accept_registration(conn.run, home, it))

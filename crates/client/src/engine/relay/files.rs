@@ -33,7 +33,8 @@ const MAX_ATTEMPTS: usize = 3;
 enum RelayFileRequest {
     Upload(RelayUpload),
     Inherit(InheritRequest),
-    /// Saves an output created by the worker itself, such as `output` or `stdout`.
+    /// Saves one file that the worker created for the job, such as its `stdout`, at `path`. For files that the job
+    /// itself wrote, see `Collect`.
     Download {
         job_id: String,
         name: String,
@@ -63,8 +64,8 @@ struct RelayUpload {
     with: Option<String>,
     /// The user's project files, uploaded instead of `paths`.
     project: Option<ProjectFiles>,
-    /// A random id that gives this upload its own set. Otherwise another upload of the same files could release the
-    /// hold too early.
+    /// A random id that gives this upload its own file set. If two uploads of the same files shared a set, one could
+    /// release it for deletion while the other still needs it.
     #[serde(skip, default = "mutirao_auth::nonce")]
     run: String,
 }
@@ -80,7 +81,7 @@ pub(super) struct RelayUploads {
 impl RelayUploads {
     /// Uploads all sets whose files still exist to another master. Unchanged sets keep their names.
     pub(super) fn reupload_to(&mut self, master: &mut Connection) -> Vec<String> {
-        // Release the holds on another thread, because that waits for their unavailable master.
+        // The old file sets are on the unavailable master, so releasing them blocks. Do it on another thread.
         let former = mem::take(&mut self.held);
         let _: io::Result<_> = thread::Builder::new().spawn(move || drop(former));
         mem::take(&mut self.done)
@@ -166,7 +167,7 @@ fn serve_with_retries(
 
 /// Uploads a file set. Returns `None` while the master for new jobs is unavailable.
 fn upload(shared: &SharedRelay, request: &RelayUpload) -> io::Result<Option<Value>> {
-    // Holding this lock prevents a failover to another master during the upload.
+    // Failover also takes the `uploads` lock, so keeping it locked stops the master from changing during the upload.
     let mut uploads = locked(&shared.uploads);
     let primary = locked(&shared.sessions).primary;
     let Some(mut master) = locked(&shared.sessions).all[primary].connected_master() else { return Ok(None) };

@@ -1,6 +1,6 @@
 //! Relays another program's job requests to the masters, and returns one answer for each. The Python package uses this
-//! through the bridge; `docs/protocol/setup.md` describes the lines. The lines are forwarded unchanged, because
-//! decoding them would cost more than a small call does.
+//! through the bridge; `docs/protocol/setup.md` describes the format. Request lines are forwarded unchanged, because
+//! decoding them would take longer than running a short job.
 //!
 //! ```text
 //!   JobRelay::add ──> a master's requests ──> its thread, which reads and reconnects (sessions) ──> output
@@ -43,7 +43,7 @@ struct SharedRelay {
     /// Carries complete lines to the program. Send errors can be ignored: if the program has exited, its requests end
     /// too.
     output: Sender<Vec<u8>>,
-    /// The name of this machine's time zone, which jobs inherit with the variables.
+    /// The name of this machine's time zone. Jobs that inherit the program's environment variables get it as `TZ`.
     zone: Option<&'static str>,
 }
 
@@ -128,7 +128,7 @@ impl JobRelay {
                 let _: thread::Result<()> = thread.join();
             }
             let is_closed = self.marks.close().is_ok();
-            // Release the holds, so that the masters keep the file sets only for the jobs that use them.
+            // Stop keeping the uploaded file sets alive, so that the masters can delete each one once no job uses it.
             *locked(&shared.uploads) = files::RelayUploads::default();
             sender.send(is_closed).is_ok()
         })?;

@@ -34,7 +34,8 @@ pub(super) struct ProjectFiles {
 }
 
 impl ProjectFiles {
-    /// Returns the inputs, and an object with their `DIGEST` and the `PARAMS` that name the datasets.
+    /// Finds the project's input files. Also returns a JSON object with `DIGEST`, a digest of the inputs and datasets,
+    /// and `PARAMS`, the job parameters that declare the datasets.
     pub(super) fn find(&self) -> io::Result<(InputFiles, Value)> {
         let datasets = JobDatasets::default().with_paths_in(&self.base, &work_dir(), &self.dataset)?;
         let exclusions = Exclusions::new(&[], self.output_dir.as_deref())?;
@@ -53,7 +54,8 @@ pub(super) struct ProjectCollector {
 }
 
 impl ProjectCollector {
-    /// Creates a collector that writes through `files`, which carries the name of the program's batch, if any.
+    /// Creates a collector. `files` writes to the user's directories, and knows the name of the program's batch, if
+    /// any.
     pub(super) fn new(files: UserFiles) -> ProjectCollector {
         let mut saved = SavedOutputs::default();
         saved.files = files;
@@ -76,8 +78,8 @@ impl ProjectCollector {
         Ok(())
     }
 
-    /// Saves a job's outputs in `dir`. Returns the names that an earlier job also wrote as `REPEATED`, and the files
-    /// `SET_ASIDE`.
+    /// Saves a job's outputs in `dir`. Returns a JSON object in which `REPEATED` lists the files that an earlier job
+    /// also wrote, and `SET_ASIDE` the existing files that were moved out of the way.
     pub(super) fn save(&mut self, job: &JobId, outputs: &JobOutputs, dir: &Path) -> io::Result<Value> {
         let saved = self.saved.for_job(job);
         let tree = match outputs.tree() {

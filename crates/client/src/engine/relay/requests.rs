@@ -84,8 +84,8 @@ impl RelayHead {
         self.task == "SUBMIT" && self.wait_ms.is_some()
     }
 
-    /// Whether the request submits a job that must stay on the current master: one that is only for its local workers,
-    /// has dependencies, or will be queried later.
+    /// Whether the request submits a job that rules out failover to another master. This is so if the job may run only
+    /// on this master's own workers, has dependencies, or is not awaited and so will be queried later.
     pub(super) fn needs_same_master(&self) -> bool {
         self.task == "SUBMIT"
             && (self.local == Some(true) || self.wait_ms.is_none() || self.after.or(self.after_any).is_some())
@@ -114,8 +114,8 @@ pub(super) struct RelayedRequests {
     deferred: VecDeque<(Instant, String)>,
     unprobed_bytes: usize,
     open_probes: usize,
-    /// When the master started refusing jobs without finishing any, and its reason. The reason becomes `None` once it
-    /// has been reported to the program.
+    /// When the master began refusing submissions, if no job has finished since, and the reason that it gave. The
+    /// reason becomes `None` once it has been reported to the program.
     refusal: Option<(Instant, Option<String>)>,
 }
 
@@ -128,7 +128,8 @@ impl RelayedRequests {
         self.pending.contains_key(id)
     }
 
-    /// The ids of the requests that a master with a replica of their job could answer, each with that job.
+    /// The pending requests about jobs that may already exist, as (request id, job). After a failover, another master
+    /// with a replica of the job can answer them.
     pub(super) fn job_requests(&self) -> Vec<(String, JobRef)> {
         self.in_order().into_iter().filter_map(|id| self.pending[&id].head.job().map(|job| (id, job))).collect()
     }
@@ -237,7 +238,8 @@ impl RelayedRequests {
         }
         let Some(request) = self.pending.get(&id) else { return false };
         let error = error.as_deref().map(ErrorCode::parse);
-        // A job cannot be cancelled until it is stored. It may start as soon as it is, so retry without a delay.
+        // `WrongState` means that the master has not stored the job yet, and so cannot cancel it. Retry without a
+        // delay, because the job may start as soon as it is stored.
         if request.head.task == "CANCEL" && error == Some(ErrorCode::WrongState) && retry {
             self.unsent.push_back(id);
             return false;

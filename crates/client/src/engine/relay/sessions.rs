@@ -1,9 +1,9 @@
 //! The relay's sessions: each is a connection to one master, with its pending requests. There is only one until a
 //! master is lost.
 //!
-//! Failover follows the rules of [`submitter`](crate::engine::submitter). A job with a replica is followed on the
-//! master that holds it. A job that the lost master may have waits for that master, because it must not run twice. New
-//! jobs go to another master after a while.
+//! Failover follows the rules of [`submitter`](crate::engine::submitter). Requests about a replicated job move to the
+//! master with the replica. Requests about any other job that the lost master may have accepted wait until it returns,
+//! because the job must not run twice. New jobs go to another master after a while.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -134,7 +134,8 @@ impl SharedRelay {
         sessions.primary == index || !sessions.all[index].requests.is_empty()
     }
 
-    /// Moves each of this session's requests about a job to the master that has the job.
+    /// Looks up the job of each pending request of session `index`, and moves the request to the session of the master
+    /// that has that job.
     fn reroute_requests(self: &Arc<SharedRelay>, index: usize, template: &Connection) {
         let wanted = locked(&self.sessions).all[index].requests.job_requests();
         for (id, address, _) in template.find_jobs(&wanted) {

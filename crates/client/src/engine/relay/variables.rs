@@ -25,7 +25,8 @@ pub(super) struct InheritRequest {
     batch: Option<String>,
 }
 
-/// The sets that the master keeps for a program, by the digests of their variables.
+/// The file sets in which a program's environment variables were uploaded, by the variables' digest. Each has the guard
+/// that stops the master from deleting it.
 pub(super) type VariableSets = HashMap<String, (ServiceName, FileSetHold)>;
 
 impl InheritRequest {

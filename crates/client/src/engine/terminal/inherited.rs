@@ -31,7 +31,8 @@ const BOOKKEEPING: &str = "CONDA_SHLVL CONDA_PREFIX_* CONDA_PROMPT_MODIFIER VIRT
 /// environment.
 const ACTIVE_ENV_VARIABLES: &str = "CONDA_* VIRTUAL_ENV PYTHONHOME";
 
-/// Older workers pass the lists of programs on to the command, and Linux limits each variable to 128 KiB.
+/// The maximum number of programs in one `ProgramDirectory`; longer lists are split. Older workers pass each list to
+/// the command as an environment variable, which Linux limits to 128 KiB.
 const MAX_PROGRAMS_PER_VARIABLE: usize = 400;
 
 /// The environment variables that the jobs of one run inherit.
@@ -103,8 +104,8 @@ impl InheritedEnv {
     }
 }
 
-/// Lists the programs that a shell finds outside the system's directories, so that a worker can tell if it would run
-/// others.
+/// Lists the programs on `search_path` that are outside the system directories, with their versions. A worker uses this
+/// to detect whether the same names would run different programs there.
 fn programs_on(search_path: &OsStr) -> Vec<ProgramDirectory> {
     let mut found = Vec::new();
     let mut seen = HashSet::new();

@@ -48,7 +48,8 @@ const SETTINGS: [(&str, &str); 10] = [
     ("date", "TZ"),
 ];
 
-/// The maximum number of words per run to look up on the `PATH`. Any later words are input values.
+/// The maximum number of distinct words per run to look up on the `PATH`. Words beyond that are probably the jobs'
+/// input values, not program names.
 const MAX_LOOKUPS: usize = 2000;
 
 /// How many scripts and file versions are remembered.
@@ -58,7 +59,8 @@ const MAX_CACHED: usize = 1000;
 #[derive(Default)]
 struct ScriptMentions {
     variables: BTreeMap<String, VariableUse>,
-    /// The programs, each with a checksum of its directory if that matters.
+    /// The programs mentioned, each with a checksum of the directory in which it was found. The checksum is `None` for
+    /// system programs that are not in `RUNNERS`.
     programs: BTreeMap<String, Option<u32>>,
     files: Vec<String>,
     /// Whether an active software environment may affect the script.
@@ -71,7 +73,8 @@ struct ScriptMentions {
 
 /// Finds what the jobs of one run take from the user's terminal, and caches the lookups.
 pub struct TerminalSurvey {
-    /// The value for [`TerminalSnapshot::refuses_copy`].
+    /// Whether a worker that has only a copy of the working directory must refuse the command. Sets
+    /// [`TerminalSnapshot::refuses_copy`].
     pub refuses_copy: bool,
     exported: InheritedVariables,
     /// Maps each exported shell function to the variable that defines it.
@@ -136,7 +139,8 @@ impl TerminalSurvey {
         if spec.inherited.is_none() && spec.conda.is_none() {
             self.add_software(&mut terminal, &all, spec);
         }
-        // Only directories below the current one are compared. The user expects any other to exist on the worker.
+        // Have the worker compare the job's directory with the local one only if it is at or below the current
+        // directory. Any other directory is assumed to be meant as a path on the worker.
         if spec.dir.as_ref().is_some_and(|dir| Path::new(dir).starts_with(&self.cwd)) {
             terminal.runs_anywhere = setup.is_none() && shell::ignores_directory(&line);
             if !terminal.runs_anywhere {
@@ -212,8 +216,8 @@ impl TerminalSurvey {
             found = self.search(&Vec::from_iter(lines).join("\n"), is_shell, dir);
             interpreter.split(' ').for_each(|word| self.record_program(word, &mut found));
             found.directives = SbatchDirectives::parse(file, &script);
-            // A script's variables are only possibly used: it may never reach that line, and may be meant to run
-            // without a login session.
+            // Count a script's variables as possibly used, not as required. The script may never reach the line that
+            // reads one, or may be written to run without a login session's variables.
             found.variables.retain(|name, _| is_inherited(name));
             found.variables.values_mut().for_each(|usage| *usage = VariableUse::Possible);
         } else {
@@ -248,7 +252,7 @@ impl TerminalSurvey {
         paths.extend(found.programs.contains_key("make").then(|| "Makefile".to_owned()));
         let mut seen = BTreeSet::new();
         let distinct = paths.iter().filter(|path| path.len() < 200 && seen.insert(*path)).take(MAX_LOOKUPS);
-        // Reading `/dev/stdin` could consume the inputs.
+        // Skip devices and system files. Reading `/dev/stdin`, for example, could consume the jobs' input values.
         let is_file = |path: &&String| !is_listed("/dev/* /proc/* /usr/* /bin/*", path) && dir.join(path).is_file();
         found.files = distinct.filter(is_file).take(MAX_NAMES).cloned().collect();
         found
@@ -273,7 +277,8 @@ impl TerminalSurvey {
 /// The line that a command passes to `sh -c`, or else the command quoted as an equivalent shell line.
 fn shell_line(command: &[String]) -> String {
     let is_shell = |program: &str| is_listed(SHELLS, program.rsplit('/').next().unwrap_or_default());
-    // A login shell may get the variables from the worker's profile.
+    // Accept `-c`, alone or with `e`, `u` or `x`. Exclude login shells (`-l`), which may get their variables from the
+    // worker's profile.
     let takes_line = |option: &str| option.trim_matches(['-', 'e', 'u', 'x']) == "c";
     match command {
         [program, option, line, arguments @ ..] if is_shell(program) && takes_line(option) => match arguments {

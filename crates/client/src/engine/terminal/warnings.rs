@@ -20,7 +20,7 @@ const MAX_FILES: usize = 20;
 /// The warnings of one run.
 #[derive(Default)]
 pub struct TerminalWarnings {
-    /// The warnings already shown, each with its worker if that matters.
+    /// The warnings already shown. Each has the id of the worker if it is specific to one.
     reported: HashSet<(Option<ServerId>, String)>,
     files: HashSet<String>,
 }

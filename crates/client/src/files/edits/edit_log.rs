@@ -42,14 +42,15 @@ pub(super) enum SaveStage {
     Saved(Vec<FileEdit>, u64),
 }
 
-/// The latest job for one input.
+/// The latest job that was submitted for one of the command's inputs (the set of values from which a job is made).
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) struct EditJob {
-    /// The digest of the input's values, and how many equal inputs came before it.
+    /// Identifies the input across runs: the digest of its values, and the number of identical inputs before it.
     pub input: (u64, u32),
     pub id: String,
     pub run: String,
-    /// The outputs that may replace the job's inputs. With `--output .`, its input values as paths.
+    /// The output paths at which the job may overwrite its own input files. With `--output .`, these are the job's
+    /// input values, read as paths.
     pub targets: Vec<StoredPath>,
     /// The inputs that only this job has.
     pub own_inputs: InputSnapshot,
@@ -61,9 +62,9 @@ pub(super) struct EditJob {
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub(super) struct EditRun {
     pub id: String,
-    /// The name of the run's batch, if the run is an update.
+    /// The batch that this run updates with `--update`. `None` without that option.
     pub updated: Option<String>,
-    /// Whether the run has submitted all its inputs, and recorded which jobs are still awaited.
+    /// Whether the run has submitted all its jobs, and recorded which of them still have files to be saved.
     pub has_ended: bool,
     /// The inputs shared by all jobs.
     pub inputs: InputSnapshot,
@@ -79,7 +80,7 @@ pub(super) enum EditLogLine {
 #[derive(Default)]
 pub(super) struct EditLog {
     path: PathBuf,
-    /// The log file, which is opened for the first new line and holds a shared lock.
+    /// The log file, opened when the first line is appended. A shared lock is held on it while it is open.
     file: Option<File>,
     has_failed: bool,
     pub jobs: HashMap<(u64, u32), EditJob>,

@@ -1,17 +1,19 @@
-//! Remembers which jobs of a command have edited the user's files in place, so that repeating the command does not apply
-//! those edits again.
-//!
-//! | an input whose job has edited files | is skipped |
-//! |---|---|
-//! | after a run that was stopped or has partly failed | always |
-//! | after a complete run | by an update of the same batch, unless the job's other inputs have changed |
-//! | once its files are as they were before | never |
-//!
-//! After an unfinished run, a merged job that only wrote outputs is skipped too, provided that nothing has changed
-//! except files which only the failed jobs name.
+//! Remembers which jobs of a command have edited the user's files in place, so that repeating the command does not
+//! apply those edits again.
 //!
 //! Here a *command* is what the user typed, such as a `node each` line, and a *run* is one submission of its jobs. An
 //! *input* is usually the set of values from which one job is made.
+//!
+//! Whether a repeated command skips an input whose job has already edited files:
+//!
+//! | situation | is the input skipped? |
+//! |---|---|
+//! | the earlier run was stopped or partly failed | yes |
+//! | the earlier run completed | only by an `--update` of the same batch, if the job's other inputs are unchanged |
+//! | the edited files have their original content again | no |
+//!
+//! After an unfinished run with `--output .`, a job that only wrote outputs is skipped too. This requires that no file
+//! has changed, apart from files that only the failed jobs name.
 
 mod edit_log;
 
@@ -44,7 +46,7 @@ struct EditHistory {
     touched: HashSet<u64>,
     /// For each earlier run's id, how its shared inputs differ from the current ones.
     changes: HashMap<String, SnapshotDiff>,
-    /// The digests of the paths named by jobs whose files were not saved.
+    /// The digests of the paths on the command lines of jobs whose files were not saved, such as failed jobs.
     named_by_failed: HashSet<u64>,
     listings: DirListingCache,
 }
@@ -61,7 +63,7 @@ struct SnapshotDiff {
 struct EditTrackerState {
     log: EditLog,
     history: EditHistory,
-    /// This command's run. Its id is empty until it starts, and nothing is written before that.
+    /// The record of the current submission. Its id is empty until the run starts, and nothing is logged before then.
     run: EditRun,
     is_run_stored: bool,
     /// How often each input has occurred so far.
@@ -69,10 +71,12 @@ struct EditTrackerState {
     /// The jobs that may edit files, by input number. Once accepted, they move to `accepted`, keyed by job id.
     unsent: HashMap<u64, EditJob>,
     accepted: HashMap<String, EditJob>,
-    /// The ids of the earlier jobs that are kept for skipped inputs, and the ids of their runs.
+    /// `skipped` has the ids of earlier jobs whose edits are reused instead of running them again. `continued_runs` has
+    /// the ids of the unfinished runs that those jobs belong to.
     skipped: HashSet<String>,
     continued_runs: HashSet<String>,
-    /// Files edited by skipped jobs that may need to run again. `repeated` has the files of jobs that do run again.
+    /// Files to warn the user about. `maybe_outdated` has those edited by jobs that were skipped but may need to run
+    /// again. `repeated` has those that will be edited a second time, because their jobs do run again.
     maybe_outdated: Vec<PathBuf>,
     repeated: Vec<PathBuf>,
 }
@@ -80,13 +84,15 @@ struct EditTrackerState {
 /// Tracks the in-place edits of one command in the current directory. The submitting and collecting threads share it.
 pub struct EditTracker(Mutex<EditTrackerState>);
 
-/// An input of the command, as [`EditTracker::already_applied_by`] needs it.
+/// Describes a job that is about to be submitted, so that [`EditTracker::already_applied_by`] can decide whether to
+/// skip it.
 pub struct EditCandidate<'a> {
     pub number: u64,
     pub values: &'a str,
     /// The job's shell command line.
     pub line: &'a str,
-    /// The outputs that may replace the job's inputs. With `--output .`, its input values as paths.
+    /// The output paths at which the job may overwrite its own input files. With `--output .`, these are the job's
+    /// input values, read as paths.
     pub targets: Vec<PathBuf>,
     pub own_inputs: Option<&'a InputFiles>,
     /// Whether the job also depends on something other than its inputs, such as another job.
@@ -94,9 +100,11 @@ pub struct EditCandidate<'a> {
 }
 
 impl EditTracker {
-    /// Loads a command's edits. `command` is a digest of what the jobs run, and `updated` the batch of an update.
-    /// `again` forgets all edits. A job that a killed command was saving is rolled back, unless `saved` is `None`, as
-    /// in a dry run.
+    /// Loads the edits made by earlier runs of a command. `command` is a digest of what the jobs run, and `updated` is
+    /// the batch being updated with `--update`, if any. With `again`, all recorded edits are forgotten.
+    ///
+    /// If the client was killed while saving a job's files, those changes are rolled back. That is skipped if `saved`
+    /// is `None`, as in a dry run.
     pub fn open(command: u64, updated: Option<String>, again: bool, saved: Option<&SavedOutputs>) -> EditTracker {
         let mut log = EditLog::of(command);
         saved.into_iter().for_each(|saved| log.roll_back(saved));
@@ -199,7 +207,8 @@ impl EditTracker {
         }
     }
 
-    /// Whether this earlier job was kept for a skipped input, so that its files must not be saved again.
+    /// Whether this job from an earlier run is reused instead of being run again. If so, its files must not be saved a
+    /// second time.
     pub fn is_skipped(&self, job: &JobId) -> bool {
         locked(&self.0).skipped.contains(job.as_str())
     }
@@ -278,8 +287,8 @@ impl EditTrackerState {
         if !is_unfinished && !updates_its_batch {
             return false;
         }
-        // A recent job's result is reused, with two exceptions: an update does its own comparison, and a job that is
-        // run daily must run again the next day.
+        // Reuse a job's result only for `RESUME_WINDOW`, so that a command that is run daily runs in full the next day.
+        // This rule does not apply to `--update`, which compares the inputs itself.
         let is_recent = !is_update && wall_clock().as_secs() < time + RESUME_WINDOW.as_secs();
         let own = self.history.compare(&earlier.own_inputs, &new.own_inputs);
         let in_place = Vec::from_iter(edits.iter().filter(|edit| edit.is_in_place));
@@ -346,8 +355,8 @@ impl SnapshotDiff {
 }
 
 impl EditHistory {
-    /// The current version at an edit's path. A deleted path is matched exactly, because a case-insensitive disk finds
-    /// a renamed file under its old name.
+    /// The current version of the file that an edit changed. If the edit deleted the file, the name must match in case
+    /// too, because a case-insensitive disk still finds a renamed file under its old name.
     fn version_after(&mut self, edit: &FileEdit) -> FileVersion {
         if edit.to == FileVersion::Absent {
             self.listings.exact_version(&edit.path)
@@ -372,8 +381,8 @@ impl EditHistory {
     }
 }
 
-/// A job's changes to files and symlinks, or nothing if no later command needs them. For `merged`, see
-/// [`EditTracker::record`].
+/// A job's changes to files and symlinks. Empty if no later command needs them. `merged` lists the paths that merging
+/// the job edited in place.
 fn edits_of(job: &EditJob, merged: &[PathBuf], line: &str, saved: &SavedOutputs) -> Vec<FileEdit> {
     let merged: HashSet<&Path> = merged.iter().map(PathBuf::as_path).collect();
     let cwd = canonical(Path::new("."));

@@ -96,8 +96,8 @@ impl MergeCommit<'_> {
         Ok(downloads)
     }
 
-    /// Whether the job may have derived the new version from the old one. This cannot be known for certain, so anything
-    /// but an obvious overwrite counts.
+    /// Whether the job edited the file, meaning that it may have derived the new version from the old one. This cannot
+    /// be known for certain, so anything but an obvious overwrite counts as an edit.
     fn is_edit(&self, write: &PlannedWrite, download: Option<&PartialFile>) -> bool {
         let is_update = self.saved.is_update;
         if !matches!(write.node, TreeNode::File(_)) || write.base.matches(FileVersion::of(&write.node)) {

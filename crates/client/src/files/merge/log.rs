@@ -38,7 +38,8 @@ enum MergeLogLine {
         job: String,
         to: FileVersion,
     },
-    /// The job was submitted before the run was resumed, so it has not seen the run's changes.
+    /// The job was submitted before the run was resumed, so it started from the original files, without the changes
+    /// merged since.
     Kept {
         job: String,
     },
@@ -51,7 +52,7 @@ enum MergeLogLine {
 struct LastChange {
     job: String,
     to: FileVersion,
-    /// Whether the change came after the files were last sent.
+    /// Whether the change was merged after the project's files were last uploaded, so that the jobs have not seen it.
     is_unsent: bool,
 }
 
@@ -68,9 +69,9 @@ pub(super) struct MergeLog {
     kept: HashSet<String>,
     /// The failed or postponed jobs, which may still be merged later.
     pub(super) failed: HashSet<String>,
-    /// For each changed path, the original version and then those of the jobs.
+    /// For each changed path, its original version followed by each version that a job wrote.
     history: BTreeMap<TreePath, Vec<FileVersion>>,
-    /// The digest of each set of inputs, by its fingerprint.
+    /// Maps a fingerprint of the file versions in a set of inputs to the digest under which those inputs were sent.
     digests: HashMap<u64, String>,
 }
 
@@ -208,7 +209,8 @@ impl MergeLog {
         self.merged.contains_key(name)
     }
 
-    /// The digest that these inputs had when the run sent them, if only its own jobs have changed them since.
+    /// The digest that these inputs had when the run uploaded them. `None` if anything other than the run's own jobs
+    /// has changed them since.
     pub(super) fn original_digest(&self, inputs: &InputFiles) -> Option<String> {
         let mut all = versions(inputs);
         for top in inputs.named.keys() {

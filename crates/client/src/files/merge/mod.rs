@@ -66,8 +66,9 @@ impl OutputMerge {
         MergeLog::all("").map(|log| OutputMerge { log: Mutex::new(log), ..OutputMerge::default() })
     }
 
-    /// The digests that these inputs had in interrupted runs of this `command`, if only that run's jobs have changed
-    /// them since. Call this before [`OutputMerge::start`], so that this run can be found in the same way.
+    /// Looks for interrupted runs of this `command` whose own jobs made the only changes to `inputs`, and returns the
+    /// digests that the inputs had before those changes. Call this before [`OutputMerge::start`], because it also names
+    /// the log so that a later command can find this run.
     pub fn original_digests(&self, command: &str, inputs: &InputFiles) -> Vec<String> {
         let prefix = self.prefix.get_or_init(|| format!("{:016x}-", digest([command])));
         MergeLog::all(prefix).filter_map(|log| log.original_digest(inputs)).collect()
@@ -81,8 +82,8 @@ impl OutputMerge {
         log.record_sent(shared, digest.to_owned());
     }
 
-    /// Records one job's inputs. If this run edited them, they keep their original digest, so that the job is not
-    /// repeated.
+    /// Records one job's inputs. If this run's own jobs have edited them, `own` is given the digest from before the
+    /// edits, so that the job does not look new and run again.
     pub fn add_inputs(&self, own: &mut InputFiles) {
         own.original_digest = locked(&self.log).original_digest(own);
         locked(&self.log).record_sent(own, own.digest());
@@ -115,7 +116,8 @@ impl OutputMerge {
         let JobToMerge { id, is_ok, outputs, .. } = *job;
         if !is_ok {
             locked(&self.log).record_end(id.as_str(), false);
-            // Remove no outputs of earlier updates, because any of them may be this failed job's last good output.
+            // The job has failed, so stop `--update` from deleting obsolete outputs: any of them may be this job's last
+            // good output.
             saved.protect(Path::new("."));
         }
         let mut tree = match outputs.tree() {

@@ -20,7 +20,8 @@ use crate::files::saved::{EarlierOutput, SavedOutputs};
 use crate::files::sinks::executable;
 use crate::user_files::{FileVersion, canonical, canonical_parent, locked};
 
-/// A file of at most this many bytes that several jobs rewrite identically is assumed to be a counter.
+/// If several jobs write the same content to a file of at most this many bytes, and it contains a digit, it is assumed
+/// to be a counter that each job incremented.
 const MAX_COUNTER_BYTES: u64 = 256;
 
 /// A file, link or directory to remove.
@@ -219,8 +220,8 @@ impl<'a> MergePlanner<'a> {
         is_in_git(within) || self.state.as_ref().is_some_and(|state| path.starts_with(state))
     }
 
-    /// Whether a symlink at this path is the user's own and is to be followed. The job saw only its target, if
-    /// anything.
+    /// Whether a symlink at this path is the user's own, so that the merge should write through it. The job never
+    /// received the link itself, at most a copy of its target.
     fn is_followed(&self, name: &TreePath) -> bool {
         let log = locked(&self.merge.log);
         !matches!(log.base(name, self.job.id.as_str()), FileVersion::Link(_)) && !log.has_changed(name)
@@ -383,7 +384,8 @@ impl<'a> MergePlanner<'a> {
         Ok((path, stamp, found))
     }
 
-    /// The reason why the new version must not replace the one on disk, or else a difference to report if it does.
+    /// Checks a planned write against the file on disk. Returns either a conflict that prevents the merge, or a lesser
+    /// difference that is only reported. `None` if there is neither.
     fn obstacle(&self, write: &PlannedWrite) -> Option<MergeDifference> {
         let PlannedWrite { name, found, base, .. } = write;
         let new = FileVersion::of(&write.node);
@@ -417,7 +419,8 @@ impl<'a> MergePlanner<'a> {
         }
     }
 
-    /// Classifies a write that equals another job's. A local loop might have applied that change twice.
+    /// Decides what to report when another job has already written the same content to this path. Had the jobs run one
+    /// after another, the change might have been applied twice, as with an append.
     fn classify_repetition(&self, write: &PlannedWrite) -> Option<MergeDifference> {
         let TreeNode::File(FileEntry { content, .. }) = write.node else { return None };
         if content.size == 0 || write.base.content() == Some(content) || self.named.is_only_overwritten(&write.name) {
@@ -439,7 +442,8 @@ impl<'a> MergePlanner<'a> {
         let is_writable = |mode: u32| mode & 0o200 != 0;
         let job_made_writable = match write.base.mode() {
             Some(sent) => self.modes_kept && !is_writable(sent) && is_writable(file.mode),
-            // The job itself makes this output read-only.
+            // The file was not an input. If the job's own output is read-only, the existing file is expected to be
+            // read-only too, and may be replaced.
             None => !is_writable(file.mode),
         };
         is_write_protected(&write.path)
@@ -466,7 +470,7 @@ impl<'a> MergePlanner<'a> {
 /// no permission that the local umask denies.
 pub(super) fn merged_mode(file: &FileEntry, base: FileVersion, present: u32, modes_kept: bool) -> u32 {
     match base.mode() {
-        // Plain files from earlier releases have neither a time nor a mode.
+        // Earlier releases transfer files without a modification time or permissions, so keep the current mode.
         _ if file.modified.is_none() => present,
         Some(sent) if file.mode == sent | if modes_kept { 0o400 } else { 0o600 } => present,
         Some(_) => file.mode,

@@ -28,7 +28,8 @@ use crate::node::subjects::DialectHandler;
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl DialectHandler<'_> {
-    /// Requests a worker from the master at `address` if it speaks generation 2026/2. Returns whether it does.
+    /// Requests a worker from the master at `address`, if that master uses the course protocol (generation 2026/2).
+    /// Returns false if it uses another protocol.
     pub(in crate::node) fn request_help(
         &mut self,
         token: LoanRequestToken,
@@ -260,7 +261,8 @@ impl DialectHandler<'_> {
         }
     }
 
-    /// Returns a borrowed worker to its lender if it speaks generation 2026/2. Returns whether it does.
+    /// Sends a borrowed worker back to its lender, if the worker uses the course protocol (generation 2026/2). Returns
+    /// false if it uses another protocol.
     pub(in crate::node) fn release_enrolled(&mut self, worker: &ServerId, now: Time) -> bool {
         let Some(link) = self.course.link_of(worker) else { return false };
         let session = &self.course.sessions[&link];

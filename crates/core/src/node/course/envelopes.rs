@@ -10,7 +10,8 @@ use mutirao_wire::{Address, Body, ErrorAnswer};
 use crate::node::subjects::DialectHandler;
 
 impl DialectHandler<'_> {
-    /// A native master's identity in generation 2026/2: its manifest entry, or else `party` at `address`.
+    /// The identity under which a native master appears in the course protocol: its entry in the team's manifest, or
+    /// else `party` at `address`.
     pub(super) fn as_master(&self, party: Party, address: &Address) -> Master {
         self.course.settings.master_named(&party.node_label).cloned().unwrap_or_else(|| party.at(address))
     }

@@ -190,7 +190,8 @@ impl DialectHandler<'_> {
         }
     }
 
-    /// Lends a worker to a native master if the worker speaks generation 2026/2. Returns whether it does.
+    /// Lends a worker to a native master, if the worker uses the course protocol (generation 2026/2). Returns false if
+    /// it uses another protocol.
     pub(in crate::node) fn lend_enrolled(&mut self, worker: &ServerId, order: &WorkerMove) -> bool {
         let Some(link) = self.course.link_of(worker) else { return false };
         if let (Some(address), Some(id), None) =

@@ -99,8 +99,8 @@ impl Node {
             }
             Payload::Result(result) => {
                 let verdict = self.dialects().on_task_result(&requester.party.server_id(), &result, now);
-                // Carry out the farm's effects first, so that the queue learns of an uncounted attempt. Otherwise the
-                // answer would not wait until that attempt is on disk.
+                // Apply the farm's effects first. If the attempt was requeued without counting as a failure, the queue
+                // must know that now, so that the answer waits until the change is on disk.
                 self.carry_out_farm(now);
                 return self.dialects().answer_result(requester, result, verdict, now);
             }

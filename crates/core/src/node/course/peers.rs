@@ -45,7 +45,8 @@ impl DialectHandler<'_> {
         self.registry.address_of(link).is_some_and(speaks)
     }
 
-    /// Records that the peer has closed this link, possibly in response to the first heartbeat.
+    /// Records that the peer has closed this link. If its first heartbeat was still unanswered, the peer may use the
+    /// course protocol and have rejected the heartbeat.
     pub(in crate::node) fn on_peer_disconnected(&mut self, link: LinkId) {
         let is_first = self.worker.is_none() && self.course.probes.as_ref().is_some_and(|it| it.contains_key(&link));
         if let Some(row) = self.registry.row_on(link).filter(|row| is_first && row.status != Status::Alive) {

@@ -100,7 +100,8 @@ impl DialectHandler<'_> {
         Some(AcceptedRegistration { requester, epoch: at_home, record: None })
     }
 
-    /// The refusal for a worker that belongs to another master. A master without a label accepts every worker.
+    /// The reason to refuse a worker that belongs to another master or team, or `None` to accept it. If this master's
+    /// name is not its course protocol label, it accepts every worker.
     fn home_mismatch(&self, worker: &Party, home: &Master) -> Option<String> {
         let own = Some(self.own_party()).filter(|own| own.node_label == self.own.identity.name)?;
         if home.party.node_id != own.node_id && home.party.node_label != own.node_label {

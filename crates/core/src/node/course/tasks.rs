@@ -24,7 +24,8 @@ const ATTEMPTS: u32 = 3;
 
 const NO_TASK: Payload = Payload::NoTask { retry_after_ms: 1000 };
 
-/// The `reason` of the answer to `task_result`, and the job if the result is accepted.
+/// The verdict on a `task_result`. `Ok` means that the result is accepted, and has the job's id. Both cases have the
+/// `reason` to send in the answer.
 type ResultVerdict = Result<(&'static str, JobId), &'static str>;
 
 fn key_prefix(task_id: &str) -> String {
@@ -110,8 +111,8 @@ impl DialectHandler<'_> {
         let order = self.farm.assignment_on(link)?.clone();
         let job = &order.attempt.job_id;
         let range = Range::of(&order.params.value());
-        // A strict worker would silently drop a task with invalid parameters, so fail the attempt here, as a native
-        // worker would.
+        // A worker that follows the course protocol strictly would silently drop a task with invalid parameters. So
+        // fail the attempt here, as a native worker would.
         let range = range.map_err(|why| self.end_attempt(link, Err(why.to_owned()))).ok()?;
         let task_id = self.submitted_id(job).unwrap_or_else(|| job.to_string());
         let number = self.queue.number(job)?;
@@ -181,8 +182,8 @@ impl DialectHandler<'_> {
                 )
             }
         };
-        // The course's masters do not check the sum of a task submitted through their protocol, so only other jobs are
-        // requeued for a wrong sum.
+        // A wrong sum requeues the job without counting the attempt. Tasks submitted through the course protocol are
+        // exempt, because the course's own masters do not check their sums.
         let is_uncounted = sum != expected_sum && self.requeue_uncounted(link, &attempt, &why, now);
         if !is_uncounted {
             self.end_attempt(link, sum.ok_or(why));
@@ -198,8 +199,8 @@ impl DialectHandler<'_> {
         self.outbox.redispatch(reply, Body::WorkerStatus(Box::new(status)));
     }
 
-    /// Revokes an attempt from the worker on this link without counting it, and pauses that worker so that others get
-    /// the job first. Returns false, and does nothing, for a submitted task.
+    /// Revokes an attempt from the worker on this link without counting it as a failure, and pauses that worker so that
+    /// others get the job first. Returns false, and does nothing, if the job was submitted through the course protocol.
     pub(super) fn requeue_uncounted(&mut self, link: LinkId, attempt: &Attempt, why: &str, now: Time) -> bool {
         let is_uncounted = self.submitted_id(&attempt.job_id).is_none();
         if is_uncounted {

@@ -443,7 +443,7 @@ fn ask(node: &mut Node, line: &str) -> serde_json::Value {
     serde_json::from_slice(&bytes).unwrap()
 }
 
-/// A master with a worker on link 2, and an assigned job whose start is still being persisted.
+/// Creates a master with a worker on link 2, and a job that is assigned to it. The assignment is not yet on disk.
 fn about_to_start() -> Node {
     let mut node = node(Durability::Fsync);
     let alive = br#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#;

@@ -219,7 +219,7 @@ fn a_silent_worker_on_a_kept_link_is_pushed_after_a_while() {
         [FarmEffect::Output(Output::Send { link: LinkId(0), message: Message { body: Body::Query { .. }, .. } })]
     ));
     assert_eq!(harness.assign(assignment("k", "query", CPF)), None, "one unasked line at most");
-    // The worker's ALIVE crossed with the pushed QUERY, so the QUERY serves as its answer.
+    // The worker sent its ALIVE while the pushed QUERY was in transit, so that QUERY serves as the answer.
     assert_eq!(sent_bodies(&harness.alive(0, "W")), [None]);
     assert_eq!(sent_bodies(&harness.alive(0, "W")), [Some(&query(r#""11111111111""#))], "but not the next one");
     harness.status(0, Some("W"), None, true);
@@ -320,8 +320,8 @@ fn a_worker_that_is_gone_is_forgotten_after_ten_timeouts() {
 
 #[test]
 fn the_recorded_cycle_of_2025_2() {
-    // Two workers stay connected. Each gets a QUERY in answer to its ALIVE, reports CPF and SALDO, and waits for the
-    // next job to be pushed.
+    // Two workers stay connected. Each gets a QUERY in answer to its ALIVE, reports a result with the fields CPF
+    // (taxpayer number) and SALDO (balance), and waits for the next job to be pushed.
     let mut harness = FarmHarness::new();
     for (link, worker) in [(0, "W-B1"), (2, "W-B2")] {
         harness.alive_from(localhost(), link, worker, None);

@@ -76,7 +76,8 @@ fn an_unreachable_worker_gets_its_move_command_when_it_asks_for_work() {
             harness.farm.on_connect_result(&id("B1"), Err("connection refused"), harness.now);
             assert_eq!(harness.effects(), []);
         } else {
-            // If the connection stayed open, the command would now be pushed to the worker.
+            // Close the worker's own link. Otherwise the command would be pushed over it when the connection attempt
+            // times out.
             harness.closed(0);
             harness.wait(Duration::from_secs(5));
             assert_eq!(harness.effects(), [FarmEffect::Notice(FarmNotice::Disconnect { worker: id("B1") })]);

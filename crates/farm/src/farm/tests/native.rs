@@ -152,7 +152,8 @@ fn an_already_recorded_result_is_acknowledged_when_it_is_resent() {
     let (key, claim) = claims(&effects).remove(0);
     harness.farm.resolve_claim(key, &claim, false);
     assert_eq!(welcome(&harness.effects()).drop, [attempt("done", 1)]);
-    // The worker's STATUS may already have been in transit. The queue then treats it as late, and it is acknowledged.
+    // The worker may have resent its STATUS before it was told to drop the attempt. The queue treats that as a late
+    // result, which is still acknowledged.
     harness.status(2, Some("N"), Some(attempt("done", 1)), true);
     assert_eq!(harness.ended().len(), 1);
     assert!(is_ack(sent_bodies(&harness.recorded("done"))[0]));
@@ -259,14 +260,16 @@ fn a_worker_that_times_out_is_lost_with_all_its_attempts() {
         assert!(effects.iter().any(|effect| matches!(effect, FarmEffect::Event { kind: EventKind::WorkerLost, .. })));
         assert_eq!(effects.iter().any(|effect| matches!(effect, FarmEffect::Close { .. })), !cut);
         assert_eq!(harness.farm.worker_count(), 0);
-        // The lost worker's jobs may still be wanted, if they have not been restarted elsewhere.
+        // The lost worker reconnects and claims its jobs. They may still be wanted, if they have not been restarted
+        // elsewhere.
         let effects = harness.native(2, "N", 2, &["primes"], &[attempt("a", 1), attempt("b", 1)]);
         for (key, claim) in claims(&effects) {
             harness.farm.resolve_claim(key, &claim, claim == attempt("a", 1));
         }
         assert_eq!(welcome(&harness.effects()).drop, [attempt("b", 1)]);
         assert_eq!(harness.view("N").running, 1);
-        // The worker's claim was accepted, but it reconnects without the attempt. The farm has no assignment to resend.
+        // The worker reconnects again, without the attempt that it was allowed to keep. The farm stores no assignment
+        // for a claimed attempt, so it cannot resend it and the attempt is lost.
         assert_eq!(lost(&harness.native(4, "N", 2, &["primes"], &[])), [&attempt("a", 1)]);
     }
 }

@@ -6,7 +6,7 @@ use mutirao_wire::ErrorCode;
 use super::super::timeouts::{INTERACTIVE_TIMEOUT, RECHECK_INTERVAL};
 use super::*;
 
-/// A farm whose only worker has sent one ALIVE without an `ID`.
+/// A farm whose only worker has sent one ALIVE without an `ID`, as a person typing the protocol by hand would.
 fn with_interactive_worker() -> FarmHarness {
     let mut harness = FarmHarness { last_master: None, ..FarmHarness::new() };
     harness.native(0, "N", 1, &["greet"], &[]);

@@ -127,7 +127,7 @@ pub(super) struct RaftBench {
     pub(super) leaders: SortedMap<u64, u64>,
     /// Every applied entry of any member, by index.
     pub(super) committed: SortedMap<u64, LedgerEntry>,
-    /// The commit index at the time of each read.
+    /// For each read id, the commit index at the time when the read started.
     pub(super) read_ids: SortedMap<u64, u64>,
     pub(super) chunks: u64,
     pub(super) installs: u64,
@@ -298,7 +298,8 @@ impl RaftBench {
                 ..
             }) => {
                 let last = last_stored(stored);
-                // A message that was held back may belong to a term whose entries have been replaced since.
+                // An acknowledgement may be sent late, after a newer term has overwritten the entries that it refers
+                // to.
                 let replaced = stored.entries.last().is_some_and(|entry| entry.term > term);
                 assert!(
                     replaced || last >= *match_index,

@@ -51,8 +51,8 @@ fn granted(peer_messages: &[RaftMessage]) -> Option<bool> {
     })
 }
 
-/// Creates one engine of a group of three. The test acts as the other two members, and an election can start at any
-/// time.
+/// Creates a bench that runs only member 1 of a group of three. The test acts as the other two members, and delivers
+/// messages and completes disk writes by hand.
 fn one_of_three(stored: StoredGroup) -> RaftBench {
     let mut bench = RaftBench::new(&[], 1);
     bench.manual_delivery = true;
@@ -223,7 +223,7 @@ fn a_lone_voter_sends_nothing_until_its_term_is_durable() {
     bench.stalled.insert(1);
     bench.in_flight.clear();
     bench.start(1);
-    // The bench also compares each message with the disk.
+    // While it runs, the bench also checks that no message claims anything that is not yet on disk.
     bench.run(200);
     let peer_messages = take_messages(&mut bench, 1, 2);
     assert!(peer_messages.is_empty(), "{peer_messages:?}");

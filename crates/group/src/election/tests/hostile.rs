@@ -183,7 +183,7 @@ fn step() -> impl Strategy<Value = HostileStep> {
     ]
 }
 
-/// An engine that gets only forged messages. It cannot commit anything, but must continue, and must be able to restart
+/// An engine that gets only forged messages. It cannot commit anything, but must not panic, and must be able to restart
 /// from its stored state.
 struct TargetEngine {
     engine: RaftEngine,

@@ -156,7 +156,8 @@ impl FaultInjector {
                 self.bench.start(id);
             }
         }
-        // Messages sent during the faults still arrive.
+        // Wait for a leader and a new commit. Messages that were sent while faults were being injected may still
+        // arrive.
         let agreed = self.bench.committed.keys().next_back().copied().unwrap_or(1);
         let mut waited = 0;
         while self.bench.committed.keys().next_back().copied().unwrap_or(1) <= agreed || self.bench.leader().is_none() {

@@ -123,8 +123,8 @@ fn no_short_path_from_the_start_breaks_an_invariant() {
     assert!(states >= 1500, "{states}");
 }
 
-/// Two of three members stand for election in a row. Entries of the first leader are the most likely to break an
-/// invariant.
+/// Searches the states in which two of three members stand for election, one after the other. The entries that the
+/// first leader appended are the most likely to break an invariant.
 #[test]
 #[ignore = "slow without optimisation"]
 fn no_short_path_around_two_elections_breaks_an_invariant() {

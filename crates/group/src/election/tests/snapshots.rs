@@ -133,7 +133,7 @@ fn a_crash_at_each_write_of_a_snapshot_leaves_a_member_that_starts() {
         bench.add(4, joiner(4));
         bench.stalled.insert(4);
         bench.run(200);
-        // The member's first write contains the term.
+        // Complete the new member's first write, which stores the term, so that it can go on to receive the snapshot.
         bench.flush(4);
         bench.run(1000);
         bench.crash(4, kept);

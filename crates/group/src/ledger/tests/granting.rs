@@ -65,10 +65,10 @@ struct LeaseSimHolder {
     /// The lease on which the holder relies, and its fence.
     lease: Option<(HeldLease, u64)>,
     last_sent: Time,
-    /// Answers to requests sent before this time do not count.
+    /// When the holder last released the lease. Answers to requests sent before then are ignored.
     released: Time,
-    /// The number of releases. A later request may overtake a RELEASE, which would then end the new grant. So each new
-    /// request uses another holder name.
+    /// The number of releases so far, which is part of the holder name. The name must change after each release,
+    /// because a later request may overtake the RELEASE, which would then end the new grant.
     releases: u64,
 }
 
@@ -256,8 +256,8 @@ impl LeaseSim {
             let new = self.rng.below(MASTERS as u64) as usize;
             self.leader = new;
             self.term += 1;
-            // Entries that the new leader has inherited come before its own, and are applied before it can confirm a
-            // read. The others are lost.
+            // Each uncommitted entry either survives the change of leader or is lost, at random. Commit the survivors
+            // now, because a new leader applies inherited entries before its own, and before it can confirm a read.
             let waiting: Vec<(u64, u64)> = self.events.keys().copied().collect();
             for key in waiting {
                 if !matches!(self.events[&key], LeaseSimEvent::Commit { .. }) {
@@ -473,7 +473,8 @@ impl LeaseSim {
 /// The length of a run.
 const STEPS: u64 = 2000;
 
-/// Returns the first broken invariant of these seeds, and the numbers of expired leases and renewals.
+/// Runs the simulation for `seeds` seeds. Returns the first invariant violation, if any, and the numbers of expired
+/// leases and of renewals.
 fn search(fault: InjectedLeaseBug, seeds: u64) -> (Option<String>, u64, u64) {
     let mut expired = 0;
     let mut renewed = 0;

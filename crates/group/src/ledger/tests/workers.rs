@@ -148,12 +148,12 @@ fn a_loan_recorded_after_its_end_is_ignored() {
     assert_eq!(log.apply(end(&late)), ApplyResult::Done, "an end may come first");
     assert_eq!(why(log.apply(Command::Lend(late.clone()))), "`LOAN_ID`: server-1-7 has already ended");
     assert_eq!(log.ledger.loans().count(), 0);
-    // The owner's next loan of the same worker is a different one.
+    // A later loan of the same worker has a new id, so it is accepted.
     let next = LentWorker { loan_id: LoanId::new("server-1-8").unwrap(), ..late.clone() };
     assert_eq!(log.apply(Command::Lend(next.clone())), ApplyResult::Done);
     log.apply(end(&next));
     assert_eq!(why(log.apply(Command::Lend(next))), "`LOAN_ID`: server-1-8 has already ended");
-    // The end of the loan is remembered in snapshots, too, and for long enough.
+    // The ended loan is still remembered in a snapshot, and after 1,023 more loans have ended.
     let copy = Ledger::restored(&log.ledger.text()).unwrap();
     assert_eq!(copy, log.ledger);
     for nth in 0..1_023 {

@@ -89,7 +89,8 @@ impl SlotLoans {
         (lender.running as u32, lender.session.as_ref().and_then(|session| session.refusal.as_deref()))
     }
 
-    /// Whether a lender runs this service or might do so. Any neighbour might, because no heartbeat lists its services.
+    /// Whether `service` may be available on borrowed slots: one of its jobs is running on one, or a lender is a
+    /// neighbour. A neighbour's services are unknown, because no heartbeat lists them.
     pub fn may_have_service(&self, service: &ServiceName) -> bool {
         let has_neighbour = self.borrowing.lenders.values().any(|lender| lender.partner.grant.is_some());
         has_neighbour || self.borrowing.running.values().any(|it| it.ready_queue.method.service == *service)
@@ -100,7 +101,8 @@ impl SlotLoans {
         !self.borrowing.lenders.is_empty()
     }
 
-    /// Whether this master borrows slots from `peer`, or has no evidence yet that it cannot.
+    /// Whether this master may be able to borrow slots from `peer`: it is connected to the peer as a borrower, or no
+    /// connection to a lender in its own cluster is failing.
     pub fn may_borrow_from(&self, peer: &ServerId) -> bool {
         self.borrowing.link_of(peer).is_some() || !self.links.has_failed_lender_link()
     }

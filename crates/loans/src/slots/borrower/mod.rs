@@ -65,7 +65,8 @@ impl SlotOffer {
     }
 }
 
-/// A `RUN` that is waiting for a disk write: its link, the assignment, the job's user, and the write.
+/// A `RUN` message that is waiting for its attempt number to be persisted: the link to send it on, the assignment, the
+/// job's user, and the conditions for starting the attempt.
 type UnsentRun = (LinkId, JobOrder, Option<String>, DispatchGate);
 
 /// An attempt on a borrowed slot.
@@ -74,12 +75,13 @@ struct BorrowedAttempt {
     lender: ServerId,
     worker: ServerId,
     ready_queue: ReadyQueueInfo,
-    /// Whether the job is waiting for its files. That time earns no lending credit.
+    /// Whether the job is waiting for its files. That time does not count as borrowed slot time.
     is_fetching: bool,
     /// The RUN message while it waits for the attempt number to be persisted, with the link on which the slot was
     /// offered.
     unsent: Option<Box<UnsentRun>>,
-    /// When the attempt was sent or claimed. `prior_runtime` is how long it had already run by then.
+    /// When the attempt was sent to the lender, or when the lender reported it as still running. `prior_runtime` is how
+    /// long it had already run by then.
     started_at: Time,
     prior_runtime: Duration,
 }
@@ -91,7 +93,8 @@ struct LenderState {
     session: Option<LenderSession>,
     /// When the attempts at this lender are abandoned. `Some` from a disconnect until the first OFFER on the next link.
     give_up_at: Option<Time>,
-    /// When the link was lost. `None` if the attempts get only the normal timeout.
+    /// When the link was lost, from which each attempt's extended grace period is measured. `None` if the attempts get
+    /// only the normal timeout.
     silent_since: Option<Time>,
     grace_policy: GracePolicy,
     /// The number of attempts running at this lender.
@@ -102,7 +105,8 @@ struct LenderState {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct LenderSession {
     link: LinkId,
-    /// The attempts that the lender has listed so far. `None` after its first OFFER.
+    /// The running attempts that the lender has reported since this link opened. `None` once its first OFFER has marked
+    /// the end of that list.
     listed: Option<SortedSet<Attempt>>,
     /// The slot requests as the lender currently knows them.
     sent_wants: Vec<SlotRequest>,
@@ -111,7 +115,7 @@ struct LenderSession {
     /// The attempts whose ENDED is not persisted yet, in order of arrival.
     unstored: VecDeque<Attempt>,
     stored: u64,
-    /// The last value of `stored` sent to the lender.
+    /// The number of persisted results (`stored`) that was last acknowledged to the lender.
     confirmed: u64,
     /// When a slot of this lender was last needed or in use.
     last_needed: Time,
@@ -131,7 +135,7 @@ pub(super) struct SlotBorrower {
     running: SortedMap<Attempt, BorrowedAttempt>,
     offers: VecDeque<SlotOffer>,
     times: time_left::OfferedTimes,
-    /// Workers that an operator has released, each with the time until which it gets no jobs.
+    /// Borrowed workers whose use an operator has ended, each with the time until which it gets no jobs.
     released: SortedMap<ServerId, Time>,
     search: LenderSearch,
     locale: Option<Json>,
@@ -170,7 +174,7 @@ impl SlotBorrower {
         attempts.map(|(attempt, borrowed)| (attempt.clone(), end(borrowed))).collect()
     }
 
-    /// `table_slots` is the number of borrowed slots according to the loan table.
+    /// Panics if the state is inconsistent. `table_slots` is the number of borrowed slots according to the loan table.
     pub(super) fn check_invariants(&self, table_slots: usize) {
         assert_eq!(self.running.values().map(|it| it.ready_queue.needs.slots() as usize).sum::<usize>(), table_slots);
         assert_eq!(self.lenders.values().map(|lender| lender.running).sum::<usize>(), self.running.len());
@@ -286,8 +290,8 @@ impl SlotLoans {
         true
     }
 
-    /// Answers a [`SlotNotice::Claim`]. If the attempt may continue, `kept` holds the job's ready queue and the
-    /// attempt's age.
+    /// Answers a [`SlotNotice::Claim`], a lender's report that it is still running an attempt. If the attempt may
+    /// continue, `kept` holds the job's ready queue and the attempt's age. With `None`, the lender is told to stop it.
     pub fn resolve_claim(
         &mut self,
         id: &ServerId,
@@ -327,7 +331,8 @@ impl SlotLoans {
         !ready_queue.is_local && self.borrowing.lenders.get(id).is_some_and(allows)
     }
 
-    /// Called when a lender has listed all its attempts. Any others were lost in a disconnect or a restart.
+    /// Called when a lender has listed all the attempts that it runs for this master. Abandons those that it did not
+    /// list, which were lost in a disconnect or a restart.
     fn finish_listing(&mut self, id: &ServerId, now: Time) {
         let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.take()) else { return };
         self.abandon_attempts(id, &listed, "no longer has the job", now);
@@ -514,8 +519,8 @@ impl SlotLoans {
             SlotMessage::Run { worker, received: session.stored, is_alone: gate.must_run_alone, needs, user, order },
             now,
         );
-        // Recompute the demand. A WANT sent while this RUN was waiting already excluded the job, and the lender now
-        // subtracts it again, so its count may be too low.
+        // Recompute the demand, because the lender's count of wanted slots may now be too low. A WANT sent while this
+        // RUN was waiting had already left this job out, and the lender subtracts it again on receiving the RUN.
         self.shortage.on_queue_changed(true);
         self.needs_flush = true;
     }
@@ -637,8 +642,8 @@ impl SlotLoans {
             let next = awaited.values().min().copied();
             self.borrowing.lenders.entry(id.clone()).and_modify(|lender| lender.give_up_at = next);
             match self.borrowing.link_of(&id) {
-                // The lender may have listed attempts that are now abandoned. After reconnecting, it is told to stop
-                // them.
+                // Disconnect, because the lender may already have listed attempts that have just been abandoned. On the
+                // next link it lists them again, and is told to stop them.
                 Some(link) => self.disconnect(link, "the lender did not list its running jobs in time", now),
                 None if next.is_some() => {}
                 None => _ = self.borrowing.lenders.remove(&id),

@@ -16,7 +16,7 @@ use crate::slots::SlotLoans;
 /// How long the lifetimes are cached. A worker may have been restarted with more time, which only a new offer reveals.
 const CACHE_TTL: Duration = Duration::from_secs(20);
 
-/// The delay between the cache expiring and the workers being requested again.
+/// The delay between the cache expiring and this master asking lenders again for the workers that it had excluded.
 const REQUEST_DELAY: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

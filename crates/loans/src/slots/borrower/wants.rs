@@ -45,7 +45,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const SLOTS_PER_MASTER: u64 = 4;
 const INITIAL_FANOUT: usize = 2;
 
-/// How long a borrowed worker gets no jobs after an operator has released it.
+/// How long a borrowed worker gets no jobs after an operator has told this master to stop using it.
 const RELEASE_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// How long a restarted master expects its own workers to take to reconnect.
@@ -92,8 +92,8 @@ impl SlotLoans {
         now < self.borrowing.search.workers_expected_by
     }
 
-    /// After a restart in a lab, stays connected to all masters for a while, because one of them may still report that
-    /// an attempt from before the restart was lost.
+    /// In a lab, keeps this master connected to all other masters for a while after it restarts or abandons attempts,
+    /// because one of them may still report on an attempt that was considered lost.
     pub fn watch_for_lost_attempts(&mut self, now: Time) {
         if self.grace_policy == GracePolicy::Growing {
             self.borrowing.search.recovery_until = now + MAX_GRACE;
@@ -228,7 +228,8 @@ impl SlotLoans {
             let want = by_method.entry((&ready_queue.method, &ready_queue.needs)).or_insert(new);
             want.count += count;
             want.can_run_locally &= can_run_locally;
-            // A worker is excluded only if all the ready queues exclude it.
+            // Ready queues with the same method and needs share one request. It excludes a worker only if all of them
+            // do.
             want.except.retain(|worker| except.contains(worker));
         }
         let mut wants: Vec<SlotRequest> = by_method.into_values().collect();
@@ -241,7 +242,8 @@ impl SlotLoans {
             want.needs.is_plain() || with_needs <= MAX_WITH_NEEDS
         });
         wants.truncate(MAX_SLOT_REQUESTS);
-        // With more requests, the user names might exceed the line limit.
+        // Add each request's next user for fair sharing, but only if there are few requests. Otherwise the user names
+        // might push the message over the line length limit.
         if self.is_same_lab(partner) && wants.len() <= MAX_SLOT_REQUESTS / 4 {
             for want in &mut wants {
                 want.next_user = self.shortage.next_user(want).cloned();

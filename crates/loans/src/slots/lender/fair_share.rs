@@ -18,8 +18,8 @@ impl BorrowerState {
         self.partner.grant.is_none() && is_allowed && self.accepts_offers()
     }
 
-    /// The share of the user behind a request, adjusted for the slots granted or freed here since the borrower counted
-    /// them.
+    /// The slots held across the lab by the user who is next in line for this request. The borrower's figure is
+    /// corrected for the slots that this master has granted or freed since it was sent.
     fn user_share(&self, want: &SlotRequest) -> Option<UserShare> {
         let mut user = want.next_user.clone()?;
         let [before, now] =

@@ -54,7 +54,7 @@ struct GuestAttempt {
     started_at: Time,
     timeout: Duration,
     needs: Needs,
-    /// Whether the job is waiting for its files. That time earns no lending credit.
+    /// Whether the job is waiting for its files. That time does not count as lent slot time.
     is_fetching: bool,
     /// How long the guest had already run when this master restarted.
     prior_runtime: Duration,
@@ -62,8 +62,8 @@ struct GuestAttempt {
     awaited_until: Option<Time>,
     /// The kind of loss to report at `awaited_until`, if the worker is unresponsive.
     loss: Option<AttemptLoss>,
-    /// The entry shown to this master's users, for a neighbour's job. Its duration covers only the time before
-    /// `started_at`.
+    /// For a neighbour's job, the entry that shows it to this master's users. The run time stored in it covers only the
+    /// time before `started_at`.
     view: Option<Box<GuestView>>,
 }
 
@@ -72,7 +72,8 @@ struct GuestAttempt {
 struct WorkerShare {
     worker_name: String,
     offered: u32,
-    /// The resource needs of the offers that have any.
+    /// The resource needs for which slots were offered, one entry per offer. Offers without special needs have no
+    /// entry.
     offered_for: Vec<Needs>,
     running: u32,
 }
@@ -98,7 +99,8 @@ struct BorrowerState {
     /// The total of `offered` over all `shares`. `running` is summed likewise.
     offered: u32,
     running: u32,
-    /// The slots that the borrower's offers and guests occupy beyond one each.
+    /// The additional slots taken by the borrower's multi-slot offers and guests. `offered` and `running` count each of
+    /// them only once.
     extra_slots: u32,
     /// The number of slots offered so far for each requested set of needs, so that the sets take turns.
     slots_by_needs: SortedMap<Needs, u64>,
@@ -123,10 +125,12 @@ struct BorrowerState {
     unacked_output: UnackedOutput,
     /// The value of the round-robin counter when the borrower last got a slot.
     last_turn: u64,
-    /// Whether the borrower has run a guest since it last held no slots.
+    /// Whether the borrower has run a guest since it last held no slots. If so, its cooldown starts when it returns its
+    /// last slot.
     has_run: bool,
     cooldown_until: Time,
-    /// The `WHOLE` and `REFUSAL` values last sent on the current link.
+    /// The status last sent on the current link: whether some workers can only be lent whole (`WHOLE`), and the reasons
+    /// for refusing slots (`REFUSAL`).
     sent_status: Option<(bool, Vec<SlotRefusal>)>,
 }
 
@@ -134,20 +138,21 @@ struct BorrowerState {
 pub(super) struct SlotLender {
     borrowers: SortedMap<ServerId, BorrowerState>,
     guests: SortedMap<GuestKey, GuestAttempt>,
-    /// Recently stopped guests, each with the expiry time of its entry.
+    /// Recently stopped guests, whose results may still arrive, each with the time until which it is remembered.
     stopped: SortedMap<GuestKey, Time>,
     /// When to prune `stopped`.
     prune_at: Option<Time>,
     /// The number of offered slots on each worker, summed over all borrowers.
     reserved: SortedMap<ServerId, u32>,
-    /// Capacity held free of guests for borrowers' large jobs, oldest hold first.
+    /// Capacity that other guests may not use, so that a borrower's large job will eventually fit. Oldest reservation
+    /// first.
     holds: Vec<offers::CapacityHold>,
     /// Set when a slot may have become free or a borrower may want more, so that new offers are considered.
     pub(super) may_lend: bool,
-    /// Workers that an operator has released, each with the time at which its guests are stopped.
+    /// Workers whose loans an operator has ended, each with the time at which its guests are stopped.
     pub(super) released: SortedMap<ServerId, Time>,
-    /// Released workers, which are not lent until the given time. Otherwise a stopped job would restart on the same
-    /// worker.
+    /// Workers whose loans an operator has ended, each with the time at which it may be lent again. Without this pause,
+    /// a stopped job would restart on the same worker.
     pub(super) paused: SortedMap<ServerId, Time>,
     /// The reason why no worker accepts guests, if every machine's lending policy forbids it.
     unlendable_reason: Option<String>,
@@ -194,7 +199,7 @@ impl SlotLender {
         }
     }
 
-    /// `table_slots` is the number of lent slots according to the loan table.
+    /// Panics if the state is inconsistent. `table_slots` is the number of lent slots according to the loan table.
     pub(super) fn check_invariants(&self, table_slots: usize) {
         assert_eq!(self.guests.values().map(|guest| guest.needs.slots() as usize).sum::<usize>(), table_slots);
         assert_eq!(self.borrowers.values().map(|it| it.running as usize).sum::<usize>(), self.guests.len());
@@ -220,8 +225,8 @@ impl SlotLoans {
         borrower.grace_policy = self.grace_policy;
         let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
         let running = guests.map(|((attempt, worker), _)| (attempt, worker, &borrower.shares[worker].worker_name));
-        // In a lab, a borrower that has already restarted a job stops that rerun if the original attempt is listed
-        // here. An attempt that ended without a result must therefore not be listed.
+        // In a lab, do not list attempts that ended without a result. The borrower may already be rerunning the job,
+        // and would stop that rerun on seeing the original attempt listed.
         let is_listed =
             |ending| self.grace_policy == GracePolicy::Strict || matches!(ending, GuestOutcome::Ok | GuestOutcome::Nok);
         let ended = borrower.results.iter().filter(|(ended, _)| is_listed(ended.ending));
@@ -242,8 +247,8 @@ impl SlotLoans {
         }
         self.withdraw_offers(id);
         let borrower = self.lending.borrowers.get_mut(id).expect("it has a link");
-        // Stop the guests no later than the borrower abandons them. A neighbour, whose token may be revoked, cannot ask
-        // for more than this master's own timeout.
+        // Use the borrower's timeout, so that its guests are stopped no later than it abandons them. For a neighbour,
+        // cap it at this master's own timeout, because the link may have closed when the neighbour's token was revoked.
         let SlotPartner { timeout, grant, .. } = &borrower.partner;
         let timeout = if grant.is_some() { self.links.hello.timeout.min(*timeout) } else { *timeout };
         let gives_up = now + lost_after(timeout);
@@ -354,8 +359,8 @@ impl SlotLoans {
             QualifiedMethod { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
         let circle = borrower.partner.circle().map(str::to_owned);
         if let Some(sandboxed_method) = borrower.sandboxed_method(&method) {
-            // Only the worker knows for certain whether it trusts a circle, so a circle's job gets a method that leaves
-            // the decision to the worker.
+            // Only the worker knows for certain whether it trusts a circle. So send a job from a circle member with
+            // `CIRCLE_METHOD`, which lets the worker choose the sandbox permissions.
             order.method = if circle.is_some() {
                 ServiceName::new(CIRCLE_METHOD).expect("a name of letters")
             } else {

@@ -37,8 +37,9 @@ const NAMES_PER_NEEDS: usize = 5;
 /// Maximum number of capacity holds across all borrowers.
 const MAX_HOLDS: usize = 16;
 
-/// A borrower with at least this many slots wins a tie for the slot on which its job has just finished, because that
-/// offer can be sent with the result. With fewer slots each one matters too much, so borrowers take turns.
+/// Between equally entitled borrowers, one with at least this many slots keeps the slot on which its job has just
+/// finished, because the offer can be sent with the result. Borrowers with fewer slots take turns instead, because a
+/// single slot matters more to them.
 const STICKY_MIN_SLOTS: u32 = 8;
 
 /// A local worker with free slots that no local job needs.
@@ -73,7 +74,8 @@ impl CapacityHold {
 impl BorrowerState {
     /// Whether the borrower's jobs of `method` may run on the workers of the master `own`.
     pub(super) fn may_run(&self, method: &QualifiedMethod, own: &SlotHello) -> bool {
-        // Workers refuse commands from an unauthenticated master, but cannot see that a relayed job comes from one.
+        // Refuse shell commands from an unauthenticated borrower if this master is authenticated. Workers would refuse
+        // them too, but cannot see where a relayed job comes from.
         let would_expose = method.service.as_str() == "shell" && self.partner.is_open && !own.open;
         !would_expose && self.partner.grant.as_ref().is_none_or(|grant| grant.may_lend_for(method))
     }
@@ -98,7 +100,8 @@ impl BorrowerState {
         default_python(resources, self.partner.grant.as_ref().is_some_and(|grant| grant.sandboxed))
     }
 
-    /// Whether these jobs should wait at their own master rather than compete for a busy core here.
+    /// Whether this request may only get a slot that has an idle core. That applies to sandboxed jobs that could also
+    /// run at their own master, where they had better wait.
     fn needs_free_cores(&self, want: &SlotRequest) -> bool {
         want.can_run_locally && self.sandboxed_method(&want.method).is_some()
     }
@@ -202,7 +205,8 @@ impl SlotLoans {
         self.lending.borrowers.values().flat_map(|borrower| &borrower.wants).map(|want| &want.method)
     }
 
-    /// Whether `peer` borrows slots here, so that workers whose slots can be lent need not be lent to it whole.
+    /// Whether `peer` is requesting slots from this master. If so, there is no need to lend it whole workers whose
+    /// slots it can borrow.
     pub fn lends_slots_to(&self, peer: &ServerId) -> bool {
         self.policy.rule == LendingRule::Slots
             && self.lending.borrowers.get(peer).is_some_and(|it| !it.wants.is_empty())
@@ -471,7 +475,8 @@ impl SlotLoans {
         share.offered_for.extend(Some(needs).filter(|needs| !needs.is_plain()));
     }
 
-    /// Whether a borrower's job fits into the capacity that earlier holds leave on a worker.
+    /// Whether a borrower's job fits on a worker, after subtracting the capacity reserved for large jobs that began
+    /// waiting earlier.
     fn fits_beside_holds(&self, worker: &ServerId, mut free: FreeResources<'_>, id: &ServerId, needs: &Needs) -> bool {
         let earlier = self.lending.holds.iter().take_while(|hold| !hold.is_for(id, needs));
         earlier.filter(|hold| hold.worker == *worker).for_each(|hold| free.reserve(&hold.needs));
@@ -502,8 +507,9 @@ impl SlotLoans {
         healthy.saturating_sub(shared.len()) < self.policy.keep as usize
     }
 
-    /// The borrower whose turn it is on a worker, and the needs of its job. The job either fits into `free`, or should
-    /// get a hold because it fits on none of the `later` workers either.
+    /// Chooses the borrower that gets the next slot on a worker, and returns it with the needs of its job. If that job
+    /// does not fit into `free`, it fits on none of the `later` workers either, and the caller should reserve capacity
+    /// for it here.
     fn next_borrower<'a>(
         &self,
         spare: &SpareWorker<'_>,

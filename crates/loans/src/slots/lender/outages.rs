@@ -36,8 +36,9 @@ impl GuestAttempt {
 }
 
 impl SlotLoans {
-    /// Reports that an attempt's worker has been unresponsive for `silence`. Returns whether the attempt is a guest
-    /// that is now awaited. `loss` is reported if the worker does not return with it.
+    /// Handles an attempt whose worker has been unresponsive for `silence`. Returns true if the attempt is a guest and
+    /// this master will wait for the worker to return. If the worker does not return with the attempt in time, `loss`
+    /// is reported to the borrower.
     pub fn await_guest(
         &mut self,
         worker: &ServerId,
@@ -58,7 +59,7 @@ impl SlotLoans {
         true
     }
 
-    /// Reports an awaited guest as lost.
+    /// Gives up waiting for a guest's unresponsive worker, and reports the guest to its borrower as lost.
     pub(super) fn report_lost(&mut self, key: GuestKey, loss: AttemptLoss, now: Time) {
         let guest = self.lending.guests[&key].clone();
         let borrower = &self.lending.borrowers[&guest.borrower];
@@ -69,7 +70,8 @@ impl SlotLoans {
         self.guest_lost(&key.1, key.0, "the worker stopped responding and did not reconnect with the job", loss, now);
     }
 
-    /// Makes a guest that was reported as lost an awaited guest again.
+    /// Restores a guest that was reported as lost, because its worker has returned with it. Reconnects to the borrower,
+    /// so that it learns of the recovery.
     pub(super) fn readmit(&mut self, key: &GuestKey, now: Time) {
         let Some(LostGuest { guest, borrower, worker_name, .. }) = self.lending.lost_guests.remove(key) else { return };
         if self.lending.guests.contains_key(key) {
@@ -118,8 +120,8 @@ impl SlotLoans {
         }
     }
 
-    /// Ends the extended grace period of the matching partners, because they were rejected and are not merely
-    /// unreachable. While such a partner is disconnected, its attempts then survive only for the normal timeout.
+    /// Ends the extended grace period of the matching lenders and borrowers, because they were rejected and are not
+    /// merely unreachable. While one of them is disconnected, its attempts then survive only for the normal timeout.
     pub(in crate::slots) fn shorten_grace_period(&mut self, matches: &dyn Fn(&ServerId) -> bool, now: Time) {
         if self.grace_policy == GracePolicy::Strict {
             return;

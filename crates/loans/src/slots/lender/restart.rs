@@ -63,7 +63,8 @@ impl SlotLoans {
     pub fn restore_guests(&mut self, all: Vec<StoredGuest>, now: Time) {
         let until = now + lost_after(self.links.hello.timeout);
         for stored in all {
-            // These are placeholders: the partner can do nothing without a link, and its HELLO replaces them.
+            // Some of these fields are placeholders. That is safe: the borrower can do nothing until it reconnects, and
+            // its HELLO then replaces them.
             let partner = SlotPartner {
                 id: stored.borrower.clone(),
                 name: stored.borrower_name,
@@ -106,7 +107,8 @@ impl SlotLoans {
         }
     }
 
-    /// Handles a local worker's claim that it has this attempt. Returns the attempt's needs if it is an awaited guest.
+    /// Handles a reconnected worker's report that it still has this attempt. Returns the attempt's needs if it is a
+    /// guest that this master was waiting to hear about.
     pub fn claim_guest(&mut self, worker: &ServerId, attempt: &Attempt, now: Time) -> Option<Needs> {
         let key = (attempt.clone(), worker.clone());
         self.readmit(&key, now);
@@ -114,7 +116,8 @@ impl SlotLoans {
         guest.awaited_until.take().map(|_| guest.needs.clone())
     }
 
-    /// Abandons the awaited guests of `worker`, which has finished claiming its attempts. With `None`, abandons those
+    /// Gives up on guests whose workers have not confirmed that they still run them. With `Some(worker)`, which has
+    /// finished reporting its attempts, this affects that worker's unconfirmed guests. With `None`, it affects those
     /// whose deadline has passed.
     pub fn expire_awaited_guests(&mut self, worker: Option<&ServerId>, now: Time) {
         let expired = self.lending.guests.iter().filter(|((_, runner), guest)| {

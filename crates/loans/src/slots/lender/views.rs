@@ -1,4 +1,5 @@
-//! The views of neighbours and their guests that the lender's users see. No scheduling decision depends on them.
+//! Builds the records (*views*) of neighbours and their guest jobs that are shown to the lender's users. No scheduling
+//! decision depends on them.
 //!
 //! Jobs from this cluster's other masters are omitted, because those masters list them themselves.
 
@@ -48,8 +49,8 @@ impl GuestAttempt {
         Some(GuestView { duration: view.duration + now.since(self.started_at), ..view.clone() })
     }
 
-    /// The notice that the guest has ended, if it has a view. `ended` is `None` if the borrower stopped it or has
-    /// disappeared.
+    /// Builds the notice that the guest has ended. Returns `None` if the guest is not listed for this master's users.
+    /// `ended` is `None` if the borrower stopped the guest, or the borrower has disappeared.
     pub(super) fn end_notice(&mut self, ended: Option<&GuestEnded>, now: Time) -> Option<SlotNotice> {
         if let Some(result) = ended.and_then(|ended| ended.result.as_ref()) {
             self.record_usage(result);
@@ -135,7 +136,7 @@ impl SlotLoans {
         let is_inbound =
             |it: &&super::BorrowerState| it.link == Some(link) && it.partner.grant.is_some() && !link.is_outbound();
         if let Some(partner) = self.lending.borrowers.values().find(is_inbound).map(|it| &it.partner)
-            // For members of a circle, the roster already shows who is offline.
+            // Skip members of a circle, because the circle's member list already shows who is offline.
             && partner.circle().is_none()
         {
             let gone = gone.map(str::to_owned);

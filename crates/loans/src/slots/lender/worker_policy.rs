@@ -38,7 +38,8 @@ impl SpareWorker<'_> {
         self.total.total_resources()?.lend_slots
     }
 
-    /// Whether the worker's lending policy allows such a job while it has no other guest.
+    /// Whether the worker's lending policy would allow a job requested by `want` from `circle`, if the worker had no
+    /// other guest.
     pub(super) fn allows(&self, circle: Option<&str>, want: &SlotRequest) -> bool {
         self.admits(circle, want.method.service.as_str())
             && self.lend_slots().is_none_or(|limit| want.needs.slots() <= limit)
@@ -59,9 +60,9 @@ impl BorrowerState {
 }
 
 impl SlotLoans {
-    /// Finds the slot requests that the lending policies of all capable workers forbid. Call it before
-    /// [`SlotLoans::lend`]. `any_capable` returns whether any lendable worker that could run such a job matches a
-    /// predicate.
+    /// Records a refusal for each slot request that is forbidden by the lending policy of every worker that could run
+    /// it. Call it before [`SlotLoans::lend`]. `any_capable(request, test)` must return whether some lendable worker
+    /// can run the requested jobs and passes `test`.
     pub fn check_worker_policies(&mut self, any_capable: &dyn Fn(&SlotRequest, SparePredicate<'_>) -> bool) {
         for borrower in self.lending.borrowers.values_mut() {
             if self.lending.is_lab && borrower.partner.grant.is_none() {

@@ -78,7 +78,7 @@ impl SlotTestWorker {
 pub(super) struct SlotTestMaster {
     pub(super) slots: SlotLoans,
     pub(super) jobs: Vec<FakeJob>,
-    /// Borrowed workers that have turned out to be unfit for a ready queue.
+    /// Borrowed workers that lack something that the jobs of a ready queue require, each with that ready queue.
     pub(super) avoided: Vec<(ReadyQueueInfo, ServerId)>,
     pub(super) workers: Vec<SlotTestWorker>,
     /// Whether the master is frozen, and so neither reads nor ticks.
@@ -337,7 +337,7 @@ impl SlotTestCluster {
         }
     }
 
-    /// Connects master 0 to master 1 as a neighbour. Each gives the other one of the grants.
+    /// Connects master 0 to master 1 as a neighbour. `grants[n]` holds the permissions that master `n` gives the other.
     pub(super) fn connect_neighbours(&mut self, grants: &[crate::slots::NeighbourGrant; 2]) {
         self.masters[0].slots.set_neighbour(&address(1), Some(&grants[0]), self.now);
         self.tick(self.now);

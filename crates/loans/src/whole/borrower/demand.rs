@@ -42,8 +42,8 @@ impl Saturation {
     /// rounded up. With 4 workers and the course's example of 150 jobs at a capacity of 100, that is 2.
     ///
     /// Only the jobs above the capacity that the additional workers can run are counted. The result never exceeds the
-    /// number of these jobs, or [`MAX_LOANS`]. A master without workers counts as having one. Leftover jobs that no
-    /// local worker can run need one worker.
+    /// number of these jobs, or [`MAX_LOANS`]. A master without workers counts as having one. An unsaturated master
+    /// needs one worker if borrowed workers have left behind jobs that no local worker can run.
     pub(super) fn extra_workers(&self, runnable: u64) -> u32 {
         if !self.saturated {
             return u32::from(self.has_stranded_jobs && runnable > 0);

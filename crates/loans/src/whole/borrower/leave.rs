@@ -107,8 +107,8 @@ impl WorkerLoans {
         true
     }
 
-    /// Handles the response to a [`LoanNotice::SendRelease`]. Also called, with an arbitrary token, for an unsolicited
-    /// `RELEASE_COMPLETED`.
+    /// Handles the response to a [`LoanNotice::SendRelease`]. The node also calls this for an unsolicited
+    /// `RELEASE_COMPLETED`, with an arbitrary token, so that the message is logged.
     pub fn on_release_answer(&mut self, token: LoanRequestToken, answer: ReleaseAnswer, now: Time) {
         let from = answer.master.as_ref().map_or("the owner", ServerId::as_str);
         self.ctx.trace_received(if answer.completed { "release_completed" } else { "release_ack" }, None, from);
@@ -175,7 +175,7 @@ impl WorkerLoans {
             stay: None,
             grace,
         });
-        // On a new connection the worker's dialect is not known yet, so use its lender's.
+        // If the worker has just reconnected, its dialect is not known yet, so use the message format of its lender.
         let of_owner = self.borrower.request_forms.get(&borrowed.owner.peer).and_then(|asked| asked.form());
         let upper = of_owner.filter(|form| *form == LoanForm::UpperEnvelope);
         let order = WorkerMove {
@@ -219,7 +219,7 @@ impl WorkerLoans {
             return self.ctx.out.error(reply, error);
         };
         self.recall(from, loan_id, worker, epoch, grace, now);
-        // The answer is the same if the worker is not here.
+        // Confirm the recall even if the worker is not connected to this master.
         self.ctx.trace_sent("loans_recalled", reply.id.as_ref(), from.as_str());
         let done = LoanDone { action: "RECALL".to_owned(), index: None, renewed: Vec::new() };
         self.ctx.out.answer(reply, Body::LoanDone(Box::new(done)));

@@ -67,8 +67,8 @@ pub(super) struct WorkerBorrower {
     next_round_at: Time,
     /// The number of consecutive rounds in which no worker was promised.
     failed_rounds: u32,
-    /// The peers that were asked and promised no workers. Used only if there are more peers than fit in one round, and
-    /// cleared once all have been asked.
+    /// The peers that were asked and promised no workers. Used only if there are more peers than one round may ask, so
+    /// that the next round begins with the others. Cleared once all have been asked.
     declined: SortedSet<ServerId>,
     /// The result of the last round, as one sentence.
     last_outcome: String,
@@ -157,8 +157,9 @@ impl WorkerBorrower {
         borrowed_workers.chain(promised).chain(self.history.views().cloned()).collect()
     }
 
-    /// The loans of the borrowed workers that may be used. An unpromised native worker is an orphan and is omitted. A
-    /// third-party worker does not reveal whether it was lent.
+    /// The loans of the borrowed workers whose use has not ended, for the lending credit. A native worker that no
+    /// lender promised or confirmed is omitted, because it has merely lost its own master. A third-party worker is
+    /// always included, because it does not say whether it was lent.
     pub(super) fn whole_loans(&self) -> impl Iterator<Item = WholeLoan<'_>> {
         let is_lent =
             |borrowed: &IncomingLoan| borrowed.stage != BorrowStage::Expired && (borrowed.invited || !borrowed.native);
@@ -217,7 +218,7 @@ impl WorkerLoans {
             !self.borrower.load.needs.iter().map(|need| &need.service).eq(load.needs.iter().map(|need| &need.service));
         self.borrower.load = load;
         if services_changed {
-            // The set of services with waiting jobs has changed.
+            // The set of services with waiting jobs has changed, so check again which borrowed workers are needed.
             for worker in keys_where(&self.borrower.workers, |_| true) {
                 self.update_idle_deadline(&worker, now);
             }
@@ -268,8 +269,9 @@ impl WorkerLoans {
         })
     }
 
-    /// The master that has promised this third-party worker. `own_since` is when this master started treating the
-    /// worker as its own. If that was before the request, it is a different worker with the same id.
+    /// The master that has promised to lend this third-party worker, if any. `own_since` is when this master started
+    /// treating a worker with this id as its own. If that was before the loan request, the promise is for a different
+    /// worker with the same id, and the result is `None`.
     pub fn lender_of(&self, worker: &ServerId, own_since: Option<Time>, now: Time) -> Option<&ServerId> {
         if let Some(borrowed) =
             self.borrower.workers.get(worker).filter(|borrowed| borrowed.invited && !borrowed.native)

@@ -31,15 +31,15 @@ use crate::whole::context::{format_seconds, format_workers};
 use crate::whole::deadlines::remove_where;
 use crate::whole::{LoanNotice, LoanParty, LoanPeer, LoanRequestToken, MAX_PROMISED, MAX_ROUND, WorkerLoans};
 
-/// The delay after a round, which gives the load time to reflect the newly borrowed workers.
+/// The delay after a round of requests to peers, which gives the load time to reflect the newly borrowed workers.
 const ROUND_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum backoff after unsuccessful rounds. It bounds how long a borrower takes to ask again once a worker
 /// becomes free.
 const MAX_ROUND_DELAY: Duration = Duration::from_secs(10);
 
-/// The delay after asking a master of generation 2026/2, which refuses requests for 5 s after the previous one, even if
-/// that was refused.
+/// The delay after asking a master of generation 2026/2. Such a master refuses any request that arrives within 5 s of
+/// the previous one, even if it refused that one too.
 const COURSE_ROUND_DELAY: Duration = Duration::from_secs(6);
 
 /// Maximum number of characters of a refusal that are shown.
@@ -173,7 +173,7 @@ impl WorkerBorrower {
         self.missing_workers().saturating_sub(self.recalled)
     }
 
-    /// How many of the missing workers may come from a peer with these services.
+    /// How many more workers to request from a peer whose workers offer these services.
     fn shortfall_for(&self, offers: OfferedServices<'_>) -> u32 {
         let wanted = self.load.extra_workers(self.load.runnable(offers));
         // Borrowed workers that run some of the same services already help with these jobs.
@@ -219,7 +219,7 @@ impl WorkerBorrower {
     /// untried.
     fn form_failed(&mut self, target: &LoanPeer) -> bool {
         let Some(form) = self.form_of(target) else { return false };
-        // A format that worked before gets a second chance.
+        // If the master has answered in this format before, retry it once before moving on to the next format.
         if !std::mem::take(&mut form.answered) {
             form.failed += 1;
         }
@@ -306,7 +306,8 @@ impl WorkerLoans {
             dialect: self.borrower.request_forms.get(&target.peer).and_then(|form| form.form()),
         };
         self.ctx.trace_sent("request_help", Some(&request_id), target.peer.as_str());
-        // Among third-party masters, only those of generation 2026/2 list services.
+        // A third-party master that lists services is of generation 2026/2, and so refuses requests that follow each
+        // other too quickly.
         if !target.native && !target.services.is_empty() {
             self.borrower.next_round_at = self.borrower.next_round_at.max(now + COURSE_ROUND_DELAY);
         }
@@ -408,7 +409,8 @@ impl WorkerLoans {
         let listed = named.len();
         let mut promised = 0;
         for OfferedWorker { worker, terms, .. } in named {
-            // A lender may send more workers than it was asked for.
+            // A lender may send more workers than it was asked for, so remember all that it names. If the table is
+            // full, evict the entries of the oldest request.
             if self.borrower.promised_by.len() >= MAX_PROMISED {
                 let oldest = self.borrower.promised_by.values().map(|(_, asked)| *asked).min();
                 self.borrower.promised_by.retain(|_, (_, asked)| Some(*asked) != oldest);

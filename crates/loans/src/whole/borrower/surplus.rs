@@ -16,9 +16,9 @@ use crate::whole::WorkerLoans;
 use crate::whole::context::format_seconds;
 
 impl WorkerBorrower {
-    /// Whether a borrowed worker must be kept regardless of the load. If its lender has timed out, it stays until its
-    /// lease expires, because it would find no master at home and come back as an orphan. An unrequested worker also
-    /// stays briefly, so that it gets some work.
+    /// Whether a borrowed worker must be kept regardless of the load. If its lender has timed out, the worker stays
+    /// until its lease expires, because if sent home it would find no master and come back. A worker that arrived
+    /// without being requested also stays briefly, so that it gets some work.
     fn must_keep(&self, borrowed: &IncomingLoan, now: Time) -> bool {
         let nowhere_to_go = borrowed.lease_end.is_some() && self.timed_out.contains(&borrowed.owner.peer);
         nowhere_to_go || borrowed.keep_until.is_some_and(|stays| stays > now)
@@ -27,7 +27,7 @@ impl WorkerBorrower {
 
 impl WorkerLoans {
     /// How long a borrowed worker is kept while no waiting job needs it. This avoids returning it between two jobs of a
-    /// burst, or before the load's hold time has elapsed.
+    /// burst, or sooner than the queue could stop counting as saturated (`Saturation::hold`).
     fn idle_timeout(&self) -> Duration {
         self.ctx.config.match_timeout.max(self.borrower.load.hold)
     }
@@ -78,7 +78,7 @@ impl WorkerLoans {
         }
     }
 
-    /// Returns the workers in `due` whose idle timeout has expired to their lenders.
+    /// Sends each worker in `due` back to its lender if its idle timeout has expired.
     pub(super) fn release_idle_workers(&mut self, due: Vec<ServerId>, now: Time) {
         let idle_timeout = self.idle_timeout();
         let mut to_release = Vec::new();
@@ -103,8 +103,8 @@ impl WorkerLoans {
         self.release_workers(to_release, &why, now);
     }
 
-    /// When the load is below `release`, sends home the borrowed workers that are not needed any more, the oldest
-    /// first.
+    /// When fewer than `Saturation::release` jobs are pending, sends home the borrowed workers that are no longer
+    /// needed, those borrowed earliest first.
     pub(super) fn release_surplus_workers(&mut self, now: Time) {
         if !self.borrower.load.released {
             return;
@@ -113,7 +113,8 @@ impl WorkerLoans {
             |borrowed: &IncomingLoan| borrowed.stage == BorrowStage::Active && !self.borrower.must_keep(borrowed, now);
         let mut all: Vec<_> = self.borrower.workers.iter().filter(|(_, borrowed)| free(borrowed)).collect();
         all.order_by_key(|(worker, borrowed)| std::cmp::Reverse((borrowed.since, *worker)));
-        // For each job that none of this master's workers can run, keep one borrowed worker that can, the newest first.
+        // For each job that no local worker can run, keep one borrowed worker that can run it. Prefer the most recently
+        // borrowed workers.
         let mut stranded: SortedMap<&ServiceName, u64> = self.borrower.load.unserved().collect();
         let mut kept = |borrowed: &IncomingLoan| {
             let service = borrowed.services.iter().find(|service| stranded.contains_key(service))?;

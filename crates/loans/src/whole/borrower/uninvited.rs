@@ -18,8 +18,9 @@ const REPOLL_WINDOW: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct UninvitedWorker {
     sent_home: Time,
-    /// Whether the worker's next ALIVE proves that it has stayed, because the command that sent it home named no
-    /// address, or it was recently sent home once already. Otherwise the worker may have left and been lent again.
+    /// Whether another ALIVE from the worker proves that it never left. True if the return command named no address to
+    /// go to, or if this is the second time in a short while that the worker was sent home. Otherwise the worker may
+    /// have left and been lent again.
     is_certain: bool,
 }
 
@@ -39,8 +40,8 @@ impl WorkerLoans {
         self.borrower.uninvited.insert(worker.clone(), entry);
     }
 
-    /// Whether a third-party worker belongs to this master, whichever owner it names. `is_own` is true if the farm
-    /// already treats it as local.
+    /// Whether a third-party worker belongs to this master, even though it names another owner. `is_own` is true if the
+    /// farm already treats it as local.
     pub fn is_actually_local(&self, worker: &ServerId, is_own: bool, now: Time) -> bool {
         let entry = self.borrower.uninvited.get(worker).filter(|entry| entry.is_certain && !self.is_borrowed(worker));
         entry.is_some_and(|entry| is_own || self.has_lent(worker) || now < entry.sent_home + REPOLL_WINDOW)

@@ -33,7 +33,7 @@ pub(super) struct IncomingLoan {
     pub(super) loan_id: Option<LoanId>,
     /// The id to display: `loan_id` if there is one, or else a locally generated id.
     pub(super) display_id: LoanId,
-    /// The highest known epoch of the worker's move commands.
+    /// The highest known epoch of the worker: the version number that orders the commands that move it between masters.
     pub(super) epoch: Option<Epoch>,
     pub(super) native: bool,
     /// Whether the lender expects a `COMMAND_RELEASE` before its worker is returned.
@@ -141,7 +141,8 @@ impl WorkerLoans {
         self.on_worker_arrived_with_id(arrival, None, now);
     }
 
-    /// Like [`WorkerLoans::on_worker_arrived`], with the id to display for a loan that has no lease.
+    /// Like [`WorkerLoans::on_worker_arrived`]. `display_id` is shown to users as the loan's id if the worker arrives
+    /// without one.
     pub fn on_worker_arrived_with_id(&mut self, arrival: ArrivingWorker, display_id: Option<LoanId>, now: Time) {
         let worker = arrival.worker.clone();
         // A third-party worker does not know its loan id, so it matches any promise that names it.
@@ -179,8 +180,8 @@ impl WorkerLoans {
             self.borrower.last_loan_number += 1;
             LoanId::new(format!("guest-{}", self.borrower.last_loan_number)).expect("short and without blanks")
         });
-        // The lease duration is unknown until the first renewal is answered. Using the worker until then is safe,
-        // because its lender cannot lend it again before it has returned.
+        // The lease duration is unknown until the first renewal is answered, so set a provisional lease that lasts for
+        // the response timeout. This is safe, because the lender cannot lend the worker again before it has returned.
         let provisional = loan_id.as_ref().map(|_| now + self.ctx.config.answer);
         let borrowed = IncomingLoan {
             owner,
@@ -228,8 +229,8 @@ impl WorkerLoans {
         self.release_surplus_workers(now);
     }
 
-    /// Matches an arriving worker to a promise that listed no worker ids. The worker must name either that lender or no
-    /// known master.
+    /// Matches an arriving worker to a promise that listed no worker ids. The owner that the worker reports must be
+    /// either the lender that made the promise, or a master unknown to this one.
     fn match_unnamed_promise(&mut self, arrival: &ArrivingWorker, now: Time) -> Option<PromisedWorker> {
         if arrival.loan_id.is_some() {
             return None;
@@ -261,8 +262,8 @@ impl WorkerLoans {
             borrowed.renew_at = Some(borrowed.since);
         }
         if let Some(terms) = promise.terms.filter(|terms| borrowed.loan_id.as_ref() == Some(&terms.loan_id)) {
-            // If the lease is already confirmed, a renewal has overtaken this promise, so keep whichever lease ends
-            // later.
+            // If the lease is already confirmed, the answer to a renewal arrived before this promise, so keep whichever
+            // lease ends later.
             borrowed.lease_end = borrowed.lease_end.filter(|_| borrowed.lease_confirmed).max(Some(terms.lease_end));
             borrowed.lease_confirmed = true;
             borrowed.epoch = borrowed.epoch.max(Some(terms.epoch));
@@ -429,8 +430,8 @@ impl WorkerLoans {
             // The lender was already notified with `COMMAND_RELEASE`, and understands no other notification.
             return;
         }
-        // The node logs the message when it is sent, because the lender's address may be unknown. Third-party masters
-        // expect a uuid as the request id; between native masters the id of the loan is enough.
+        // The message is not logged here but by the node, which can send it only if it knows the lender's address.
+        // Third-party masters expect a UUID as the request id; between native masters the id of the loan is enough.
         let request_id = match &loan_id {
             Some(loan_id) => RequestId::new(loan_id.as_str()),
             None => Some(self.ctx.request_id()),

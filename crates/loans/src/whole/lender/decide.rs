@@ -31,7 +31,8 @@ pub(super) struct DecisionInputs<'a> {
     pub(super) competitors: Vec<CompetingBorrower>,
     /// The time left in the borrower's cooldown.
     pub(super) cooldown_left: Option<Duration>,
-    /// How many more loans this master can begin before its tables or its epochs are used up.
+    /// How many more loans this master can begin before its loan tables are full or it runs out of epochs (version
+    /// numbers for move commands).
     pub(super) loan_capacity: usize,
     /// The explanation to give if `loan_capacity` is 0.
     pub(super) full_reason: &'a str,
@@ -227,7 +228,7 @@ pub(crate) fn why_unlendable(candidate: &LendCandidate, services: &[ServiceName]
     None
 }
 
-/// How many of these workers are healthy. `keep` of them are never lent.
+/// How many of these workers are healthy. The `keep` setting is the number of healthy workers that are never lent.
 pub(crate) fn count_healthy(candidates: &[LendCandidate]) -> usize {
     candidates.iter().filter(|one| is_healthy(one)).count()
 }

@@ -21,8 +21,8 @@ use super::{LendStage, RenewalMode, WorkerLender};
 use crate::whole::WorkerLoans;
 use crate::whole::context::format_workers;
 
-/// A borrower stops counting as waiting after this long without a request. This exceeds a round of requests plus the
-/// maximum backoff.
+/// A borrower stops counting as waiting after this long without a request. This is longer than the interval between the
+/// requests of a borrower that still needs workers: one round of asking all its peers, plus its maximum backoff.
 const WAIT_EXPIRY: Duration = Duration::from_secs(60);
 
 /// The minimum time slice. Each move costs a worker some idle time.
@@ -163,7 +163,7 @@ impl WorkerLoans {
         let runs = |all: &[ServiceName]| services.is_empty() || services.iter().any(|name| all.contains(name));
         let turn = time_slice(self.ctx.config.lease);
         let mut due: Vec<(Time, &ServerId, &ServerId)> = Vec::new();
-        // The number of workers that each borrower keeps, excluding those already returning.
+        // The number of this master's workers that each borrower has, excluding those that are recalled or returning.
         let mut keeps: SortedMap<&ServerId, usize> = SortedMap::new();
         for (worker, loan) in &self.lender.lent {
             if matches!(loan.stage, LendStage::Recalled { .. } | LendStage::Returning { .. }) {
@@ -239,7 +239,8 @@ mod tests {
             let wanted: usize = others.iter().map(|(_, needed, _)| needed).sum();
             prop_assert!(mine + wanted >= free.min(needed), "no free worker is left over");
             if mine > 0 {
-                // How many workers the others could have got before this borrower got its last one.
+                // `before` is how many workers must go to competitors with fewer workers before the requester may get
+                // its last one.
                 let level = held + mine - 1;
                 let before: usize = others.iter().map(|(held, needed, _)| level.saturating_sub(*held).min(*needed)).sum();
                 prop_assert!(before + mine <= free, "a borrower with fewer workers got none");

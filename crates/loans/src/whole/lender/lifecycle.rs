@@ -26,17 +26,19 @@ use crate::whole::{Lend, LoanNotice, MAX_LOANS, MAX_RELEASES, WorkerLoans, third
 pub(super) struct IncomingRelease {
     /// The workers that have not come home.
     pub(super) outstanding: SortedSet<ServerId>,
-    /// The borrower's self-reported id, used to send the report on another link if this one closes.
+    /// The borrower's self-reported id, used to send `RELEASE_COMPLETED` on another link if the link of the
+    /// `COMMAND_RELEASE` closes.
     pub(super) to: Option<ServerId>,
-    /// When to send the next report, and the returned workers to list in it. Workers that return before then are added.
+    /// When to send the next `RELEASE_COMPLETED`, and the workers to list in it. Workers that return before then are
+    /// added to the list.
     returned: Option<(Time, Vec<ServerId>)>,
 }
 
 /// Maximum number of times that a third-party worker is sent its move order.
 const MAX_MOVE_SENDS: u32 = 3;
 
-/// Workers that return within this window are reported in one message, because some programs read only the first of two
-/// lines.
+/// Workers that return within this window are reported in one `RELEASE_COMPLETED`, because some third-party programs
+/// read only the first of two messages that arrive together.
 const REPORT_BATCH_WINDOW: Duration = Duration::from_millis(250);
 
 impl IncomingRelease {
@@ -53,7 +55,8 @@ impl IncomingRelease {
 
 impl WorkerLoans {
     /// Handles `LOANS` `RENEW` from the native master `from`, renewing the loans that the settings still allow. The
-    /// borrower returns the workers of the others. `member` is true if it belongs to this master's group.
+    /// borrower returns the workers whose loans are not renewed. `member` is true if `from` belongs to this master's
+    /// group.
     pub fn renew(&mut self, reply: Reply, from: &ServerId, member: bool, loans: Vec<LoanId>, now: Time) {
         self.ctx.trace_received("loans_renew", reply.id.as_ref(), from.as_str());
         let lease = self.ctx.config.lease;
@@ -162,7 +165,8 @@ impl WorkerLoans {
         let Some(loan) = self.lender.lent.get_mut(worker) else { return };
         let within = now + self.ctx.config.match_timeout;
         match &mut loan.stage {
-            // Only extend the deadline for third-party borrowers, because a native one reports the arrival.
+            // Extend the arrival deadline only for a third-party borrower, whose loan counts as started when the link
+            // closes. A native borrower reports the worker's arrival itself.
             LendStage::Moving { until } if loan.renewal != RenewalMode::Lease => *until = (*until).max(within),
             _ => {}
         }
@@ -338,7 +342,8 @@ impl WorkerLoans {
         self.lender.releases.entry(link).or_insert(new).outstanding.extend(outstanding);
     }
 
-    /// Called when a loan ends. If the worker is home, schedules `RELEASE_COMPLETED` for the borrower that returned it.
+    /// Called when a loan ends. If the borrower announced the worker's return with `COMMAND_RELEASE`, and the worker is
+    /// now `home`, schedules the `RELEASE_COMPLETED` that confirms it.
     pub(super) fn schedule_release_report(&mut self, worker: &ServerId, home: bool, now: Time) {
         for pending in self.lender.releases.values_mut() {
             if pending.outstanding.remove(worker) && home {
@@ -361,7 +366,8 @@ impl WorkerLoans {
     }
 
     /// Handles `notify_worker_returned`. `sender` and `from` are as in [`WorkerLoans::on_release_command`]. The node
-    /// acknowledges the message if the sender is native. Only the worker's arrival proves its return.
+    /// acknowledges the message if the sender is native. The message does not end the loan, because only the worker's
+    /// arrival proves its return.
     pub fn on_worker_returned(
         &mut self,
         sender: Option<&ServerId>,
@@ -391,8 +397,8 @@ impl WorkerLoans {
         }
     }
 
-    /// The return command for a native worker that a third-party master has released. Some third-party masters never
-    /// tell the worker themselves.
+    /// The command that brings a native worker home after a third-party borrower has announced its return. The lender
+    /// sends it because some third-party masters never tell the worker themselves.
     pub fn return_command(&self, worker: &ServerId) -> Option<WorkerMove> {
         let is_returned = |loan: &&OutgoingLoan| {
             matches!(loan.stage, LendStage::Returning { .. }) && loan.renewal != RenewalMode::Lease
@@ -419,8 +425,8 @@ impl WorkerLoans {
         }
     }
 
-    /// Handles a heartbeat whose id and host match a third-party borrower. This node may have no connection to that
-    /// borrower, so this may be its only sign of life.
+    /// Renews the loans of any third-party borrower whose id and host match this heartbeat. This node may have no
+    /// connection to that borrower, so incoming heartbeats may be the borrower's only sign of life.
     pub fn on_borrower_heartbeat(&mut self, sender: &ServerId, from: IpAddr, now: Time) {
         let matches = |loan: &OutgoingLoan| loan.claimed_id.as_ref() == Some(sender) && loan.is_borrower_host(from);
         for worker in keys_where(&self.lender.lent, |loan| loan.renewal != RenewalMode::Lease && matches(loan)) {
@@ -448,7 +454,8 @@ impl WorkerLoans {
             let reason = format!("{} stopped responding", loan.name);
             match loan.stage {
                 LendStage::Proposed { grant } => self.cancel_grant(grant, None, &reason, now),
-                // An offer keeps its deadline. A third-party worker on a confirmed loan stays lent until it is home.
+                // Two cases do not end here. An unconfirmed offer expires at its own deadline. A third-party worker
+                // lent under the protocol of generation 2026/2 (`Unneeded`) stays lent until it is home.
                 LendStage::Offered => {}
                 _ if loan.ledger_status == super::LedgerStatus::Unneeded && !loan.native => {}
                 LendStage::Moving { .. } => self.cancel_move(&worker, &reason, now),
@@ -459,8 +466,8 @@ impl WorkerLoans {
 }
 
 impl OutgoingLoan {
-    /// Renews the loan. A native worker leaves a third-party master after `third_party_loan_limit`, so such a loan is
-    /// capped shortly after that.
+    /// Renews the loan. A native worker leaves a third-party borrower by itself after `third_party_loan_limit`, so in
+    /// that case the lease is never extended more than 10% beyond that limit.
     pub(super) fn extend_lease(&mut self, ctx: &LoanContext, now: Time) {
         self.lease_end = now + self.renewal.lease_duration(ctx);
         self.lease_duration = ctx.config.lease;

@@ -75,7 +75,7 @@ struct OutgoingLoan {
     stage: LendStage,
     /// When the lease expires by this master's clock, excluding the drift margin.
     lease_end: Time,
-    /// The lease's duration when it was granted. The drift margin is a fraction of it.
+    /// The lease's duration when it was granted. The extra time allowed for clock drift is a fraction of it.
     lease_duration: Duration,
     renewal: RenewalMode,
     /// True until the worker has left this master.
@@ -140,7 +140,7 @@ enum LedgerStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct LastMove {
     epoch: Epoch,
-    /// Whether the worker was told to stay at home, or was welcomed back.
+    /// Whether that command told the worker to stay at home, or was the answer to its registration after it returned.
     home: bool,
 }
 
@@ -179,9 +179,9 @@ pub(super) struct WorkerLender {
     /// When to retry the proposals in `lends_due` and `ends_due`. `None` if there are none.
     propose_at: Option<Time>,
     pub(super) history: LoanHistory,
-    /// The result of the last request, and its time.
+    /// A description of the outcome of the last request for workers, and when it was received.
     last_request: Option<(String, Time)>,
-    /// The last refusal that was published, and its time.
+    /// The text and time of the last event published for a refused request, used to rate-limit identical events.
     last_published_refusal: Option<(String, Time)>,
 }
 
@@ -396,7 +396,8 @@ impl WorkerLoans {
         self.lender.update_deadline(worker);
     }
 
-    /// Cancels a worker's move order by issuing a higher epoch. The worker stays, or counts as home when it returns.
+    /// Cancels a worker's move command by issuing a higher epoch, and ends its loan. A worker that has not left stays.
+    /// One that has already left is treated as local again when it returns.
     fn cancel_move(&mut self, worker: &ServerId, reason: &str, now: Time) {
         let Some(loan) = self.lender.lent.get(worker) else { return };
         let generation = loan.epoch.generation;

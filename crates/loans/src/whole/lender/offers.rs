@@ -104,8 +104,8 @@ impl WorkerLoans {
         }
     }
 
-    /// Starts the loan of an offered worker. This emits the move command for a native worker; the node sends it for any
-    /// other.
+    /// Starts the loan of an offered worker. For a native worker, this emits the move command. For a third-party
+    /// worker, the node must send that command itself.
     pub fn commit(&mut self, worker: &ServerId, now: Time) {
         let Some(loan) = self.begin_offered(worker, now).cloned() else { return };
         let detail = format!("{worker} goes to {} on loan {}", loan.name, loan.loan_id);

@@ -56,8 +56,8 @@ impl WorkerLoans {
         all.into_iter().map(|(worker, _)| worker.clone()).collect()
     }
 
-    /// Ends the loan of one of this master's workers at an operator's request. Returns what happens, or why nothing
-    /// does, as text to follow the worker's name. `None` if the worker is not lent.
+    /// Ends the loan of one of this master's workers at an operator's request. Returns the rest of a sentence that
+    /// begins with the worker's name and says what happens, or why nothing does. `None` if the worker is not lent.
     pub fn recall_for_operator(
         &mut self,
         worker: &ServerId,
@@ -79,7 +79,8 @@ impl WorkerLoans {
         })
     }
 
-    /// Recalls a worker. Returns whether it is here or will return.
+    /// Recalls a lent worker, or cancels its move if it has not left yet. Returns false if it is not lent, or if no
+    /// epoch is left for the recall.
     pub(super) fn recall_worker(&mut self, worker: &ServerId, why: &str, now: Time) -> bool {
         let Some(loan) = self.lender.lent.get(worker) else { return false };
         if loan.is_at_home {

@@ -50,7 +50,7 @@ impl WorkerLoans {
         self.answer_request(incoming, true, now);
     }
 
-    /// Refuses the request of a borrower that listens only on a loopback address which no idle worker can reach.
+    /// Refuses a request because the borrower listens only on a loopback address, where no idle worker can reach it.
     pub fn refuse_unreachable(&mut self, incoming: IncomingLoanRequest, now: Time) {
         self.answer_request(incoming, false, now);
     }
@@ -283,7 +283,7 @@ impl WorkerLoans {
                 now,
             );
         }
-        // Cancel the reservation, because the worker may reconnect soon.
+        // Cancel the reservation, so that the worker gets jobs again if it reconnects.
         self.ctx.out.notice(LoanNotice::Unreserve { worker: worker.clone() });
         entry.offers.retain(|offer| offer.worker != *worker);
         self.end_loan(worker, EventKind::LoanEnded, "the worker left before it was told to move", now);
@@ -379,7 +379,8 @@ impl OutgoingLoan {
             target_name: Some(self.name.clone()),
             native,
             dialect: self.dialect,
-            // A native borrower already knows which worker is coming. One that uses protocol 2025/2 finds out from the
+            // Only a third-party borrower with the 2026/1 message format needs the worker to register. A native
+            // borrower already knows which worker is coming, and one that uses protocol 2025/2 finds out from the
             // worker's first ALIVE.
             registers: self.renewal != RenewalMode::Lease && self.dialect.is_none_or(LoanForm::is_envelope),
         }

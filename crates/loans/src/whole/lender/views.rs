@@ -46,7 +46,7 @@ impl WorkerLender {
         }
     }
 
-    /// The result of the last request, and how long ago it was.
+    /// A description of the outcome of the last request for workers, and how long ago it was received.
     pub(crate) fn last_request(&self, now: Time) -> Option<(&str, Duration)> {
         self.last_request.as_ref().map(|(text, at)| (text.as_str(), now.since(*at)))
     }

@@ -306,7 +306,7 @@ fn a_suspension_extends_the_deadlines_for_answers() {
     assert_eq!(harness.effects(), [], "its answer may still be in a buffer");
     harness.loans.on_loan_answer(token, accepted(vec![offer("w1", 1), offer("w2", 2)]), at(60_000));
     harness.loans.on_worker_arrived(arrival("w1", 1), at(60_100));
-    // The lease, however, still counts from the time of the request.
+    // The suspension extended the response timeout but not the lease, which counts from the request and has expired.
     assert_eq!(stopped(&harness.effects()), [id("w1")]);
 }
 

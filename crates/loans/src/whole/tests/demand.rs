@@ -272,7 +272,8 @@ fn a_renewal_that_is_lost_is_repeated_and_one_that_nobody_waits_for_is_dropped()
         harness.loans.on_action_done(*token, renewed(&loans.iter().collect::<Vec<_>>()), harness.now);
     }
     harness.effects();
-    // There was no answer within 5 s, so this request is repeated, and the others with it.
+    // The first renewal request got no answer within 5 s, so it is repeated. The other loans are renewed at the same
+    // time.
     let again = harness.loans.deadline().unwrap();
     assert_eq!(again, due + seconds(5));
     let effects = harness.advance_to(again);
@@ -419,7 +420,8 @@ proptest::proptest! {
         harness.effects();
         harness.loans.set_load(low_load_with(&some), at(100));
         let gone = sent_home(&harness.effects());
-        // The numbers of jobs that no worker of this master can run: `render` and `slepp`.
+        // The number of waiting jobs of each service that no local worker offers (`render` and `slepp`), and 0 for the
+        // other services.
         let mut rest = [0, 0, counts[2], 0, counts[4]];
         for (n, runs) in guests.iter().enumerate().rev() {
             let stays = !gone.contains(&format!("w{n}"));

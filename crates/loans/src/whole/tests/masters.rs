@@ -455,7 +455,8 @@ impl LoanTestCluster {
         }
     }
 
-    /// Checks that no borrower believes that it may use a worker when the lender does not.
+    /// Checks that no two masters use a worker at the same epoch, and that no borrower's lease outlasts the lender's
+    /// record of it.
     fn check(&mut self) {
         for borrower in 0..MASTERS {
             let Some(loans) = &self.masters[borrower] else { continue };

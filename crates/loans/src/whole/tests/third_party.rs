@@ -110,7 +110,7 @@ fn a_borrower_without_heartbeats_has_an_open_ended_loan_that_eventually_ends() {
 fn an_unmonitored_borrower_keeps_its_loan_only_by_sending_heartbeats() {
     let mut third_party = third_party_request(false, 1, &["w1"]);
     third_party.request.master = Some(id("MASTER_7"));
-    // A native worker would come back after ten minutes.
+    // Use a third-party worker, because a native one would come home by itself after ten minutes.
     for one in &mut third_party.candidates {
         one.native = false;
     }

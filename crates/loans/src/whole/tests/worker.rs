@@ -15,7 +15,8 @@ enum WorkerTestStep {
     Order { away: bool, epoch: Epoch, loan: Option<u8> },
     /// A command from the borrower that only the lender may issue.
     Forged { epoch: Epoch, loan: Option<u8>, target: bool },
-    /// A welcome. A borrower may claim anything in it.
+    /// The master's answer to the worker's registration. A borrower may put false terms in it. If `claims` is set, it
+    /// names itself as the worker's owner.
     Welcome { epoch: Epoch, loan: Option<u8>, lease: bool, claims: bool },
 }
 
@@ -166,7 +167,7 @@ proptest! {
                     }
                     prop_assert!(obeyed || model.target.is_none());
                     if let Some(to) = model.target.take() {
-                        // The welcome at home has a higher epoch.
+                        // If the worker goes home, its master answers the registration with a higher epoch.
                         let seen = model.seen.unwrap();
                         let home = Epoch { counter: seen.counter + 1, ..seen };
                         model.at = Some(to);

@@ -40,7 +40,8 @@ pub(in crate::holder) fn own_streams() -> io::Result<StdioHandles> {
 
 /// This process's process group, if the command should join it.
 pub(in crate::holder) fn shared_group() -> Option<i32> {
-    // On other systems, only a process group identifies the process tree, so the command needs its own.
+    // Share only on Linux. On other systems, only a process group identifies the process tree, so the command needs its
+    // own.
     let shares = cfg!(target_os = "linux") && io::stdin().is_terminal();
     shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get())
 }

@@ -43,8 +43,8 @@ pub(in crate::holder) fn own_streams() -> io::Result<StdioHandles> {
     ])
 }
 
-/// The command always shares this process's group, because Ctrl-C cannot be forwarded. The group's number is not
-/// needed.
+/// Always `Some`: the command must share this process's group, because Ctrl-C cannot be forwarded on Windows. The
+/// number is a placeholder.
 pub(in crate::holder) fn shared_group() -> Option<i32> {
     Some(0)
 }

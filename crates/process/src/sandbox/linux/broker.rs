@@ -31,7 +31,7 @@ enum SyscallResponse {
     /// Let the kernel execute the system call.
     Continue,
     Done,
-    /// The call returns this file, which was requested with these flags.
+    /// Return a descriptor for this file to the caller. The flags are those that the caller requested.
     Opened(OwnedFd, OFlags),
     /// The response has already been sent.
     AlreadySent,
@@ -143,7 +143,7 @@ fn handle_syscall(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5
     let sandbox = &caller.state.sandbox;
     let thread = caller.call.pid.cast_signed();
     let allowed = match number {
-        // The kernel also refuses `setsid` for a process group leader.
+        // A process group leader may not call `setsid`. Return the same error as the kernel would.
         SYS_setsid if process::getpgid(process::Pid::from_raw(thread))?.as_raw_pid() == thread => {
             return Err(Errno::PERM);
         }
@@ -191,7 +191,8 @@ fn handle_syscall(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5
         _ => return emulate(caller, number, arguments),
     };
     allowed.map_err(|error| if error == Errno::SRCH { error } else { caller.refuse(error) })?;
-    // A thread that signals itself cannot be in another system call, so nothing is interrupted.
+    // Record the signal, because it may interrupt a system call of its receiver. Skip a thread that signals itself,
+    // which cannot be in another system call.
     match number {
         SYS_kill | SYS_tkill | SYS_rt_sigqueueinfo if first != thread => signals::on_kill(caller, first, second),
         SYS_tgkill | SYS_rt_tgsigqueueinfo if second != thread => signals::on_kill(caller, first, third),
@@ -228,7 +229,7 @@ pub(super) fn check_member(id: i32) -> Result<()> {
     let group = fields.nth(2);
     let session = fields.next();
     let watchdog = std::process::id().to_string();
-    // Exclude the watchdog, which is the only process in the session's first process group.
+    // The watchdog does not belong to the command. Recognise it by its process group, of which it is the only member.
     let is_member = group != Some(&watchdog) && (namespaces::is_inside() || session == Some(&watchdog));
     if is_member { Ok(()) } else { Err(Errno::PERM) }
 }
@@ -277,7 +278,8 @@ fn emulate(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5]) -> R
             }
         }
         (SYS_fallocate, [_, mode, ..]) if mode as c_int == FALLOC_FL_KEEP_SIZE => {}
-        // `cp -p` and `sed -i` first try to set the mode as an ACL with three entries.
+        // `cp -p` and `sed -i` first try to set a file's mode as a minimal ACL. Report that as unsupported, without
+        // recording a violation.
         (SYS_setxattr | SYS_lsetxattr | SYS_fsetxattr, [_, name, _, size, _])
             if (caller.read_path(name)? == Path::new("system.posix_acl_access") && size <= 28)
                 || (caller.read_path(name)? == Path::new("system.posix_acl_default") && size <= 4)

@@ -36,13 +36,13 @@ pub(super) type DirEntryRef = (OwnedFd, PathBuf);
 #[derive(Default)]
 pub(super) struct BrokerState {
     pub(super) sandbox: Arc<SandboxSpec>,
-    /// The ids of the mounts in the private directories that contain only the command's own files.
+    /// The ids of the mounts that contain only the command's own files, within its private `/tmp` and `/dev/shm`.
     pub(super) own_mounts: Vec<u64>,
     pub(super) violations: Mutex<ViolationLog>,
     pub(super) missing: Mutex<MissingPaths>,
     pub(super) interruptions: Mutex<InterruptionTracker>,
-    /// Duplicates of the command's unconnected sockets, kept if the system does not let the broker fetch them on
-    /// demand.
+    /// Duplicates of the command's unconnected sockets. They are kept only if `pidfd_getfd` is unavailable, so that the
+    /// broker cannot duplicate a socket when it needs it.
     pub(super) sockets: Mutex<Vec<OwnedFd>>,
 }
 
@@ -181,7 +181,8 @@ impl SyscallCaller<'_> {
         }
         let file = self.find(dir_fd, path, no_follow)?;
         let real = real_path(&file).map_err(|_| Errno::NAMETOOLONG)?;
-        // Through `/proc`, the broker can follow links of other processes. The command must not learn where they lead.
+        // The path may have passed through another process's link in `/proc`, which the broker can follow. Fail in that
+        // case, so that the command does not learn where the link leads.
         if !self.may_disclose(&file, &real) && locate(ResolveFlags::NO_MAGICLINKS).is_err() {
             self.state.record_violation(SandboxViolation::File(path.display().to_string()));
             return Err(Errno::LOOP);
@@ -203,8 +204,8 @@ impl SyscallCaller<'_> {
     pub(super) fn own_file(&self, dir_fd: u64, path: &Path, flags: u64) -> Result<OwnedFd> {
         let file = self.find(dir_fd, path, flags as i32 & libc::AT_SYMLINK_NOFOLLOW != 0)?;
         let real = real_path(&file)?;
-        // In a private directory, check the mount instead of the path: host files have the same paths, and the command
-        // can rename files.
+        // In the command's private `/tmp` or `/dev/shm`, a path does not prove that a file is the command's: host files
+        // have the same paths, and the command can rename files. So check the file's mount instead.
         let is_own = match namespaces::shadowed(&real) {
             Some(_) => self.state.own_mounts.contains(&namespaces::mount_id(&file)?),
             None => self.state.sandbox.writable.iter().any(|dir| real.starts_with(dir)),

@@ -24,7 +24,7 @@ const DENIED: &str = "denied";
 /// The file that lists the paths whose denial is ignored for this command, one per line.
 const IGNORED: &str = "excused";
 
-/// The file that lists the host paths which the command looked for, but which a private directory hides.
+/// The file that lists the host paths which the command looked for, but which its private `/tmp` or `/dev/shm` hides.
 const MISSED: &str = "missed";
 
 /// The maximum number of bytes read from a list of paths.
@@ -63,7 +63,8 @@ pub(super) fn record_violation(caller: &SyscallCaller<'_>, path: &Path, writes: 
 fn is_owner_data(sandbox: &SandboxSpec, path: &Path) -> bool {
     let is_system = is_system_path(path) || sandbox.devices.iter().any(|device| device.parent() == path.parent());
     let granted = || sandbox.writable.iter().chain(&sandbox.shared);
-    // Many tools search the ancestors of their working directory.
+    // Do not count the ancestors of the command's own directories as the owner's data, because many tools search the
+    // ancestors of their working directory.
     let is_searched = sandbox.writable.iter().any(|dir| dir.starts_with(path))
         || PRIVATE_DIRS.iter().any(|(dir, _)| path == Path::new(dir));
     let is_optional = |name: &OsStr| {
@@ -82,7 +83,8 @@ fn is_owner_data(sandbox: &SandboxSpec, path: &Path) -> bool {
         && !harmless::is_library_search(sandbox, path)
 }
 
-/// Records an attempt to open `path` if it is the owner's data. The path exists or is in an inaccessible directory.
+/// Records a denied attempt to open `path`, if that is the machine owner's data. Call it only for a path that exists or
+/// is in an inaccessible directory.
 pub(super) fn record_denied(sandbox: &SandboxSpec, path: &Path) {
     if is_owner_data(sandbox, path) {
         // This fails if a path is already recorded.
@@ -96,8 +98,8 @@ pub(in crate::sandbox) fn ignore_path(sandbox: &SandboxSpec, path: &Path) {
     add_to_list(IGNORED, sandbox, path);
 }
 
-/// Records that the command looked up a path, as with `test -e`, that a private directory hides. This counts as a
-/// denial unless the command later creates a file of that name.
+/// Records that the command looked up a host path, as with `test -e`, that its private `/tmp` or `/dev/shm` hides. This
+/// counts as denied access, unless the command later creates a file of that name.
 pub(super) fn record_missed(caller: &SyscallCaller<'_>, path: &Path) {
     if !is_owner_data(&caller.state.sandbox, path) || !add_to_list(MISSED, &caller.state.sandbox, path) {
         record_violation(caller, path, false);
@@ -126,7 +128,8 @@ fn read_list(file: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     lines.map_while(Result::ok).map(PathBuf::from)
 }
 
-/// A path of the machine owner that the command was denied. Call this only where the host's `/tmp` is visible.
+/// A path with the machine owner's data to which the command was denied access. Call this only where `/tmp` is the
+/// host's, and not the command's private mount.
 pub(in crate::sandbox) fn denied_path(sandbox: &SandboxSpec) -> Option<PathBuf> {
     let recorded = fs::read_to_string(sandbox.scratch.join(DENIED)).ok().map(PathBuf::from);
     let was_created = |path: &Path| {

@@ -21,7 +21,8 @@ pub(super) fn watch(caller: &SyscallCaller<'_>, dir_fd: u64, program: PathBuf) {
     }
 }
 
-/// Checks one executable, and returns its interpreter, if it has one.
+/// Records a violation if the sandbox will deny this executable or change how it runs. Otherwise returns its
+/// interpreter, if it has one.
 fn check_executable(caller: &SyscallCaller<'_>, dir_fd: u64, path: &Path) -> Option<PathBuf> {
     let Ok((file, real)) = caller.resolve(dir_fd, path, false) else {
         denials::record_violation(caller, &file_access::hidden_host_path(caller, dir_fd, path)?, false);

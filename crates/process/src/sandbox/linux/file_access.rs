@@ -36,7 +36,8 @@ pub(super) fn open(caller: &SyscallCaller<'_>, dir_fd: u64, address: u64, flags:
         let requested = flags & (OFlags::RWMODE | OFlags::CREATE | OFlags::EXCL | OFlags::TRUNC | OFlags::APPEND);
         let how = requested | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         match fs::openat(dir, name, how, Mode::RUSR | Mode::WUSR) {
-            // The name may refer to one of the machine owner's files, which is checked below.
+            // The command's substitute for `/dev/shm` has no such file. The host's may have one, so continue with the
+            // checks below.
             Err(Errno::NOENT) => {}
             opened => return opened.map(Some),
         }
@@ -44,8 +45,8 @@ pub(super) fn open(caller: &SyscallCaller<'_>, dir_fd: u64, address: u64, flags:
     if !writes && let Some(table) = system_info::patched_etc_file(sandbox, &path) {
         return Ok(Some(substitute(caller, &path, table)));
     }
-    // A symlink in a read-only directory was not created by the command, so its target is not treated as the owner's
-    // data.
+    // A path in a system or shared directory is not treated as the machine owner's data, even if it is a symlink that
+    // leads elsewhere. Those directories are read-only, so the command cannot have created the link.
     let may_be_data = || {
         let mut readable = PROGRAM_DIRS.iter().map(Path::new).chain(sandbox.shared.iter().map(AsRef::as_ref));
         path.components().any(|part| part == Component::ParentDir) || !readable.any(|dir| path.starts_with(dir))
@@ -87,8 +88,8 @@ pub(super) fn open(caller: &SyscallCaller<'_>, dir_fd: u64, address: u64, flags:
     Ok(None)
 }
 
-/// Returns `copy` in place of the file at `path`. For `cp` and `install` that is a violation: they notice the different
-/// inode and skip the file.
+/// Returns `copy`, which the command gets instead of the file at `path`. Records a violation if the caller is `cp` or
+/// `install`, because they notice the different inode and skip the file.
 fn substitute(caller: &SyscallCaller<'_>, path: &Path, copy: OwnedFd) -> OwnedFd {
     let is_lookup = path.ends_with("passwd") || path.ends_with("group");
     if !is_lookup && matches!(&*caller.program(), "cp" | "install") {
@@ -106,7 +107,7 @@ pub(super) fn on_lookup(caller: &SyscallCaller<'_>, address: u64) {
     }
 }
 
-/// The absolute form of `path`, if it exists on the host but a private directory hides it from the command.
+/// The absolute form of `path`, if it exists on the host but the command's private `/tmp` or `/dev/shm` hides it.
 pub(super) fn hidden_host_path(caller: &SyscallCaller<'_>, dir_fd: u64, path: &Path) -> Option<PathBuf> {
     let start = if path.is_absolute() { PathBuf::new() } else { std::fs::read_link(caller.fd_link(dir_fd)).ok()? };
     let mut full_path = PathBuf::new();

@@ -117,8 +117,9 @@ pub(super) fn install() -> io::Result<OwnedFd> {
         .map_err(|error| io::Error::other(format!("seccomp: {error}")))
 }
 
-/// Builds the BPF program. A `seccompiler` filter has a single action, which cannot be a user notification, so the
-/// refusals are prepended and the action is patched.
+/// Builds the BPF program. A `seccompiler` filter has only one action for all its rules, and does not support user
+/// notifications. So the instructions that return errors are prepended by hand, and the filter is built with the action
+/// `Trap`, which is then replaced by a user notification.
 fn program() -> Result<Vec<sock_filter>, BackendError> {
     let step = |code: u32, k: u32, jf: u8| sock_filter { code: code as u16, jt: 0, jf, k };
     let refuse = |test: u32, call: c_long, error: c_int| {
@@ -150,7 +151,7 @@ fn intercepted() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
     let bits = |mask: c_int| MaskedEq(mask as u64);
     PID_CALLS.iter().try_for_each(|call| intercept(*call, 0, Ne, &[0]))?;
     intercept(SYS_clone, 0, bits(CLONE_NEWUSER), &[CLONE_NEWUSER])?;
-    // Even a connected datagram socket can send to any address.
+    // Intercept datagram socket pairs, because even a connected datagram socket can send to any address.
     intercept(SYS_socketpair, 1, bits(0xf), &[SOCK_DGRAM, SOCK_RAW])?;
     intercept(SYS_socketpair, 0, Ne, &[AF_UNIX])?;
     intercept(SYS_prctl, 0, Eq, &[PR_SET_DUMPABLE])?;

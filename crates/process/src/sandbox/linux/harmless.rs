@@ -62,13 +62,14 @@ pub(super) fn has_fallback(caller: &SyscallCaller<'_>, number: libc::c_long, [fi
     }
 }
 
-/// Before it reads any file, Java creates three TCP sockets to see what the system supports.
+/// Whether this `socket` call is one of the three TCP sockets that Java creates at startup, before it reads any file,
+/// to see what the system supports.
 pub(super) fn is_probing_sockets(caller: &SyscallCaller<'_>, family: i32) -> bool {
     let earlier = locked(&caller.state.violations).count_socket(caller.call.pid);
     [libc::AF_INET, libc::AF_INET6, libc::AF_INET].get(earlier) == Some(&family) && has_loaded(caller, "/libjvm.")
 }
 
-/// hwloc looks for GPUs on the first ten X displays.
+/// Whether this connection comes from hwloc, which looks for GPUs on the first ten X displays.
 pub(super) fn is_probing_displays(caller: &SyscallCaller<'_>, port: u16) -> bool {
     (6000..6010).contains(&port) && has_loaded(caller, "/libhwloc")
 }
@@ -95,8 +96,8 @@ pub(super) fn is_optional(caller: &SyscallCaller<'_>, path: &Path, writes: bool)
         || PROBES.iter().any(|(library, start, end)| path.starts_with(start) && path.ends_with(end) && has_loaded(caller, library))
 }
 
-/// Whether this access is the dynamic loader searching the worker's `LD_LIBRARY_PATH`, as it does for every program. A
-/// guest would not have those libraries in its own lab either.
+/// Whether this access is the dynamic loader searching the worker's `LD_LIBRARY_PATH`, as it does for every program.
+/// Denying it is harmless for a guest job, which would not find this worker's libraries in its own lab either.
 pub(super) fn is_library_search(sandbox: &SandboxSpec, path: &Path) -> bool {
     let is_library = path.file_name().is_some_and(|name| name.to_string_lossy().contains(".so"));
     let dir = if is_library && sandbox.is_guest { path.parent() } else { Some(path) };

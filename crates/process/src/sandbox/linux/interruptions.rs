@@ -10,10 +10,11 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The time allowed for a signal to be delivered, and for the withdrawn call to be detected.
+/// The longest expected time between sending a signal and detecting that it has interrupted a system call.
 const MAX_SIGNAL_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum size of each table. Beyond it, details are dropped conservatively, so that more signals are suspected.
+/// The maximum number of handlers, and of signal windows, that are tracked. Beyond it, the tracker errs towards
+/// suspecting a signal.
 const MAX_ENTRIES: usize = 1024;
 
 /// A pid and a signal number.
@@ -32,8 +33,8 @@ struct SignalWindow {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SuspectedSignal {
     pub(super) signal: i32,
-    /// Whether the same thread made the calls before and after the gap in the ids, and its own timer expired in
-    /// between.
+    /// Whether the signal probably came from the interrupted thread's own timer: the same thread made the system calls
+    /// just before and after the missing notification, and its timer expired in between.
     pub(super) is_own_timer: bool,
 }
 
@@ -44,7 +45,8 @@ pub(super) struct InterruptionTracker {
     /// Whether each known handler has `SA_RESTART`. Any other is assumed to lack it.
     handlers: HashMap<SignalTarget, bool>,
     windows: Vec<SignalWindow>,
-    /// A signal whose window did not fit in `windows`. It is suspected from then on.
+    /// A signal that could not be tracked because `windows` was full. From then on, it is a suspect for every
+    /// interrupted system call.
     overflow: Option<i32>,
 }
 
@@ -90,7 +92,8 @@ impl InterruptionTracker {
         }
     }
 
-    /// The windows of interrupting signals that have been open at any time since `slack` before the last notification.
+    /// The delivery windows of the signals that may have interrupted a system call: those that have begun, and had not
+    /// ended more than `slack` before the last notification. Signals whose handlers have `SA_RESTART` are excluded.
     fn open_windows(&self, slack: Duration, now: Instant) -> impl Iterator<Item = &SignalWindow> {
         let since = self.last.map_or(now, |(.., at)| at);
         self.windows.iter().filter(move |window| {
@@ -105,13 +108,14 @@ impl InterruptionTracker {
         own.map(|window| (window.target.1, window.until.is_none())).collect()
     }
 
-    /// Returns the signal that may have caused a system call to be withdrawn.
+    /// Returns the signal that may have interrupted a system call while it was waiting for the broker.
     pub(super) fn on_withdrawn(&self, now: Instant) -> Option<SuspectedSignal> {
         let signal = self.open_windows(MAX_SIGNAL_DELAY, now).next().map(|window| window.target.1).or(self.overflow)?;
         Some(SuspectedSignal { signal, is_own_timer: false })
     }
 
-    /// Records a notification. Returns the suspected signal if a gap in the ids shows that a call was withdrawn.
+    /// Records a seccomp notification. A gap in the notification ids means that an earlier system call was interrupted;
+    /// in that case, returns the signal that may be to blame.
     pub(super) fn on_call(&mut self, id: u64, thread: i32, now: Instant) -> Option<SuspectedSignal> {
         let suspect = match self.last {
             Some((last, before, _)) if id != last.wrapping_add(1) => {

@@ -19,8 +19,8 @@ pub(super) const LIST: &str = "/proc/mutirao/missing";
 /// The maximum length of the list. Further paths are replaced by a single `*` entry.
 const MAX_PATHS: usize = 10_000;
 
-/// The paths not found, or `None` until the process first asks. Duplicates are kept, so that it can subtract the
-/// lookups that it knows about.
+/// The paths that the command failed to find, or `None` until it first opens the list. Duplicates are kept, so that the
+/// process that reads the list can subtract the lookups that it already knows about.
 pub(super) type MissingPaths = Option<Vec<PathBuf>>;
 
 /// Records a path, relative to `dir_fd`, if it does not exist.

@@ -108,7 +108,8 @@ impl ActiveSandbox {
     pub(crate) fn finish(self) -> (Option<String>, Vec<SandboxViolation>) {
         let state = broker::current_command();
         if state.as_ref().is_some_and(|state| locked(&state.interruptions).expects_signals()) {
-            // An interrupted system call shows only as a gap before the next notification id, so make one more call.
+            // An interrupted system call is detected only when the next notification reveals a gap in the ids. Make one
+            // more call, in case the command's last one was interrupted.
             launcher::call_broker();
         }
         detach();

@@ -132,7 +132,7 @@ pub(super) fn mount_id(file: impl AsFd) -> rustix::io::Result<u64> {
     Ok(statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id)
 }
 
-/// The sandbox's paths that its private directories would hide, parents first.
+/// The paths that the command may use, but that its private `/tmp` and `/dev/shm` would hide. Parents come first.
 fn paths_to_bind(sandbox: &SandboxSpec) -> Vec<&Path> {
     let all = sandbox.writable.iter().chain(&sandbox.shared).chain(&sandbox.devices).map(PathBuf::as_path);
     let hidden = all.filter(|path| PRIVATE_DIRS.iter().any(|(dir, _)| path.starts_with(dir)));
@@ -161,14 +161,15 @@ pub(super) fn mount_all(sandbox: &SandboxSpec) -> io::Result<Vec<u64>> {
         if sandbox.writable.iter().any(|dir| dir == path) {
             own.push(id);
         } else if !sandbox.devices.iter().any(|device| device == path) {
-            // Remount read-only, because Landlock allows everything below a private directory. Keep `noexec`, which the
-            // kernel refuses to clear.
+            // Remount the path read-only, because Landlock allows writing anywhere in the private `/tmp` and
+            // `/dev/shm`. Keep `noexec`, which the kernel refuses to clear.
             let before = MsFlags::from_bits_truncate(statvfs(path)?.f_flag.bits()) & MsFlags::MS_NOEXEC;
             let read_only = MsFlags::MS_RDONLY | MsFlags::MS_NODEV | MsFlags::MS_NOSUID | before;
             mount(NONE, path, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | read_only, NONE)?;
         }
     }
-    // These parents stand in for host directories, so listing them must fail instead of showing them as empty.
+    // The parents of the mount points have the names of host directories, but not their contents. Make listing them
+    // fail, so that they do not seem to be empty.
     parents.into_iter().try_for_each(|dir| fs::set_permissions(dir, Permissions::from_mode(TRAVERSE_ONLY)))?;
     Ok(own)
 }

@@ -28,9 +28,9 @@ const MAX_ENTRIES: usize = 256;
 /// Caches, by SHA-256, whether a file's contents come from a package.
 static DIGEST_CACHE: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
 
-/// Opens a canonical path for reading, if it is public.
+/// Opens a canonical path in `/etc` for reading, if its contents are world-readable and unchanged from their package.
 pub(super) fn open(real: &Path, flags: OFlags) -> Option<OwnedFd> {
-    // `/etc` as a whole is never public.
+    // Only paths below `/etc` qualify, and never `/etc` itself.
     if !real.parent()?.starts_with("/etc") {
         return None;
     }

@@ -66,13 +66,13 @@ pub(super) fn allows(sandbox: &SandboxSpec, file: &OwnedFd, real: &Path, writes:
     } else if namespaces::shadowed(real).is_some() {
         !fstat(file).is_ok_and(|found| found.st_mode == libc::S_IFDIR | namespaces::TRAVERSE_ONLY)
     } else {
-        // Pipes and in-memory files have no real path.
+        // Allow pipes and in-memory files, which have no path in the file system.
         real.is_relative() || real.to_string_lossy().starts_with("/memfd:")
     }
 }
 
-/// The Landlock ABI version to request, or 0 without Landlock. Above version 2, the kernel enforces whatever it
-/// supports. Tests lower it with `MUTIRAO_LANDLOCK_ABI`.
+/// The Landlock ABI version to request, or 0 without Landlock. Versions above 2 are not detected: a higher one is
+/// requested, and the kernel enforces the part that it supports. Tests lower the version with `MUTIRAO_LANDLOCK_ABI`.
 pub(super) fn landlock_abi() -> i32 {
     static VERSION: LazyLock<i32> = LazyLock::new(|| {
         let has =

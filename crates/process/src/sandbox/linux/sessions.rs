@@ -11,10 +11,11 @@ use mutirao_sorted::SortedSet;
 use rustix::io::Errno;
 use rustix::process::{Pid, getsid};
 
-/// The maximum number of sessions of a guest, including its watchdog's. Each weighs 1.5 % of an ordinary one.
+/// The maximum number of Unix sessions that a guest job may have, including its watchdog's. Each has 1.5 % of the
+/// scheduling weight of an ordinary session.
 const MAX_SESSIONS: usize = 8;
 
-/// The time after which Linux allows the next change of a weight.
+/// The time after which Linux allows another change of a session's scheduling weight.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(110);
 
 /// How long the broker keeps trying to lower a new session's weight. After that, the watchdog's polling takes over.
@@ -58,7 +59,8 @@ pub(super) fn start(caller: i32, allow: impl FnOnce()) -> rustix::io::Result<()>
         return Err(Errno::PERM);
     }
     let before = session_of(caller);
-    // Wait out the rate limit first, or a series of new sessions would each run at full weight until it expires.
+    // Linux limits how often session weights can change. Wait before allowing the session, so that its weight can be
+    // lowered at once. Otherwise each new session would run at full weight until the next change is allowed.
     thread::sleep(CHANGE_INTERVAL);
     allow();
     let allowed = Instant::now();

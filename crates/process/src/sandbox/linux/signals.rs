@@ -43,8 +43,8 @@ fn is_in_mask(set: &str, process: i32, signal: c_int) -> bool {
 pub(super) fn on_call(state: &BrokerState, call: &seccomp_notif) {
     let thread = call.pid.cast_signed();
     let Some(suspect) = locked(&state.interruptions).on_call(call.id, thread, Instant::now()) else { return };
-    // With several threads or a SIGCHLD handler, the call may instead have been withdrawn because a thread or child
-    // exited, which is harmless.
+    // Blame the signal with certainty only if the process has one thread and no SIGCHLD handler. Otherwise the system
+    // call may have been interrupted because a thread or child exited, which is harmless.
     let is_certain =
         suspect.is_own_timer && super::usage::threads(&[thread]) == 1 && !is_in_mask("SigCgt:", thread, SIGCHLD);
     let name = signal_name(suspect.signal);
@@ -55,7 +55,7 @@ pub(super) fn on_call(state: &BrokerState, call: &seccomp_notif) {
     });
 }
 
-/// Records a violation if a signal may be the reason why the kernel withdrew a call.
+/// Records a violation if a signal may have interrupted a system call that was waiting for the broker.
 pub(super) fn on_withdrawn(state: &BrokerState) {
     if let Some(suspect) = locked(&state.interruptions).on_withdrawn(Instant::now()) {
         state.record_violation(SandboxViolation::Signal(signal_name(suspect.signal)));

@@ -50,8 +50,8 @@ pub(super) fn create(
         (AF_INET | AF_INET6, SOCK_STREAM, 0) if harmless::is_probing_sockets(caller, family) => {
             return Err(Errno::ACCESS);
         }
-        // Importing urllib3 probes for IPv6. Return a dummy socket; the next call shows whether this is only that
-        // probe.
+        // Python's urllib3 creates an IPv6 socket on import, only to test for IPv6 support. Return a dummy Unix socket.
+        // The next system call on it shows whether the program really wants the network.
         (AF_INET6, SOCK_STREAM, 0) if caller.program().starts_with("python") => {
             return create_for(caller, AF_UNIX, kind, 0).map(Some);
         }
@@ -81,8 +81,8 @@ fn create_for(caller: &SyscallCaller<'_>, family: c_int, kind: c_int, protocol: 
     Ok(socket)
 }
 
-/// Returns a duplicate of the caller's socket. A stored duplicate is removed from the list, because the peer must
-/// notice when the command closes the socket.
+/// Returns a duplicate of the caller's socket. Without `pidfd_getfd`, it is taken out of the broker's list of
+/// duplicates. If it stayed there, the peer would not notice when the command closes the socket.
 fn socket_of(caller: &SyscallCaller<'_>, number: u64) -> Result<OwnedFd> {
     if *HAS_PIDFD_GETFD {
         return caller
@@ -182,7 +182,8 @@ pub(super) fn connect(caller: &SyscallCaller<'_>, number: u64, address: u64, len
         locked(&caller.state.sockets).push(socket);
     }
     match outcome {
-        // Report a denial, because the network exists and only this command may not use it.
+        // Return "permission denied" instead of "network unreachable", because the network exists and only this command
+        // may not use it.
         Err(Errno::NETUNREACH) if caller.state.sandbox.has_own_loopback() => Err(Errno::ACCESS),
         outcome => outcome,
     }
@@ -216,7 +217,8 @@ fn connect_to(caller: &SyscallCaller<'_>, socket: &OwnedFd, address: &RawSocketA
 pub(super) fn listen(caller: &SyscallCaller<'_>, number: u64, backlog: c_int) -> Result<()> {
     let sandbox = &caller.state.sandbox;
     let socket = socket_of(caller, number)?;
-    // With an abstract name in the host's network namespace, the command could impersonate a desktop service.
+    // Refuse to listen on an abstract Unix socket in the host's network namespace, where the command could impersonate
+    // a desktop service. CUDA's socket is exempt if the command has devices.
     let is_allowed_name =
         |name: &[u8]| sandbox.has_own_loopback() || (!sandbox.devices.is_empty() && name.starts_with(b"cuda-uvmfd-"));
     if let Ok(address) = SocketAddrUnix::try_from(net::getsockname(&socket)?)

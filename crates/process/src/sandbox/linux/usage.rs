@@ -75,7 +75,8 @@ pub(super) fn check_disk(sandbox: &SandboxSpec, members: &[i32]) -> Result<(), S
     Ok(())
 }
 
-/// Lists a directory without updating its access time, which a command may use to learn what its programs have listed.
+/// Lists a directory without updating its access time. The command may rely on access times to learn which directories
+/// its own programs have listed.
 fn list_dir(dir: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
     let open = |flags| rustix::fs::open(dir, OFlags::DIRECTORY | OFlags::CLOEXEC | flags, Mode::empty());
     // Only the directory's owner may use `O_NOATIME`.
@@ -93,8 +94,8 @@ fn ignore_missing<T>(found: io::Result<T>) -> Result<Option<T>, String> {
     }
 }
 
-/// Makes a finished command's directory removable. It restores permissions, and moves directories that are too deep to
-/// be outputs to the top, because the standard library would overflow its stack on them.
+/// Makes a finished command's directory removable. It restores permissions, and moves very deeply nested directories up
+/// to `top`, because `remove_dir_all` would overflow the stack on them. Directories that deep cannot be outputs.
 pub(super) fn make_removable(top: &Path) {
     let mut dirs = vec![(top.to_owned(), 0)];
     // The command has exited, so nothing can replace a directory with a symlink in the meantime.

@@ -38,7 +38,7 @@ const MAX_EXPLAINED: usize = 100;
 /// A name in `AFTER`, and whether its jobs are allowed to fail (`AFTER_ANY`).
 pub(super) type DependencyCondition = (ServiceName, bool);
 
-/// The list of dependencies that identifies a gate.
+/// The key of a gate, which is where jobs with the same dependencies wait: the list of those dependencies.
 pub(super) type GateKey = Arc<[DependencyCondition]>;
 
 pub(super) fn gate_key(after: &After) -> GateKey {
@@ -47,16 +47,17 @@ pub(super) fn gate_key(after: &After) -> GateKey {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct DependencyGate {
-    /// A unique tag: the id of the gate's first job, plus the next job number at that time. The id alone is not unique,
-    /// because a retry may create a second gate for the same job.
+    /// A unique tag for this gate: the id of its first job, combined with the queue's next job number when the gate was
+    /// created. The id alone is not unique, because a retry may create a second gate for the same job.
     tag: String,
     /// The jobs behind this gate that may still run.
     jobs: BTreeSet<JobNumber>,
-    /// The blocked jobs, ordered by the number of dependency jobs that each expects.
+    /// The blocked jobs, each with the number of jobs that its dependencies had at its submission. A job stays blocked
+    /// until they have at least that many.
     blocked: BTreeSet<(u64, JobNumber)>,
 }
 
-/// A job or batch that at least one gate depends on.
+/// A job or batch that other jobs depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct AwaitedDependency {
     gates: SortedSet<GateKey>,
@@ -77,11 +78,12 @@ pub(super) struct DependencyGates {
     awaited: BTreeMap<ServiceName, AwaitedDependency>,
     /// For each batch, the number of its jobs that have each set of dependencies.
     by_batch: SortedMap<BatchName, SortedMap<GateKey, u64>>,
-    /// The dependencies that changed after they had already released a job.
+    /// The dependencies that changed after a job that depends on them had already been unblocked.
     invalidated: SortedSet<ServiceName>,
     /// Lazily computed digests of the outputs of finished dependencies.
     pub(super) digests: BTreeMap<ServiceName, Arc<OutputDigests>>,
-    /// The dependent jobs whose inputs did not change between the start of their last attempt and its fetching them.
+    /// The dependent jobs whose last attempt has fetched its inputs, and got the same version of them that was current
+    /// when it started.
     pub(super) inputs_fetched: BTreeSet<JobNumber>,
     /// The batches whose jobs have run with different versions of their dependencies' outputs, for
     /// `Queue::open_gates` to review.
@@ -99,7 +101,8 @@ pub(super) struct DependencyProgress {
     /// The number of jobs that have finished with an acceptable status.
     ok: u64,
     is_cancelled: bool,
-    /// A result is not durable yet, a batch has missing jobs, or a name matches no job on this master.
+    /// Whether the dependencies cannot count as done yet: a result is not durable, a batch has missing jobs, or a name
+    /// matches no job on this master.
     is_incomplete: bool,
 }
 
@@ -109,7 +112,8 @@ impl DependencyProgress {
     }
 }
 
-/// What to do with the jobs that are due at one gate: see [`BatchReader::due_jobs`].
+/// The decision to unblock or cancel jobs that wait for one set of dependencies (a gate). [`BatchReader::due_jobs`]
+/// lists the jobs to which it applies.
 pub(crate) struct GateVerdict {
     key: GateKey,
     /// Whether the jobs are cancelled instead of released.
@@ -305,8 +309,9 @@ impl<'q> BatchReader<'q> {
         } else if progress.jobs == 0 {
             format!("this master has no job or batch `{text}`; cancel this job if that dependency is lost")
         } else if self.named_job(name).is_some() {
-            // End with the word "ended", here and below. Clients use it to find the end of the text that an unquoted
-            // `--after $(mutirao submit ...)` leaves on their command line.
+            // This message and the next must end with the word "ended". If a user writes `--after $(mutirao submit
+            // ...)` without quotes, the message ends up on the command line, and the client uses that word to find
+            // where it stops.
             format!("job {name} has not ended")
         } else {
             let state = if *may_fail { "have ended" } else { "have successfully ended" };
@@ -366,7 +371,8 @@ impl<'q> BatchReader<'q> {
         keys.filter_map(|key| self.gates.gates.get(key)).flat_map(|gate| gate.jobs.iter().copied()).collect()
     }
 
-    /// The gates at which jobs may be due, now that the dependency `name` has changed.
+    /// Decides, for each gate that waits for the dependency `name`, whether its jobs are to be cancelled or may be
+    /// unblocked. Empty if the dependency is neither finished nor cancelled.
     pub(crate) fn verdicts(&self, name: &ServiceName) -> Vec<GateVerdict> {
         let Some(awaited) = self.gates.awaited.get(name) else { return Vec::new() };
         let strict = [(name.clone(), false)];
@@ -378,8 +384,8 @@ impl<'q> BatchReader<'q> {
         keys.map(|key| GateVerdict { cancels: is_cancelled && key.contains(&strict[0]), key }).collect()
     }
 
-    /// The blocked jobs to which a verdict applies. Carry out earlier verdicts first, because a job that they cancel
-    /// may be a dependency of this gate.
+    /// The blocked jobs that a verdict unblocks or cancels. Carry out earlier verdicts first, because they may cancel
+    /// one of these jobs' dependencies.
     pub(crate) fn due_jobs(&self, GateVerdict { key, cancels }: &GateVerdict) -> Vec<JobNumber> {
         let all = self.dependency_progress(key);
         let blocked = self.gates.gates.get(key).into_iter().flat_map(|gate| &gate.blocked);
@@ -403,7 +409,8 @@ impl BatchEditor<'_> {
                     .filter(|(_, job)| job.has_failed())
                     .map(|it| it.0)
                     .collect();
-                // A restored job may already have been unblocked before the restart.
+                // Set `has_released`, because a job restored from disk may already have been unblocked before the
+                // restart.
                 self.gates.awaited.insert(
                     name.clone(),
                     AwaitedDependency { failed, has_released: true, ..AwaitedDependency::default() },
@@ -464,8 +471,8 @@ impl BatchEditor<'_> {
         }
     }
 
-    /// Lets a job start even if its dependencies have fewer jobs than at its submission. Returns whether its `AFTER`
-    /// must change too.
+    /// Lets a job start even if its dependencies now have fewer jobs than at its submission. Returns whether the caller
+    /// must also reset the job count that is stored in the job's `AFTER`.
     pub(crate) fn waive_job_count(&mut self, number: JobNumber) -> bool {
         let Some(after) = self.table.get(number).and_then(Job::after).filter(|it| it.jobs > 0) else { return false };
         if let Some(gate) = self.gates.gates.get_mut(&gate_key(after))
@@ -495,7 +502,8 @@ impl BatchEditor<'_> {
         true
     }
 
-    /// Unblocks a job that is leaving the deadline queue. Returns whether it was blocked.
+    /// Removes a job from its gate's blocked jobs, when the queue takes it out of the index of DELAYED jobs. Returns
+    /// whether it was blocked.
     pub(crate) fn unblock(&mut self, number: JobNumber) -> bool {
         let Some(after) = self.table.get(number).and_then(Job::after) else { return false };
         self.gates.gates.get_mut(&gate_key(after)).is_some_and(|gate| gate.blocked.remove(&(after.jobs, number)))
@@ -523,7 +531,7 @@ impl Batches {
         self.gates.is_restoring = is_restoring;
     }
 
-    /// Pops a dependency that changed after it had already released a job.
+    /// Pops a dependency that changed after a job that depends on it had already been unblocked.
     #[inline]
     pub(crate) fn pop_invalidated(&mut self) -> Option<ServiceName> {
         self.gates.invalidated.pop_first()
@@ -540,7 +548,8 @@ impl Batches {
         self.gates.mark_changed(name);
     }
 
-    /// Pops a dependency whose gates must be checked. If none is left, also returns the jobs to unpin.
+    /// Pops a dependency whose waiting jobs must be checked. If no job depends on it any more, also returns its
+    /// finished jobs that were kept past their expiry, which the caller must unpin.
     #[inline]
     pub(crate) fn pop_unchecked(&mut self) -> Option<(ServiceName, Vec<JobNumber>)> {
         let name = self.gates.changed.pop_first()?;
@@ -549,7 +558,7 @@ impl Batches {
         Some((name, unused.unwrap_or_default().pinned))
     }
 
-    /// Whether nothing is left of the gates, apart from cached digests.
+    /// Whether all dependency tracking state has been freed, apart from cached digests.
     #[cfg(test)]
     pub(crate) fn has_no_gates(&self) -> bool {
         DependencyGates { digests: BTreeMap::new(), ..self.gates.clone() } == DependencyGates::default()

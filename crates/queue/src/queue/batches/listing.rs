@@ -111,8 +111,8 @@ impl BatchEditor<'_> {
         let options = job.options()?;
         Some(BatchJob {
             job_id: self.ids.id(number),
-            // Report a failure even before it is durable, so that an update does not keep the job expecting it to
-            // succeed.
+            // Report a failure even before it is durable. Otherwise `--update` would see an unfinished job, and keep it
+            // in the expectation that it will succeed.
             status: if job.has_failed() { job.status() } else { job.shown_status() }.unwrap_or(JobStatus::Queued),
             identity: options.identity.clone(),
             position: options.position(),

@@ -17,7 +17,8 @@ use super::output_digests::OutputVersion;
 use crate::queue::job::{Job, JobState};
 use crate::queue::signed_time::SignedTime;
 
-/// A new value of a job's `AFTER_SEEN`, which the queue must store.
+/// A new value for a job's `AFTER_SEEN`, which records the version of its dependencies' outputs that it ran with. The
+/// queue must store it.
 pub(crate) struct VersionStamp {
     pub(crate) number: JobNumber,
     pub(crate) seen: Option<ServiceName>,
@@ -51,13 +52,15 @@ impl BatchEditor<'_> {
         let job = self.table.get(number).filter(|job| job.batch().is_some())?;
         self.gates.inputs_fetched.remove(&number);
         if job.has_checkpoint() && job.version().is_some() && self.has_current_outputs(number) == Some(false) {
-            // The job's checkpoint may have been computed from the earlier outputs.
+            // The job resumes from a checkpoint that may have been computed from older outputs of its dependencies, so
+            // record its version as unknown.
             return self.unknown_stamp(number);
         }
         Some(self.current_stamp(number))
     }
 
-    /// Checks that a job whose worker requests its inputs gets the version with which it started.
+    /// Handles a worker's request for a job's inputs. If the outputs of the job's dependencies have changed since it
+    /// started, returns a stamp that records its version of them as unknown.
     pub(crate) fn on_inputs_requested(&mut self, job: &JobId) -> Option<VersionStamp> {
         let number = self.ids.number_of(job)?;
         let seen = self.table.get(number)?.version()?;
@@ -68,7 +71,8 @@ impl BatchEditor<'_> {
         None
     }
 
-    /// Handles a change to a job's dependencies, which affects the job unless it has fetched its inputs.
+    /// Handles a change to a job's dependencies. Unless the job has already fetched its inputs, returns a stamp that
+    /// records its version of them as unknown.
     pub(crate) fn on_inputs_changed(&self, number: JobNumber) -> Option<VersionStamp> {
         if self.gates.inputs_fetched.contains(&number) { None } else { self.unknown_stamp(number) }
     }

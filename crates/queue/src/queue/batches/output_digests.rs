@@ -39,7 +39,8 @@ pub(super) struct OutputDigests {
 #[derive(Debug, Default, PartialEq, Eq, Hash)]
 struct PathDigest {
     content: u64,
-    /// Like `content`, but also dependent on the numbers of the writing jobs' folders.
+    /// Like `content`, but also changes with the position of each writing job within the dependency, which determines
+    /// the number of that job's output folder.
     numbered: u64,
 }
 
@@ -51,12 +52,13 @@ pub(super) struct OutputVersion {
 }
 
 impl OutputVersion {
-    /// Two digests for a job whose `--take` patterns are `take`. The first covers everything that the job can see. The
-    /// second covers only what it sees without opening a file in its `after` directory.
+    /// Computes two digests of the dependency outputs that a job with the `--take` patterns `take` receives. The first
+    /// covers everything that the job can see. The second covers only what it sees without opening a file in its
+    /// `after` directory.
     pub(super) fn visible_digests(&self, take: &[String]) -> [u64; 2] {
         let of_name = |outputs: &Arc<OutputDigests>| {
-            // If no files are requested, the dependencies may have written to a shared disk, so their commands are
-            // included.
+            // A job without `--take` patterns may read its dependencies' results from a shared disk. So use the digests
+            // that also cover the dependencies' commands.
             if take.is_empty() {
                 return [outputs.whole, outputs.unordered];
             }

@@ -17,8 +17,8 @@ pub(super) struct BatchUsers {
     owners: SortedMap<String, u64>,
     /// The users who have deliberately added jobs to another user's batch.
     contributors: SortedMap<String, u64>,
-    /// The owners of the batch's displaced results. An empty batch remains theirs, so that nobody else can restore
-    /// those results.
+    /// The owners of the results that `--update` has removed from the batch but kept for restoring. An empty batch
+    /// still belongs to these users, so that nobody else can restore their results.
     former_owners: SortedMap<String, u64>,
 }
 
@@ -40,7 +40,7 @@ impl BatchUsers {
         add(&mut self.contributors, contributor, step);
     }
 
-    /// Adds a displaced job (`step` 1) or subtracts it (-1).
+    /// Counts a job that `--update` has removed from the batch but kept (`step` 1), or stops counting it (-1).
     pub(super) fn count_displaced(&mut self, job: &Job, step: i64) {
         add(&mut self.former_owners, job.options().and_then(JobOptions::owner_of_batch), step);
     }

@@ -35,7 +35,8 @@ pub(super) struct BatchRecord {
     replicas: usize,
     /// How many of `jobs` are not replicated.
     unreplicated: usize,
-    /// The missing parts of the batch. Its fields `cut` and `is_mixed` are tracked in the module `subtotals` instead.
+    /// The missing parts of the batch. The fields `cut` (jobs with truncated outputs) and `is_mixed` are not maintained
+    /// here, but in the module `subtotals`.
     pub(super) gaps: Gaps,
     /// The placeholder job in the job log that stores the batch's counts of expired jobs.
     expiry_counter: Option<JobNumber>,
@@ -154,7 +155,8 @@ impl Batches {
     pub(crate) fn pop_changed(&mut self) -> Option<(BatchName, Option<JobNumber>)> {
         let name = self.records.changed.first()?.clone();
         let batch = self.records.edit(&name);
-        // If two masters have only expired jobs of the batch, they must not keep each other's records alive.
+        // Keep the record only for masters that still hold jobs of the batch. Otherwise two masters whose jobs have all
+        // expired would each keep their record for the other's sake, for ever.
         let is_needed_elsewhere = batch.gaps.elsewhere.iter().any(|part| !part.is_empty);
         let is_unused = batch.jobs.is_empty() && batch.gaps.open.is_empty() && !is_needed_elsewhere;
         let placeholder = if is_unused { self.clear_expired_counts(&name) } else { None };
@@ -195,7 +197,7 @@ impl<'q> BatchReader<'q> {
         self.jobs_in(self.records.all.get(name).map(|batch| &batch.displaced), after)
     }
 
-    /// A batch's jobs, followed by its displaced results.
+    /// A batch's jobs, followed by those that `--update` has removed from it but kept for restoring.
     pub(crate) fn kept_jobs(&self, name: &BatchName) -> impl Iterator<Item = &'q Job> {
         self.jobs_of(name, None).chain(self.displaced_jobs(name, None)).map(|(_, job)| job)
     }
@@ -233,7 +235,8 @@ impl<'q> BatchReader<'q> {
         self.records.lost.contains(&number)
     }
 
-    /// The number of retained jobs whose outputs are lost, not counting displaced jobs.
+    /// The number of retained jobs whose outputs are lost, not counting those that `--update` has removed from their
+    /// batch.
     pub fn lost_outputs(&self) -> u64 {
         let jobs = self.records.lost.iter().filter_map(|number| self.table.get(*number));
         jobs.filter(|job| job.displaced_from().is_none()).count() as u64

@@ -50,8 +50,9 @@ impl VersionCounts {
 /// The cached result of checking a batch for outdated jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct VersionReview {
-    /// The result stays valid while these are unchanged: the current version, an earlier version, its job count, and
-    /// whether there are other versions.
+    /// The state for which `is_outdated` was computed; the result is valid while this is unchanged. There is one entry
+    /// for each earlier version of the dependencies' outputs that jobs ran with: the current version's id, the earlier
+    /// version's id, its job count, and whether jobs ran with other versions too.
     cache_key: Vec<(u64, u64, u64, bool)>,
     is_outdated: bool,
     /// The output versions that updates have replaced, by id. They are kept to report which file changed.
@@ -81,8 +82,9 @@ impl<'q> BatchReader<'q> {
 }
 
 impl BatchEditor<'_> {
-    /// Returns whether any job of a batch is outdated and, if the batch is mixed, the stamps that move the jobs with
-    /// unchanged inputs to the current version.
+    /// Checks whether any job of a batch ran with outdated outputs of its dependencies. If the batch's jobs ran with
+    /// different versions of those outputs, also returns stamps that record the current version for each job whose own
+    /// inputs have not changed.
     pub(crate) fn review_versions(&mut self, name: &BatchName) -> (bool, Vec<VersionStamp>) {
         let VersionCounts { counts, mixed } = self.reader().versions(name).cloned().unwrap_or_default();
         let mut cache_key = Vec::new();
@@ -113,8 +115,9 @@ impl BatchEditor<'_> {
         (is_outdated, stamps)
     }
 
-    /// Returns stamps that clear the recorded version of a mixed batch's outdated jobs. The batch then no longer mixes
-    /// versions, and the next update reruns those jobs.
+    /// If a batch's jobs ran with different versions of their dependencies' outputs, returns stamps that clear the
+    /// recorded version of the outdated ones. The batch then no longer mixes versions, and the next update reruns those
+    /// jobs.
     pub(crate) fn unmix(&mut self, name: &BatchName) -> Vec<VersionStamp> {
         let jobs = if self.reader().is_mixed(name) { self.reader().versioned_jobs(name) } else { Vec::new() };
         let outdated = jobs.into_iter().filter(|number| self.has_current_outputs(*number) != Some(true));

@@ -85,7 +85,8 @@ fn a_failure_is_reported_throughout_a_pipeline_and_a_retry_unblocks_it() {
         harness.run_to(split, done());
         harness.run_to(process, done());
         harness.run_to(merge, done());
-        // The digests are only a cache, which is dropped along with the dependencies.
+        // No dependency state may remain. The check ignores the digests, which are only a cache that is dropped along
+        // with the dependencies.
         assert!(harness.queue.batches.has_no_gates(), "nothing is left of the gates");
     }
 }

@@ -18,7 +18,8 @@ fn a_long_attempt_is_persisted_once_and_nothing_waits_for_the_write() {
     assert!(harness.queue.is_settled(long), "RESULT is answered at once");
     harness.advance(SECOND * 5);
     assert_eq!(writes(&harness.effects()), [] as [&JobWrite; 0], "once");
-    // Failing to record a start is harmless, and no start is recorded while the disk is failing.
+    // If the write that records an attempt's start fails, the job is unaffected. No further starts are written while
+    // the disk is failing.
     let last = harness.last_ticket.0;
     harness.queue.on_written(Ticket(last - 1), harness.now);
     harness.write_failed(last, last);
@@ -83,7 +84,7 @@ fn a_held_job_is_always_released_eventually() {
             .any(|effect| matches!(effect, QueueEffect::Output(Output::Log { text, .. }) if text.contains("in time")))
     );
     assert!(harness.next().contains(&two) && !harness.next().contains(&one));
-    // Cancelling or burying a job also ends its hold.
+    // After a restart, a started job waits for its worker to reconnect. Cancelling or burying the job ends that wait.
     let (mut harness, [one, two, _]) = restarted();
     harness.queue.cancel(one, harness.now).unwrap();
     harness.queue.bury(two, harness.now).unwrap();
@@ -92,7 +93,7 @@ fn a_held_job_is_always_released_eventually() {
         !harness.queue.on_worker_returned(&worker("W1"), WorkerProcessHistory::Same, harness.now)
             && !harness.queue.on_worker_returned(&worker("W2"), WorkerProcessHistory::Same, harness.now)
     );
-    // Without a hold time, no job is held back.
+    // If the time to wait for its previous worker is zero, a restored job may start at once.
     let mut harness = QueueHarness::durable();
     let number = JobNumber::first(6);
     harness.queue.restore(stored(number, spec(Duration::ZERO, 4), begun(1, "W1"), SECOND, SECOND), harness.now);

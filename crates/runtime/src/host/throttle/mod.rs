@@ -49,7 +49,8 @@ impl GuestThrottle {
             None => rules = ThrottleRules::default(),
         }
         self.suspend(guests, |run| rules.is_paused(run));
-        // The master must learn the number of free cores first, or it would offer the slot of a starved guest again.
+        // Report the free cores before giving up the guests that are starved of CPU. Otherwise the master would lend
+        // their slots again at once.
         let free = rules.free_cores;
         if free != free_before {
             mailbox.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::FreeCores(free)));
@@ -78,7 +79,8 @@ impl GuestThrottle {
             let cpu = total_cpu_time(&members);
             self.guest_cpu.insert(*run, cpu);
             let used = cpu_before.get(run).map_or(0.0, |then| rate(cpu, *then));
-            // A guest without processes counts as runnable, because even its startup runs at the lowest priority.
+            // A guest that has no processes yet counts as one runnable thread. Its startup runs at the lowest priority
+            // too, so it may already be waiting for a core.
             (*run, CpuDemand { used, runnable: if members.is_empty() { 1 } else { runnable_threads(&members) } })
         });
         Some(CpuSample { cores, idle, others, guests: demands.collect() })
@@ -91,12 +93,13 @@ impl GuestThrottle {
         self.suspend(guests, |_| true);
         self.reading = CpuReading::take();
         thread::sleep(TRIAL_TIME);
-        // Measuring now also keeps the idle time of the trial out of the next sample.
+        // Taking a full sample here also resets the baseline, so the time for which the guests were paused does not
+        // count as idle in the next sample.
         Some(self.measure(guests)?.idle)
     }
 
-    /// Suspends the chosen guests, and resumes all others. A guest that is being stopped may have a checkpoint to
-    /// finish.
+    /// Suspends the chosen guests, and resumes all others. A guest that is being stopped must be left running, because
+    /// it may have a checkpoint to finish.
     fn suspend(&mut self, guests: &SandboxedGuests, is_chosen: impl Fn(RunId) -> bool) {
         let chosen = guests.iter().filter(|(run, _)| is_chosen(**run)).map(|(run, (_, tree))| (*run, tree.clone()));
         let mut released = std::mem::replace(&mut self.suspended, chosen.collect());

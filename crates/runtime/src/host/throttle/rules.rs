@@ -19,13 +19,14 @@ const IDLE_TOLERANCE: f32 = 0.4;
 /// that would lose more work is thus given longer.
 const STARVATION_SAMPLES: u32 = 3;
 
-/// The minimum number of samples between two trials.
+/// The minimum number of samples between two trials, in which all guests are paused briefly to measure the owner's
+/// load.
 const TRIAL_INTERVAL: u32 = 3;
 
 /// A paused guest runs for one in this many samples, so that it finishes even if it has nowhere else to go.
 const TURN_INTERVAL: u32 = 30;
 
-/// For this many samples, no new guest replaces a starved one.
+/// After a guest has been starved of CPU, no new guest takes its slot for this many samples.
 const COOLDOWN_SAMPLES: u32 = 10;
 
 /// The CPU usage since the previous sample.
@@ -88,7 +89,8 @@ pub(super) struct ThrottleRules {
 }
 
 impl ThrottleRules {
-    /// Processes a sample. `trial` runs a trial and returns the idle cores, or `None` if priority protects the owner.
+    /// Processes a sample. The callback `trial` pauses all guests briefly and returns the cores that stay idle. It
+    /// returns `None` if that is unnecessary, because the guests' low process priority already protects the owner.
     pub(super) fn update(&mut self, sample: &CpuSample, trial: impl FnOnce() -> Option<f32>) {
         let tolerated = IDLE_TOLERANCE * sample.cores.min(1.0);
         let is_saturated = sample.idle < tolerated;
@@ -127,11 +129,12 @@ impl ThrottleRules {
         self.free_cores = unused.into_iter().chain(self.cooldown.map(|(_, guests)| guests)).min();
     }
 
-    /// Distributes `spare` cores among the paused guests, or after a trial among all. Guests that do not fit are
-    /// paused.
+    /// Distributes `spare` cores among the paused guests, or among all busy guests if `is_for_all`. Guests that do not
+    /// fit are paused.
     fn distribute(&mut self, mut spare: f32, cores: f32, is_for_all: bool) {
         let is_owner_idle = spare >= cores;
-        // All paused guests get their turn together, so that the owner is disturbed only once.
+        // A paused guest is occasionally allowed to run for one sample. Give all of them the same countdown, so that
+        // they run together and disturb the owner only once.
         let pause =
             self.guests.values().map(|guest| guest.pause_samples).find(|pause| *pause > 0).unwrap_or(TURN_INTERVAL);
         for guest in self

@@ -21,7 +21,8 @@ const MAX_RECORD_BYTES: u64 = 128 << 10;
 /// Prefixes of the worker's variables that would mix the machine owner's software into the environment.
 const OWNER_PREFIXES: &str = "PYTHON R_ CONDA_ MAMBA_ VIRTUAL_ENV PERL5 PERLLIB JULIA_ RUBY GEM_ NODE_PATH CLASSPATH";
 
-/// Search path variables. A job's own value is appended to the environment's; for any other variable it replaces it.
+/// Variables that hold search paths. For these, the job's value is appended to the conda environment's. For all other
+/// variables, the job's value replaces the environment's.
 const SEARCH_PATHS: [&str; 6] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "R_LIBS", "PERL5LIB", "CLASSPATH"];
 
 /// Reads a file written by the installer, rejecting symlinks and oversized files.
@@ -39,7 +40,8 @@ pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     let mut parts = record.split('\0');
     let file_variables: Map<String, Value> = serde_json::from_str(parts.next().unwrap_or_default())?;
     let library = dir.join(PREFIX).join("lib/R/library").display().to_string();
-    // Relative paths make R read these two files from the job's directory instead of the machine owner's home.
+    // Keep Python and R away from the machine owner's home directory. The relative paths make R read `.Rprofile` and
+    // `.Renviron` from the job's directory instead.
     let without_home = [
         ("PYTHONNOUSERSITE", "1"),
         ("R_LIBS_USER", &*library),

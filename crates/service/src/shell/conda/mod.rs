@@ -291,8 +291,8 @@ impl CondaInstaller {
         let exceeded =
             exceeded_guest_limit(&end, self.prepared.sandbox()).or_else(|| oom_reason(&end, self.prepared.sandbox()));
         self.is_disk_full |= self.setups.is_disk_full();
-        // Only the violations of post-link scripts count. The installers probe many files but report real failures,
-        // whereas a script may ignore one.
+        // Record sandbox violations only for post-link scripts, which may silently ignore a denied access. The
+        // installers probe many files harmlessly, and fail if a denial matters.
         if archive.is_some() {
             self.prepared.violations.extend_from_slice(&end.violations);
         }

@@ -32,8 +32,8 @@ const FIXED_VARIABLES: &str = "SLURM_JOB_NUM_NODES=1 SLURM_NNODES=1 SLURM_NODEID
 const RESTORED_VARIABLES: [&str; 5] =
     ["SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE", "SLURM_GPUS_ON_NODE", SUBMIT_DIR, DEVICES];
 
-/// The range of synthetic Slurm job ids. They are above any real id outside a federation, and still fit in a signed
-/// 32-bit seed.
+/// The range of synthetic Slurm job ids. They are higher than any real id, except on federated Slurm clusters, and fit
+/// in a signed 32-bit integer, since scripts use them as random seeds.
 const PRIVATE_IDS: std::ops::Range<u64> = 100_000_000..1 << 31;
 
 /// Chooses the shell for an `sh` command line. Dash cannot import the `module` function and would carry on without it,
@@ -70,7 +70,8 @@ fn size_variables(slots: u32, tasks: Option<u32>) -> BTreeMap<&'static str, Stri
     variables
 }
 
-/// A script that makes Slurm set the variables in `MUTIRAO_TASK_EXPORTS`. `None` if some node could not run it.
+/// The path of a Slurm task prolog that exports the variables in `MUTIRAO_TASK_EXPORTS`. `None` if the script cannot be
+/// created, or if the allocation has several nodes, because the script exists only on this one.
 fn task_prolog() -> Option<PathBuf> {
     if env::var("SLURM_JOB_NUM_NODES").ok()? != "1" {
         return None;
@@ -100,7 +101,8 @@ impl PreparedCommand {
         if !is_given(SUBMIT_DIR) {
             self.command.env(SUBMIT_DIR, &dir);
         }
-        // A sandboxed job must not learn what the files of the owner contain.
+        // Do not scan scripts for a sandboxed job, because the result would reveal what the machine owner's files
+        // contain.
         let mentions = if self.sandbox().is_some() || spec.resident.is_some() {
             SlurmMentions::default()
         } else {
@@ -157,8 +159,8 @@ impl PreparedCommand {
         self.command.env("MUTIRAO_TASK_EXPORTS", lines);
     }
 
-    /// Gives the job private subdirectories in the allocation's scratch directories, which it would have to itself
-    /// under `sbatch`.
+    /// Gives the job a private subdirectory in each of the allocation's scratch directories, because scripts written
+    /// for `sbatch` expect not to share them.
     fn create_private_scratch(&mut self, is_used: &dyn Fn(&str) -> bool) -> io::Result<()> {
         let id = env::var(ID_VARIABLES[0]).unwrap_or_default();
         let variables = env::vars_os().filter_map(|(name, dir)| name.into_string().ok().zip(dir.into_string().ok()));

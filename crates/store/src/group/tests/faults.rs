@@ -6,8 +6,8 @@ use super::*;
 use crate::log::disk::LogDisk;
 use crate::log::sim_disk::{DiskFault, SurvivingWrites, fault_points, with_encryption};
 
-/// Runs the whole script without a clean shutdown. Returns the disk, the allowed states and the number of disk
-/// operations.
+/// Applies all writes of `script()`, without a clean shutdown. Returns the disk, the states that a restart may find,
+/// and the number of disk operations.
 fn run_to_end() -> (SimLogDisk, AllowedStates, usize) {
     let disk = SimLogDisk::default();
     let (mut log, found) = open(&disk).unwrap();
@@ -18,7 +18,8 @@ fn run_to_end() -> (SimLogDisk, AllowedStates, usize) {
     (disk, outcome, operations)
 }
 
-/// Runs the script on a disk with one series of faults.
+/// Applies the writes of `script()` to a disk on which `count` consecutive operations fail, starting with operation
+/// number `at`.
 fn run_with_faults(at: usize, count: usize, fault: DiskFault) -> (SimLogDisk, AllowedStates) {
     let disk = SimLogDisk::default();
     disk.fail(at, count, fault);
@@ -37,7 +38,7 @@ fn check(disk: &SimLogDisk, outcome: &AllowedStates, what: &str) -> StoredGroup 
     found
 }
 
-/// Checks that a recovered log continues without losing anything.
+/// Checks that a recovered log accepts further writes without losing anything.
 fn check_log_continues(disk: &SimLogDisk, what: &str) {
     let (mut log, found) = open(disk).unwrap();
     let mut outcome = AllowedStates::new(found);
@@ -126,7 +127,7 @@ fn a_crash_during_recovery_loses_nothing() {
     let (disk, outcome, _) = run_to_end();
     for kept in [0, 30, 90] {
         for at in 0.. {
-            // A torn batch, and another crash during its repair.
+            // Crash while writing a batch, so that it is torn. Then crash again while recovery is repairing the log.
             let torn = disk.power_cut(SurvivingWrites::All);
             let (mut log, _) = open(&torn).unwrap();
             torn.fail(1, 1, DiskFault::Crash);
@@ -170,7 +171,7 @@ fn a_full_disk_loses_nothing_and_pending_writes_are_stored_later() {
     let before = outcome.last().clone();
     let (mut log, _) = open(&disk).unwrap();
     for term in 10..40 {
-        // All operations fail except truncation.
+        // Each round adds a write, and then tries to store it while all disk operations fail.
         disk.fail(0, if term % 2 == 0 { 1 } else { 9 }, DiskFault::Fail);
         let mut state = outcome.last().clone();
         log.enqueue(vote(term, 1, 0)).unwrap();
@@ -266,7 +267,8 @@ fn a_compaction_that_fails_at_any_point_loses_no_later_acknowledged_write() {
             log.enqueue(write.clone()).unwrap();
             state.apply(write).unwrap();
             log.store().unwrap();
-            // Expect only one error, because the thread waits before it retries.
+            // Inject a fault into the first compaction only, because after an error the real writer thread waits before
+            // it retries.
             if log.wants_compaction() && state.term == 0 {
                 disk.fail(at, 1, fault);
                 assert_eq!(log.compact().is_ok(), at > 4, "{fault:?} at {at}");
@@ -317,7 +319,7 @@ fn writes_that_contradict_are_refused_and_change_nothing() {
         let error = log.enqueue(write).unwrap_err();
         assert!(error.contains(message), "{error}");
     }
-    // A number that cannot be read back.
+    // A write with the member number 0 is rejected too, because it could not be parsed after a restart.
     let members = VoterSets { voters: vec![RaftId(0)], ..VoterSets::default() };
     let head = SnapshotHead { index: 2, term: 1, members };
     let error = log.enqueue(GroupWrite::Snapshot { head, text: String::new() }).unwrap_err();
@@ -344,7 +346,7 @@ fn compaction_keeps_the_file_short_but_skips_a_log_of_live_entries() {
     check(&disk, &outcome, "short");
     let files = disk.clone().list().unwrap();
     assert!(files.len() == 1 && files[0] > 20 && files[0] < 400, "{files:?}");
-    // All entries are live, so the file grows instead of being rewritten repeatedly.
+    // None of these entries becomes obsolete, so the file should grow instead of being compacted repeatedly.
     for index in 400..800 {
         run(&mut log, &[vec![append(index, index, 400)]], &mut outcome);
     }

@@ -37,7 +37,8 @@ fn leave(number: u64) -> GroupWrite {
     GroupWrite::Belong { state_id: id(2_000 + number), membership: None }
 }
 
-/// A group that begins with a ledger at this index, as after founding or `node member recover`.
+/// A write that replaces the whole state with a group whose ledger snapshot is at `index`, as after founding a group or
+/// `node member recover`.
 fn begin(number: u64, index: u64, term: u64) -> GroupWrite {
     let GroupWrite::Belong { state_id, membership } = belong(number) else { unreachable!() };
     let GroupWrite::Snapshot { head, text } = snapshot(index, term) else { unreachable!() };

@@ -17,7 +17,8 @@ fn run_to_end(fsync: bool) -> (SimLogDisk, ScriptOutcome, usize) {
     (disk, outcome, operations)
 }
 
-/// Runs the script on a disk with one series of faults.
+/// Applies the writes of `script()` to a disk on which `count` consecutive operations fail, starting with operation
+/// number `at`.
 fn run_with_faults(fsync: bool, at: usize, count: usize, fault: DiskFault) -> (SimLogDisk, ScriptOutcome) {
     let disk = SimLogDisk::default();
     disk.fail(at, count, fault);
@@ -39,7 +40,7 @@ fn check(disk: &SimLogDisk, outcome: &ScriptOutcome, what: &str) {
     assert!(found == outcome.last() || found == outcome.with_unknown(), "{what}: {found:#?}\n{outcome:#?}");
 }
 
-/// Checks that a recovered log continues without losing anything.
+/// Checks that a recovered log accepts further writes without losing anything.
 fn check_log_continues(disk: &SimLogDisk, what: &str) {
     let (mut log, jobs) = open(disk, true).unwrap();
     let mut outcome = ScriptOutcome { stored: vec![as_model(&jobs)], unknown: None };
@@ -86,7 +87,7 @@ fn a_crash_during_recovery_loses_nothing() {
     let (disk, outcome, _) = run_to_end(true);
     for kept in [0, 30, 90] {
         for at in 0.. {
-            // A torn batch, and another crash during its repair.
+            // Crash while writing a batch, so that it is torn. Then crash again while recovery is repairing the log.
             let torn = disk.power_cut(SurvivingWrites::All);
             let (mut log, _) = open(&torn, true).unwrap();
             torn.fail(1, 1, DiskFault::Crash);
@@ -154,7 +155,7 @@ fn a_disk_that_is_full_for_long_fails_every_batch_and_works_again_later() {
     let (disk, mut outcome, _) = run_to_end(true);
     let before = outcome.last();
     let (mut log, _) = open(&disk, true).unwrap();
-    // Every second operation works: writes fail, truncations succeed.
+    // For each batch, the first two disk operations fail, as on a full disk, and later ones succeed.
     for count in 300..340 {
         disk.fail(0, 2, DiskFault::Fail);
         run(&mut log, &[vec![put(count), end(1)]], &mut outcome);

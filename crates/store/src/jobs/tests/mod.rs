@@ -114,7 +114,7 @@ fn open(disk: &SimLogDisk, fsync: bool) -> Result<(JobLog<SimLogDisk>, Vec<Store
 /// The result of running a script.
 #[derive(Clone, Debug, Default)]
 struct ScriptOutcome {
-    /// The model after each acknowledged batch.
+    /// The expected contents of the log after each acknowledged batch.
     stored: Vec<JobLogModel>,
     /// The batch that was neither acknowledged nor reported as failed.
     unknown: Option<Vec<JobWrite>>,

@@ -16,8 +16,8 @@ use crate::{
 /// Bytes reserved for the `REASON` text at the end of a line.
 pub(crate) const REASON_RESERVE: usize = 1024;
 
-/// Bytes reserved after the list of voters: for one learner of less than 1 KiB, because a list always includes its
-/// first item, and for the `REASON` that follows.
+/// Bytes kept free when the list of voters is written. They hold the `REASON` and the first learner (under 1 KiB),
+/// because the list of learners that follows is never truncated to less than one item.
 pub(crate) const LEARNERS_RESERVE: usize = 1024 + REASON_RESERVE;
 
 codec! {
@@ -120,7 +120,8 @@ codec! {
         write(id, key, object) { object.text(key, id.as_str()) }
     }
 
-    /// `LEDGER`: see [`crate::LEDGER_VERSION`]. Version 1, which belongs to release 0.1, is left out.
+    /// `LEDGER`, the ledger format version: see [`crate::LEDGER_VERSION`]. The field is omitted for version 1 (release
+    /// 0.1).
     LedgerVersion for u64 {
         read(parts, key) { Ok(parts.maybe_number(key, 1..=MAX_TERM)?.unwrap_or(1)) }
         write(version, key, object) { if *version > 1 { object.number(key, *version) } else { object } }
@@ -282,8 +283,8 @@ codec! {
         }
     }
 
-    /// `VALUE` of the setting in `NAME`, or the JSON value null, which unsets it. A string with a unit, such as
-    /// `"1.5s"`, is read as a number, because older members read only numbers.
+    /// The new `VALUE` of the setting in `NAME`. JSON null unsets the setting. A string with a unit, such as `"1.5s"`,
+    /// is converted to a number when it is read, because older members understand only numbers.
     NewValue for Option<Json> {
         schema(Schema::Variants(&[
             field("Show", Schema::Flat(&[field("NAME", Schema::Optional(&SettingName::SCHEMA), "Only this one.")]), ""),

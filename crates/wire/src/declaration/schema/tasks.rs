@@ -1,4 +1,5 @@
-//! The request and answer schemas of the tasks offered over HTTP, which are those that do not depend on a connection.
+//! Builds the request and answer schemas of the tasks offered over HTTP. Tasks that need a persistent connection are
+//! not offered.
 //!
 //! A *form* is one of the combinations of fields that a request or an answer may have.
 
@@ -25,10 +26,10 @@ const USAGE: &[FieldSchema] =
 #[derive(Debug)]
 pub struct TaskSchema {
     pub name: &'static str,
-    /// The forms of the task's requests without `TASK`, each with its required permission.
+    /// Each combination of fields that a request may have, leaving out `TASK`, with the permission that it needs.
     pub requests: Vec<(ObjectForm, Permission)>,
-    /// The forms of the task's answers, except errors and redirects to a less busy node. Each title names one answer
-    /// type.
+    /// Each combination of fields that an answer may have, titled with the name of its answer type. Errors and
+    /// redirects to a less busy node are left out.
     pub answers: Vec<ObjectForm>,
 }
 
@@ -64,7 +65,7 @@ pub fn is_text_field(task: &str, key: &str) -> bool {
 }
 
 fn requests(task: &TaskDeclaration) -> Vec<(ObjectForm, Permission)> {
-    // See `decode::request` for the messages that have no declaration.
+    // These requests are not in the `tasks!` table, because `decode::request` reads them by hand.
     let undeclared = match task.name {
         "HEARTBEAT" => Some((field("", Flat(&[]), ""), Permission::Public)),
         "QUERY" => Some((field("USER", Any, "The parameters of the job."), Permission::Submit)),
@@ -73,8 +74,8 @@ fn requests(task: &TaskDeclaration) -> Vec<(ObjectForm, Permission)> {
     let mut requests = Vec::new();
     for (request, declared) in task.requests.iter().copied().chain(undeclared) {
         for form in ObjectForm::all(&[request]) {
-            // Some forms need a higher permission than the declared one. Only a decoded message reveals that, so decode
-            // an example.
+            // With certain fields, a request needs a higher permission than the task table states. `Body::permission`
+            // knows these cases, but needs a message, so decode an example.
             let permission = decode_example(task.name, &form).map_or(declared, |body| body.permission());
             if !matches!(permission, Permission::Work | Permission::Node)
                 && !HANDSHAKE.contains(&(task.name, form.title))

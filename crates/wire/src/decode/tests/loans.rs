@@ -502,7 +502,7 @@ fn an_empty_null_or_unusable_field_counts_as_absent() {
         r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":?,"WORKER_PORT":?}"#,
         r#"{"STATUS":"OK","TASK":"QUERY","WORKER_UUID":?}"#,
     ] {
-        // A key with an appended `x` is unknown.
+        // Get the expected result by making the `?` fields absent: append `x` to their keys, so that they are unknown.
         let absent = body(&line.replace("\":?", "x\":0").replace(r#","WORKER_UUIDx":0"#, ""));
         for value in ["null", r#""""#, "{}", "true"] {
             assert_eq!(body(&line.replace('?', value)), absent, "{line} with {value}");

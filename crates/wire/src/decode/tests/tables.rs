@@ -285,7 +285,7 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
                 for key in message.keys.iter().filter(|key| listed.contains(**key)) {
                     let (field_type, need) = documented[key];
                     let words = ["integer", "boolean", "list", "number", "string"];
-                    // Some rows describe fields of several types.
+                    // Skip the type check for a row that describes several fields of different types.
                     let mut types_here = field_type.split([',', ';']).map(str::trim_start);
                     let mut word = words.into_iter().find(|word| field_type.starts_with(word));
                     if types_here.by_ref().skip(1).any(|more| words.iter().any(|word| more.starts_with(word))) {

@@ -345,8 +345,8 @@ fn beta() -> Member {
     }
 }
 
-/// Asserts that the body encodes to this line and decodes from it. `<GROUP>` and `<BETA>` are placeholders for their
-/// fields.
+/// Asserts that `body` encodes to `expected` and decodes from it. In `expected`, `<GROUP>` and `<BETA>` stand for the
+/// JSON fields of the test group and of its member `beta`.
 fn assert_line(body: Body, expected: &str) {
     let beta = r#""RAFT_ID":2,"SERVER_ID":"B","NAME":"beta","ADDRESS":"10.0.0.2:9101","STATUS":"ALIVE""#;
     let expected = expected.replace("<GROUP>", &format!(r#""GROUP_ID":"{}""#, group())).replace("<BETA>", beta);

@@ -41,8 +41,8 @@ fn the_consensus_examples_in_the_manual_match_the_codec() {
         assert_eq!(line(&message), example);
         kinds.insert(kind(&message.body));
     }
-    // The messages with a single form, plus 2 kinds of Elect, 3 each of Agree and its answer, 4 of Proof, 6 of Members
-    // and 4 of Lease.
+    // Check the messages that have only one form first. That must leave 2 kinds of Elect, 3 each of Agree and its
+    // answer, 4 of Proof, 6 of Members and 4 of Lease.
     let questions = ["ElectQuestion ", "LedgerQuestion ", "MembersQuestion ", "LeaseQuestion ", "Settings "];
     let answers = [
         "ElectAnswer ",
@@ -100,7 +100,7 @@ fn the_loan_examples_in_the_manual_match_the_codec() {
         let forms: &mut Vec<bool> = kinds.entry(kind(&message.body)).or_default();
         forms.push(example.contains("\"type\""));
     }
-    // A message that exists in both generations must have an example in both.
+    // A message that exists in both generations of the classroom protocol must have an example for each.
     for both in ["LoanRequest ", "LoanAnswer Accepted", "LoanAnswer Rejected", "Move Redirect", "Move Return"] {
         assert_eq!(kinds.remove(both), Some(vec![true, false]), "{both}");
     }

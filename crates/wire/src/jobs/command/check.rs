@@ -46,8 +46,8 @@ impl CommandSpec {
         self.specifies("setup") || self.specifies("resident")
     }
 
-    /// Whether the `PARAMS` list a dataset that is visible to the command, even an invalid one. The conda bundle is not
-    /// visible.
+    /// Whether the `PARAMS` list any dataset, valid or not, other than the conda bundle, which the command does not
+    /// see.
     pub fn specifies_visible_datasets(&self) -> bool {
         let is_visible = |name: &Value| name != BUNDLE || !self.specifies_conda();
         self.source["datasets"].as_array().is_some_and(|names| names.iter().any(is_visible))

@@ -16,7 +16,7 @@ use super::CommandSpec;
 use crate::Json;
 use crate::setup::SetupSpec;
 
-/// The member of `env` that has the time limit, in seconds.
+/// The environment variable in `env` that holds a Python call's time limit, in seconds.
 pub(super) const TIME_LIMIT_VARIABLE: &str = "MUTIRAO_TIME_LIMIT";
 
 /// The size of a pickle's header: the protocol version and the length of the first frame.
@@ -43,8 +43,8 @@ pub(super) fn caller_dir(request: &str) -> Option<String> {
 }
 
 impl CommandSpec {
-    /// Separates the dataset versions from the rest of `PARAMS`, because a job's identity treats them as files. Returns
-    /// the rest and the versions, or `None` if there is nothing to separate.
+    /// Splits `PARAMS` for computing a job's identity, which hashes the versions of in-place datasets with the input
+    /// files. Returns `PARAMS` without those versions or `conda`, and the versions. `None` if it has neither.
     pub fn split_versions(&self) -> Option<(Json, String)> {
         let mut members = self.source.as_object()?.clone();
         // The files of a conda bundle are among the inputs, so the job's identity does not need the bundle's digest.
@@ -53,8 +53,8 @@ impl CommandSpec {
         Some((Json::of(&members.into()), versions.to_string()))
     }
 
-    /// The part of the parsed `PARAMS` that goes into the name of a setup's directory. An empty `env` differs from a
-    /// missing one.
+    /// The text that identifies a setup's directory: `env` and `dir` as originally parsed, and the setup's inputs. An
+    /// empty `env` gives a different text from a missing one.
     pub fn setup_key(&self, setup: &SetupSpec) -> String {
         json!([self.source["env"], self.source["dir"], setup.inputs]).to_string()
             + self.inherited.as_deref().unwrap_or_default()

@@ -79,13 +79,13 @@ pub struct CommandSpec {
     /// The outputs that the command may write.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub optional_outputs: Vec<String>,
-    /// The outputs that may also be inputs which the command leaves unchanged.
+    /// The outputs that may already exist as inputs. They count as written even if the command leaves them unchanged.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub in_place: Vec<String>,
     /// The outputs whose parent directories the worker does not create.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub without_directories: Vec<String>,
-    /// The checkpoint's additional paths. The first path is an option of the job.
+    /// The checkpoint's paths after the first, which is in the job option `CHECKPOINT`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub checkpoints: Vec<String>,
     /// The inputs that are datasets.
@@ -115,16 +115,17 @@ pub struct CommandSpec {
     /// The master's time zone and locale variables. The master adds them for a job that runs in a neighbour's cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub locale: Option<BTreeMap<String, String>>,
-    /// Like `locale`, but for the workers of the master's own lab, where `up --env` takes precedence.
+    /// Like `locale`, but added for a job that runs in the master's own lab. Variables set with `up --env` override
+    /// these.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_locale: Option<BTreeMap<String, String>>,
 
-    /// The limit for the command itself, if the timeout of its job also covers its setup. The command enforces it.
-    /// Read-only: it has no key, and is derived from `env`.
+    /// The time limit for the command alone, used when the job's timeout also covers the setup. The command enforces it
+    /// itself. Read-only: it is derived from `env`, and not serialised.
     #[serde(skip)]
     pub time_limit: Option<Duration>,
-    /// The working directory of the Python program that has made this call. A sandboxed process may try to enter it.
-    /// Read-only: it has no key, and is derived from `resident`.
+    /// The working directory of the Python program that made this call. A sandboxed process may try to enter it.
+    /// Read-only: it is derived from `resident`, and not serialised.
     #[serde(skip)]
     pub caller_dir: Option<String>,
 
@@ -147,13 +148,15 @@ pub struct ResidentRequest {
     /// Whether the job has inputs in addition to those of its setup.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub has_inputs: bool,
-    /// Whether the process may write to the directory of the job's inputs, and finds the datasets there.
+    /// Whether the process may write outputs to the job's input directory. The job's datasets are then placed there
+    /// too.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub has_outputs: bool,
     /// How long the process waits for another job afterwards, in milliseconds. `None` means the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_ms: Option<u64>,
-    /// If this path exists on the worker, an unsandboxed process waits until it disappears, instead of for `idle_ms`.
+    /// A path that replaces `idle_ms` if it exists on the worker: an idle, unsandboxed process then stays alive until
+    /// the path disappears.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub while_exists: Option<String>,
     /// Whether the job restarts in a new process if a reused process is killed for its memory use.

@@ -20,7 +20,7 @@ pub struct CommandSummary<'a> {
     pub time_limit: Option<Duration>,
     /// The JSON text of [`super::CommandSpec::datasets_in_place`].
     pub datasets_in_place: Option<&'a str>,
-    /// The raw JSON of the command's required variables, required programs, inherited variables and directory.
+    /// The raw JSON of `terminal.required`, `terminal.required_programs`, `inherited` and `dir`, in that order.
     pub environment: [Option<&'a str>; 4],
 }
 
@@ -85,7 +85,7 @@ pub fn with_default_locale(params: &Json, locale: &Json) -> Option<Json> {
     with_default(params, "default_locale", locale.as_str())
 }
 
-/// Whether `params` is small enough for a master to add the job's file instructions.
+/// Whether `params` leaves room for the `FileInstructions` that a master adds when it assigns the job.
 pub fn has_space_for_files(params: &Json) -> bool {
     params.as_str().len() + 4096 <= crate::MAX_JSON_BYTES
 }

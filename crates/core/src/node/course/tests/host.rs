@@ -19,7 +19,8 @@ use super::super::sum_range;
 use super::recording::{RecordedRun, kind};
 use crate::Node;
 
-/// The saturation hold time, equivalent to three samples taken a second apart.
+/// How long the queue must stay beyond a threshold before the master enters or leaves saturation. It equals three
+/// samples taken a second apart.
 pub(super) const HOLD: Duration = Duration::from_secs(2);
 
 /// A line that the node has written.
@@ -73,7 +74,8 @@ impl<'a> ReplayHost<'a> {
         }
         if let Some(report) = run.lines_of(participant).find(|it| kind(&it.json) == "performance_report") {
             settings.collector = Some(Party::collector().at(&report.dst.parse().unwrap()));
-            // The first report comes 250 ms after the start, so each one is due when the recorded one was sent.
+            // A node sends its first report 250 ms after it starts. Choose the start time so that its reports coincide
+            // with the recorded ones.
             now = Time::from_micros(report.at().as_micros() % micros(HEARTBEAT_INTERVAL) - 250_000);
         }
         let mut node = Node::new(config, identity, 1, now).unwrap();

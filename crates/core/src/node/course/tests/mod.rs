@@ -13,7 +13,8 @@ use mutirao_sorted::SortedSet;
 use recording::{RunEvent, kind, runs};
 use replay::RunReplay;
 
-/// The deliberate differences: a prefix of the run and participant names, and a prefix of the difference's text.
+/// The deliberate differences from the recordings. Each pair has a prefix of the run and participant names to which it
+/// applies, and a prefix of the mismatch message that is allowed there.
 const EXPECTED_DIFFERENCES: &[(&str, &str)] = &[
     // Our master monitors its neighbours from startup, and keeps requesting help while it is saturated.
     ("loan", r#"performance_report.payload.neighbors.status is "available", not "unknown""#),
@@ -39,7 +40,8 @@ const EXPECTED_DIFFERENCES: &[(&str, &str)] = &[
     ("probe2 masterB", r#"registration_ack.payload.reason is "group_label mismatch: "#),
     ("probe2 masterB", r#"registration_ack.payload.reason is "home_master mismatch: "#),
     ("probe2 masterB", r#"registration_ack.payload.reason is "identity_conflict: "#),
-    // These appear to be extensions in the recorded program, which cannot even parse `unknown_loan` itself.
+    // `unknown_loan` and `metrics_response` appear to be the recorded program's own extensions to the protocol. It
+    // cannot even parse `unknown_loan` itself.
     ("probe2 masterB", r#"protocol_error.payload.error_code is "invalid_state", not "unknown_loan""#),
     ("loan masterA", r#"metrics_response is protocol_error {"error_code":"unsupported_type""#),
     // Our worker obeys a move command immediately when idle, whatever reason is given.
@@ -55,7 +57,8 @@ const EXPECTED_DIFFERENCES: &[(&str, &str)] = &[
     ("extra workerB2", "task_result comes 9 s earlier"),
     ("extra workerB2", "task_result is added"),
     ("extra workerB2", "task_ack finds the connection closed"),
-    // Our worker has one address for its owner. The recorded worker was started with a second one, behind the relay.
+    // Our worker knows one address for its owner. The recorded worker was also given a second address for it, on a
+    // different port behind the relay in the recorded setup.
     ("lost workerB2", "register_worker.payload.home_master.port is 21002, not 21012"),
 ];
 

@@ -32,7 +32,7 @@ fn task_number(envelope: &Value) -> Option<u64> {
 }
 
 impl OmittedTraffic {
-    /// Updates the task counters from the label in a line sent by the master.
+    /// Updates the counts of submitted and assigned tasks from the task number in a message sent by the master.
     pub(super) fn count(&mut self, envelope: &Value) {
         let counter = if kind(envelope) == "task_assignment" { &mut self.started } else { &mut self.submitted };
         *counter = task_number(envelope).unwrap_or(0).max(*counter);

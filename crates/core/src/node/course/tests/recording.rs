@@ -38,7 +38,7 @@ impl RunEvent {
     }
 }
 
-/// The `type` of an envelope.
+/// The `type` field of a JSON message, or an empty string if it has none.
 pub(super) fn kind(envelope: &Value) -> &str {
     envelope["type"].as_str().unwrap_or_default()
 }
@@ -90,7 +90,7 @@ impl RecordedRun {
         masters
     }
 
-    /// Whether connections to this address are refused at this time.
+    /// Whether a connection to `address` would have been refused at time `now` of the recorded run.
     pub(super) fn refuses(&self, address: &str, now: Time) -> bool {
         let listener = self.records.iter().find(|it| it.dst == address).map(|it| &it.to);
         let is_killed =

@@ -1,4 +1,5 @@
-//! Replays a run to a node at the recorded times, and lists where the node differs from the program that it replaces.
+//! Replays a recorded run with a node in place of one of the recorded programs, and lists where the node's messages
+//! differ from that program's.
 
 use std::time::Duration;
 
@@ -15,13 +16,13 @@ use super::recording::{RecordedRun, RunEvent, kind};
 /// How much earlier or later than in the recording a line may come.
 pub(super) const TIME_TOLERANCE: Duration = Duration::from_millis(1500);
 
-/// A recorded lender refuses a master for this long after its last request.
+/// After a master's loan request, the recorded program refuses further requests from that master for this long.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// The keys whose values are drawn at random.
 const RANDOM_ID_KEYS: [&str; 4] = ["message_id", "request_id", "loan_id", "attempt_id"];
 
-/// The message types of which the recordings keep only a few.
+/// Frequent message types, most of whose messages were omitted from the recordings.
 const ROUTINE: [&str; 3] = ["heartbeat", "task_request", "performance_report"];
 
 pub(super) struct RunReplay<'a> {
@@ -51,7 +52,8 @@ impl<'a> RunReplay<'a> {
         let host = ReplayHost::start(run, participant);
         let mut replay =
             RunReplay { host, participant, omitted, ids, help_left, compared: 0, differences, links, last_help };
-        // A lender may choose any idle worker. This node takes the one with the lowest id.
+        // A lender may choose any idle worker, and this node chooses the lowest id. Give the worker that was lent in
+        // the recording the lowest id, so that the node lends it too.
         if let Some(offer) = run.lines_of(participant).find(|it| kind(&it.json) == "response_accepted") {
             let lent = offer.json["payload"]["loan"]["worker"]["node_id"].as_str().unwrap();
             replay.ids.insert(lent.to_owned(), format!("00000000{}", &lent[8..]));
@@ -122,7 +124,7 @@ impl<'a> RunReplay<'a> {
         raw.split('"').map(|text| self.ids.get(text).map_or(text, String::as_str)).collect::<Vec<_>>().join("\"")
     }
 
-    /// Waits for the node's version of a line, and compares the two.
+    /// Waits for the node to send the message that corresponds to `record`, and compares the two.
     fn expect(&mut self, record: &RunEvent, link: Option<LinkId>) {
         let theirs = &record.json;
         let name = kind(&record.json);
@@ -164,7 +166,7 @@ impl<'a> RunReplay<'a> {
         }
     }
 
-    /// Records a `request_help` that has no counterpart in the recording.
+    /// Records, as a difference, that the node sent a `request_help` that is not in the recording.
     pub(super) fn record_extra_help_request(&mut self, at: Time) {
         let pause = at.since(std::mem::replace(&mut self.last_help, at));
         let when = if pause > COOLDOWN { "after the cool-down".to_owned() } else { format!("within {pause:?}") };
@@ -201,8 +203,8 @@ impl<'a> RunReplay<'a> {
     }
 }
 
-/// Normalises a recorded envelope: removes the program's non-standard keys, and puts the actual error code in
-/// `error_code`.
+/// Normalises a recorded message for comparison: removes the recorded program's non-standard keys, and puts the actual
+/// error code in `error_code`.
 fn normalised(envelope: &Value) -> Value {
     let mut normalised = envelope.clone();
     normalised["source"].as_object_mut().unwrap().retain(|key, _| key == "group_label" || key.starts_with("node_"));

@@ -168,7 +168,7 @@ fn workers_are_not_recalled_for_jobs_they_cannot_run() {
     harness.now = at(1000);
     harness.loans.set_load(Saturation { needs: needs(&[("slepp", 300)]), ..saturated(300, 4) }, at(1000));
     assert_eq!(actions(&harness.effects()), []);
-    // The oldest loan is that of a worker that runs another service.
+    // The oldest loan is w1's, but only w2 offers the needed service, so w2 is recalled.
     let (mut other, _) = lent(&["w1", "w2"]);
     for (worker, services) in [("w1", "query"), ("w2", "sleep")] {
         other.loans.on_worker_left(&id(worker), at(10));
@@ -182,7 +182,7 @@ fn workers_are_not_recalled_for_jobs_they_cannot_run() {
         matches!(&sent_actions[..], [(_, _, LoanAction::Recall { worker, .. })] if *worker == id("w2")),
         "{sent_actions:?}"
     );
-    // This master's own workers can run ten of these jobs, so one more worker is enough for them.
+    // The lent workers can run only ten of the waiting jobs, so recalling one worker is enough.
     let some = needs(&[("sleep", 10), ("slepp", 290)]);
     harness.loans.set_load(Saturation { needs: some, ..saturated(300, 4) }, at(1100));
     assert_eq!(actions(&harness.effects()).len(), 1);
@@ -380,7 +380,7 @@ fn the_drift_margin_depends_on_the_granted_lease() {
     harness.loans.tick(at(1_050_001));
     assert!(!harness.loans.has_lent(&id("w1")));
     harness.effects();
-    // A short lease does not get the margin of longer ones.
+    // Raising the lease setting does not increase the clock drift margin of a lease that was already granted.
     let (mut harness, _) = lent_with(config(1), &["w1"]);
     let loan = loan_of(&harness, "w1");
     renew(&mut harness, "A", vec![loan]);
