@@ -287,8 +287,8 @@ impl Setup {
         for (address, _) in dialects.known().filter(|(_, dialect)| *dialect == Dialect::Gen2025_2) {
             config.hints.entry(address.clone()).or_default().older = true;
         }
-        // If command execution is disabled, any `shell` service is a custom program and not the built-in one. It may
-        // then run no matter who submitted the job.
+        // If command execution is disabled, any `shell` service is not the built-in one, but a custom program written
+        // for this node's master. It may then run no matter who submitted the job.
         config.commands_for_anybody |= !services.allow_exec;
         if let Some(worker) = &config.worker {
             // In a lab, a running worker can get more slots. Threads start only when they are needed.

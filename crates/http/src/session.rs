@@ -356,8 +356,8 @@ impl CurrentRequest {
             tokens::authorize(caller, head, route.permission)?;
         }
         self.check_conditions(head)?;
-        // Give health probes (the public routes without path arguments) no ETag, so that they are never answered from a
-        // cache.
+        // Give public routes without path arguments no ETag. They include the health probes, which must never be
+        // answered from a cache.
         self.options.has_etag &= route.permission != Some(Permission::Public) || !arguments[0].is_empty();
         Ok((route, arguments))
     }

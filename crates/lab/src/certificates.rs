@@ -50,8 +50,8 @@ pub fn ensure_certificate(dir: &Path, name: &str, sign: impl FnOnce(&KeyPair) ->
     }
 }
 
-/// Like [`ensure_certificate`], but for the CA. `signed` is the path of an existing file that depends on the CA, if
-/// there is one. In that case a missing CA is an error, and no new one is created.
+/// Like [`ensure_certificate`], but for the CA. `signed` is the path of an existing file or directory that depends on
+/// the CA, if there is one. In that case a missing CA is an error, and no new one is created.
 pub fn ensure_ca(dir: &Path, signed: Option<&Path>) -> LabResult<bool> {
     ensure_certificate(dir, "ca", |key| match signed {
         Some(path) => Err(format!(

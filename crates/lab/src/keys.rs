@@ -15,7 +15,7 @@ pub struct ClusterKeys {
 
 impl ClusterKeys {
     /// Loads `secret`, `ca.pem` and `ca.key` from `dir`, and creates any that are missing. `signed` is the path of an
-    /// existing file that depends on these keys, if there is one. In that case a missing file is an error.
+    /// existing file or directory that depends on these keys, if there is one. In that case a missing file is an error.
     pub fn open(dir: &Path, signed: Option<&Path>) -> LabResult<ClusterKeys> {
         let secret = match dir.join("secret") {
             path if path.exists() => Secret::read(path)?,

@@ -65,7 +65,8 @@ struct QueuedMessage {
 
 /// A submitted message that has not been acknowledged to the broker yet.
 struct PendingSubmit {
-    /// The job key chosen by the publisher, and the job. `None` once the node has answered.
+    /// The job key (the publisher's, or a generated one if the message has none), and the job. `None` once the node has
+    /// answered.
     job: Option<(String, SubmitWith)>,
     since: Instant,
     ack: Option<u16>,

@@ -27,8 +27,8 @@ use super::network::HostId;
 use super::oracle::{Oracle, WorldView};
 use super::plan::{Plan, SimProgram};
 
-/// The resolution of the timestamps that order drains and resumes, which are in milliseconds. Within this time, a
-/// resume at one master may override a later drain at another.
+/// Drains and resumes are ordered by timestamps with millisecond resolution. So within this time, a resume at one
+/// master may override a later drain at another.
 const VERSION_RESOLUTION: Duration = Duration::from_millis(2);
 
 /// The initial id of the node on a machine. `None` unless the machine runs a native master or a worker.

@@ -157,8 +157,8 @@ impl World {
         Ok(())
     }
 
-    /// Restores the disk of a machine that is down from its backup. In about half of the cases the backup is kept, so
-    /// that it can be restored again.
+    /// Restores the disk of a machine that is down from its backup, which is its oldest disk snapshot. In about half of
+    /// the cases the backup is kept, so that it can be restored again.
     pub(super) fn restore(&mut self, host: HostId) {
         let machine = &mut self.machines[host];
         let Some(backup) = machine.backup.take() else { return };

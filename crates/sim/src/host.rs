@@ -91,7 +91,8 @@ struct HostLink {
     /// The machine at the other end.
     peer: HostId,
     is_known_to_core: bool,
-    /// Received bytes that are not decoded yet, because the session has too many unanswered requests.
+    /// Received bytes that are not decoded yet, because the session has too many unanswered requests or buffered
+    /// answers.
     unread: Vec<u8>,
 }
 
@@ -193,7 +194,8 @@ impl NativeHost {
         }
     }
 
-    /// Resumes decoding buffered input on sessions that were paused for having too many unanswered requests.
+    /// Resumes decoding buffered input on sessions that were paused for having too many unanswered requests or buffered
+    /// answers.
     fn resume_reading(&mut self, context: &mut SimContext) {
         let ready = |(_, entry): &(&LinkId, &HostLink)| !entry.session.is_full() && !entry.unread.is_empty();
         while let Some(link) = self.links.iter().find(ready).map(|(link, _)| *link) {

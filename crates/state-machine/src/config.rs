@@ -48,8 +48,8 @@ pub struct Config {
     /// Whether this worker runs the service `shell` even if its master is reachable from other machines. In that case,
     /// anybody may have submitted the commands. Default false. If unsure, false.
     pub commands_for_anybody: bool,
-    /// `--forget-owner`: how long a master must be gone before the group assigns its workers a new home master. Default
-    /// 60 s, above `timeout`, at most 48 h. If unsure, longer than a restart of a master takes.
+    /// `--forget-owner`: how long a worker's home master must be gone before the group assigns the orphaned worker a
+    /// new one. Default 60 s, above `timeout`, at most 48 h. If unsure, longer than a restart of a master takes.
     pub forget_owner: Duration,
     /// `--supervisor`: the address of the course's report server, to which this master sends a report every ten
     /// seconds. Default none. Not allowed on a worker. If unsure, `None`.
@@ -241,8 +241,8 @@ pub fn check_range<T: Debug + PartialOrd>(
 /// Load thresholds of a master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LoadConfig {
-    /// The master counts as saturated when it has more pending jobs than this. Default 100, range 1 to 1,000,000,000.
-    /// If unsure, the number of jobs that the workers finish in the time that users are willing to wait.
+    /// The master becomes saturated when it has more pending jobs than this. Default 100, range 1 to 1,000,000,000. If
+    /// unsure, the number of jobs that the workers finish in the time that users are willing to wait.
     pub capacity: u64,
     /// The node stops being saturated below this number of pending jobs. Default 60 % of `capacity`, range 1 to
     /// `capacity`. If unsure, the default.

@@ -325,8 +325,8 @@ impl FileStore {
         idle.filter_map(|entry| self.set_name_of(&entry.path())).collect()
     }
 
-    /// The name of the file set that is stored in `dir`. With encryption, the name is read from one of its files. If
-    /// crashes have left no readable file, the directory is deleted.
+    /// The name of the file set that is stored in the idle directory `dir`. With encryption, the name is read from one
+    /// of its files, and the directory is deleted if crashes have left no readable file.
     fn set_name_of(&self, dir: &Path) -> Option<String> {
         if !self.cipher.is_enabled() {
             return Some(dir.file_name()?.to_str()?.to_owned());

@@ -30,7 +30,7 @@ pub(crate) fn request_space(state: &Path, bytes: u64) {
         let age = || Some(request.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_else(|ahead| ahead.duration()));
         if (has(SETUPS) || has(DATASETS)) && age().is_none() {
             // On a completely full disk, the write fails and leaves the file empty. The worker takes that as a request
-            // to free at least one byte.
+            // for any amount of free space.
             let _: io::Result<()> = fs::write(&request, bytes.to_string());
         }
         while age().is_some_and(|age| age < ANSWER_TIMEOUT) {

@@ -46,8 +46,8 @@ pub(crate) enum TransferGrant {
     Park(Arc<LinkPool>),
     /// Read the directory of a running job.
     Peek(Box<PeekRoute>),
-    /// Read the inputs of a job on behalf of its owner. `is_exact` means that the job's dependencies have not changed
-    /// since it ran.
+    /// Read the inputs of a job, for its owner or an administrator. `is_exact` means that the job's dependencies have
+    /// not changed since it ran.
     Inspect {
         set: String,
         dependency_spec: Option<DependencySpec>,

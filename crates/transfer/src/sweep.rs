@@ -142,7 +142,7 @@ impl Transfers<'_> {
         let is_master = self.host.view().config().role == mutirao_wire::Role::Master;
         let has_displaced = self.host.view().evictable().next().is_some();
         // A worker whose disk is full may share this disk. The inputs that it needs cannot be larger than this store,
-        // so in that case aim to free as many bytes as the store holds.
+        // so in that case aim for as much free space as the store's size.
         let divisor = if self.host.view().any_worker_disk_full(self.now) { 1 } else { HEADROOM_DIVISOR };
         let trim = move || {
             if is_master && let Err(error) = shared.find_lost() {

@@ -47,7 +47,7 @@ pub fn load_key(dir: Option<&DataDir>) -> Option<Secret> {
 }
 
 /// Creates the key that signs transfer tokens, and stores it if the node has a state directory. Called only when the
-/// first token is issued, because most masters in a classroom never need one.
+/// key is first needed, because most masters in a classroom never need one.
 pub(crate) fn new_key(dir: Option<&DataDir>) -> Secret {
     let key = nonce() + &nonce();
     if let Some(Err(error)) = dir.map(|dir| transfer_key::save(dir, &key)) {

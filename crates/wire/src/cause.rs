@@ -50,7 +50,7 @@ words! {
         Sandboxed = "CONFINED",
         /// The lender preempted the job for one of its own.
         Recalled = "RECALLED",
-        /// A user set the job aside with `job bury`.
+        /// A client set the job aside with a `BURY` request, as `job bury` and `--halt soon` do.
         BuriedOnRequest = "BURIED_ON_REQUEST",
 
         /// The job is running on a worker.

@@ -67,7 +67,7 @@ impl WorkerMachine {
             WorkerAdjustment::Signalled => self.on_stop_signal(now),
         }
         if let Some(session) = self.session_mut() {
-            // Mark the change as unsent. If the master has yet to answer the last ALIVE, it is sent after that answer.
+            // If the master has not answered the first ALIVE yet, the change is sent once it has.
             session.needs_refresh = true;
         }
         self.refresh(now);

@@ -59,7 +59,7 @@ impl WorkerMachine {
         self.out.log(LogLevel::Info, format!("this worker {text}"));
         self.lending_block = lending_block;
         if let Some(session) = self.session_mut() {
-            // Mark the change as unsent. If the master has yet to answer the last ALIVE, it is sent after that answer.
+            // If the master has not answered the first ALIVE yet, the change is sent once it has.
             session.needs_refresh = true;
         }
         // The master must learn of the block before any slot is freed, or it would send the next guest.

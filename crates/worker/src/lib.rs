@@ -62,8 +62,7 @@ pub enum WorkerNotice {
     Start(Box<Run>),
     /// Send heartbeats to this master, and report whether it answers by calling `master_alive` or `master_timeout`.
     Watch(Address),
-    /// The third-party master at this address may push tasks on any connection. Keep all connections to it open, even
-    /// if heartbeats go unanswered.
+    /// The third-party master at this address has accepted the worker.
     AcceptedBy(Address),
     /// The third-party master at this address may push tasks on any connection, so none of them may be closed.
     MasterPushes(Address),

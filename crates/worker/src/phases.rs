@@ -42,8 +42,8 @@ const STABLE_LINK_AGE: Duration = Duration::from_secs(1);
 /// How long a stopping worker whose jobs have ended tries to deliver their results. Its master may be gone for good.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum number of steps per tick. Normally only a few are needed. Reaching the limit means that a deadline stays due
-/// after being handled, which is a bug that the node detects.
+/// Maximum number of steps per tick. Only a few steps can trigger one another, so reaching the limit means that a
+/// deadline stays due after being handled, which is a bug that the node detects.
 const MAX_STEPS: usize = 32;
 
 /// The master whose jobs the worker holds.

@@ -247,8 +247,8 @@ impl<'a> BatchCollector<'a> {
         let in_project = || {
             let merge = self.merges.iter().find(|merge| !self.merges_only_awaited || merge.awaits(job.id));
             let ended = JobToMerge { id: job.id, is_ok, line, outputs };
-            // Without `--output .`, save the `--output` paths only if the job succeeded, so that a failed job's outputs
-            // cannot replace good files.
+            // Unless this job's changes are being merged (`--output .`), save the `--output` paths only if the job
+            // succeeded, so that a failed job's outputs cannot replace good files.
             let edited = merge.map_or(Ok(is_ok.then(Vec::new)), |merge| merge.apply(&ended, saved))?;
             edited.map(|edited| save_named(outputs, &job.info.outputs, saved).map(|()| edited)).transpose()
         };

@@ -222,9 +222,9 @@ impl BatchPaths {
         self.outputs_of(input).into_iter().map(path_from_bytes).map(expected).chain(whole).collect()
     }
 
-    /// The outputs that this input's command edits in place, and so may leave unchanged, as a formatter does. These are
-    /// the outputs that are also named by `--input` or are the input value `{}` itself. Any other output found among
-    /// the input files is left over from an earlier run.
+    /// The outputs that this input's command may leave unchanged, as a formatter or `make` does. These are the outputs
+    /// that are also named by `--input` or are the input value `{}` itself. Any other output found among the input
+    /// files is left over from an earlier run.
     pub(super) fn in_place_outputs(&self, input: &EachInput) -> Vec<String> {
         let outputs = self.outputs_of(input).into_iter().map(|path| name_in_job(&path_from_bytes(path)));
         outputs.filter(|name| self.is_in_place(input, name)).map(|name| listing::escape(&name)).collect()

@@ -129,8 +129,9 @@ pub(super) fn entries(
     Ok((lines, all))
 }
 
-/// Calls `poll` repeatedly, and prints each change in a node's status. `poll` returns the statuses by address and name.
-/// A node that is no longer listed is printed as `REMOVED`. Returns only if standard output cannot be written.
+/// Calls `poll` repeatedly, and prints each change in a node's status. `poll` returns the statuses by location (the
+/// node's master, or else its address) and name. A node that is no longer listed is printed as `REMOVED`. Returns only
+/// if standard output cannot be written.
 pub(super) fn watch<P: Display + Ord>(
     interval: Duration,
     mut poll: impl FnMut() -> Result<SortedMap<(P, String), &'static str>, AskError>,

@@ -220,8 +220,8 @@ impl Console {
             return;
         }
         if event.kind.is_change() {
-            // After a state change, show suppressed log messages about the event's subject again. When a worker joins
-            // or loses its master, do so for all messages, since most of them are about reaching the master.
+            // After a state change, show suppressed log messages about the event's subject again. When a worker joins,
+            // leaves or loses its master, do so for all messages, since most of them are about reaching the master.
             let moves = matches!(event.kind, EventKind::WorkerJoined | EventKind::WorkerLost | EventKind::WorkerLeft);
             let about = if self.is_worker && moves { String::new() } else { view::subject(event) };
             self.sender.try_send(ConsoleItem::Changed(about));

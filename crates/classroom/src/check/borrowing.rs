@@ -44,7 +44,8 @@ pub(super) fn accept(run: &CheckRun, link: &JsonLink, request: &Value) -> CaseOu
     Ok(())
 }
 
-/// Accepts the master's next request for help, waiting for it only if the master can still be expected to send one.
+/// Acts as a neighbour, and offers a worker when the master under test next asks to borrow one. Does not wait for that
+/// request if the previous wait timed out, or if the master's queue appears to be empty.
 fn offer_guest(run: &CheckRun) -> CaseOutcome {
     guest_offer(run)?.is_tried.set(true);
     require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;

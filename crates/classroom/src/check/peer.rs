@@ -245,7 +245,8 @@ pub(super) fn probe_lending(run: &CheckRun) -> Option<CaseOutcome<Value>> {
 
 /// Whether this is a port at which the checker acts as a worker's home master.
 pub(super) fn is_home(run: &CheckRun, port: u16) -> bool {
-    // For a 2025/2 master, also accept the port plus one: some assume that a neighbour serves its workers there.
+    // If the master may be of generation 2025/2, also accept the port plus one: some assume that a neighbour serves its
+    // workers there.
     let fits = |server: &JsonListener| port.wrapping_sub(server.address.port()) <= u16::from(run.is_lenient());
     neighbour_ports(run).is_ok_and(|neighbour| neighbour.servers.iter().any(fits))
 }

@@ -15,8 +15,8 @@ use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit, destructur
 /// compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct JobIdentity {
-    /// A digest of the input value that distinguishes the job from the others in its batch. An old and a new job with
-    /// the same `input` count as versions of the same job.
+    /// A digest of what distinguishes the job from the others in its batch: its input value, or else its parameters. An
+    /// old and a new job with the same `input` count as versions of the same job.
     pub input: u64,
     /// A digest of the service, the parameters, and the names of the dependencies.
     pub command: u64,

@@ -21,7 +21,8 @@ use crate::files::inputs::InputFiles;
 /// The maximum number of files listed in a message.
 pub(super) const MAX_NAMED: usize = 5;
 
-/// The maximum total number of per-job (not shared) input files that are recorded for one run.
+/// Recording stops once a run's jobs have this many input files of their own (not shared) in total. A job without any
+/// counts as one.
 const MAX_RECORDED: usize = 20_000;
 
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -234,7 +234,7 @@ pub fn collect_results<T>(
         let delay = exchange.jobs.take_backoff();
         if delay.is_some() {
             late_failures += usize::from(timed_out);
-            // The deadline has passed, so give up after two failures per other master. One try may only reveal that a
+            // Once the deadline has passed, give up after two failures per other master. One try may only reveal that a
             // master is unavailable, and a second is needed to ask about the remaining jobs.
             if late_failures > 2 * others.len() {
                 return Err(ResultsError::Lost(exchange.jobs.last_error));

@@ -68,7 +68,8 @@ struct SavedOutputsState {
     journal: SaveJournal,
     /// The content of each input, and whether `--input` names that file itself.
     inputs: BTreeMap<PathBuf, (Object, bool)>,
-    /// The paths that this command has saved or found up to date. `--update` does not remove them as obsolete.
+    /// The paths that this `--update` has saved or found up to date, and so does not remove as obsolete. Empty for
+    /// other commands.
     current: HashSet<PathBuf>,
     /// Paths that `--update` must not remove as obsolete outputs, including everything below them.
     protected: HashSet<PathBuf>,
@@ -183,9 +184,9 @@ impl SavedOutputs {
         self.state().inputs.insert(path, (content, is_named));
     }
 
-    /// Marks the input files at or below `output` as the user's own in the journal, so that later edits are detected
-    /// and `--update` never deletes them. `is_in_place` means that the job is meant to rewrite these files as they are
-    /// now, so overwriting them loses none of the user's edits.
+    /// Records in the journal which of the inputs at or below `output` are the user's own files, so that later edits
+    /// are detected and `--update` never deletes them. `is_in_place` means that the job is meant to rewrite these files
+    /// as they are now, so overwriting them loses none of the user's edits.
     pub fn expect_output(&self, output: &Path, is_in_place: bool) {
         let inputs = at_or_below(&self.state().inputs, &canonical(output));
         for (path, (content, is_named)) in inputs {

@@ -166,7 +166,7 @@ mod tests {
         Time::ZERO + Duration::from_millis(ms)
     }
 
-    /// Creates the master "A", which counts as saturated once it has had more than two jobs for `hold` ms.
+    /// Creates the master "A", which becomes saturated once it has had more than two jobs for `hold` ms.
     fn master(hold: u64) -> Node {
         let load = LoadConfig { capacity: 2, release: 1, hold: Duration::from_millis(hold), ..LoadConfig::default() };
         let queue = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };

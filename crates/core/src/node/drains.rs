@@ -78,8 +78,8 @@ impl ControlHandler<'_> {
         }
     }
 
-    /// Recalls a lent worker that has been drained. Returns whether the worker will come back, or `None` if it is not
-    /// lent.
+    /// Recalls a lent worker because it or this master has been drained. Returns whether the worker will come back, or
+    /// `None` if it is not lent.
     pub(super) fn recall_worker(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<bool> {
         let (_, borrower) = self.loans.as_ref()?.lent().find(|(id, _)| *id == worker)?;
         // A borrower that sees the drain mark lets the worker finish its jobs, whereas a recall would interrupt them.

@@ -267,8 +267,8 @@ impl RemainingDuties<'_> {
         (counts.queued + counts.delayed - self.queue.report().parked_count()).saturating_sub(self.runnable_jobs())
     }
 
-    /// If the consensus group would lose its majority without this master, returns the names of the voters that are
-    /// down (none, in a group of two). Otherwise `None`.
+    /// Returns `Some` if the group has a majority now but would lose it without this master. The list names the voters
+    /// that are already down. It is empty in a group of two, which needs both members.
     fn absent_voters(&self) -> Option<Vec<&str>> {
         let others = self.group.as_ref()?.other_voters();
         let is_present = |id| {

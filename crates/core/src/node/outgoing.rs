@@ -13,8 +13,8 @@ use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, Work
 
 use super::subjects::Lending;
 
-/// The policy for outgoing loan requests. It sets no timeout, because the loans state machine and the farm apply their
-/// own.
+/// The policy for outgoing loan requests and move commands. It sets no timeout, because the loans state machine and the
+/// farm apply their own.
 pub(super) const POLICY: RequestPolicy =
     RequestPolicy { owner: LinkOwner::Worker, shares_connections: false, timeout: None };
 

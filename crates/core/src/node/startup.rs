@@ -101,7 +101,7 @@ impl Startup {
         self.jobs = jobs;
     }
 
-    /// Sets whether the stored state was restored from a backup, in which case it may be missing recent changes.
+    /// Sets what the store knows about being restored from a backup, which shows what the stored state may be missing.
     pub fn restore_history(&mut self, restore_history: RestoreHistory) {
         self.restore_history = restore_history;
     }

@@ -28,8 +28,8 @@ const KEYS_PAGE: usize = 500;
 const MAX_WATCHERS: usize = 1024;
 const MAX_UPLOADS: usize = 128;
 
-/// Once the store has this many shared values, a master adds no more of its own (drain marks, batch marks and node
-/// tags). This leaves half of the capacity to users.
+/// Once the store has this many shared values, a master adds no more batch marks or node tags. This leaves half of the
+/// capacity to users.
 pub(super) const INTERNAL_WRITE_LIMIT: usize = 25_000;
 
 /// The maximum number of requests, over all links, that may wait for an earlier write on their link.

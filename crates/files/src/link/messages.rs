@@ -38,7 +38,7 @@ pub enum LinkAction {
     /// Asks for permission to start an attempt. A worker that has reported waiting for inputs sends this once they have
     /// arrived.
     Start,
-    /// Creates a new input set from a job's inputs, with some files replaced by newer versions.
+    /// Creates a new input set from a job's inputs, with some files replaced or added.
     Amend,
     /// Stores the environment variables that jobs inherit from the client. With an attempt's transfer token, fetches
     /// that attempt's variables instead.

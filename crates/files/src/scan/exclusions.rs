@@ -110,8 +110,8 @@ pub(super) struct IgnoreRules<'a> {
     git_files: Vec<(TreePath, Gitignore)>,
 }
 
-/// Whether the patterns exclude (`true`) or re-include (`false`) `name`, which is relative to the directory of the
-/// ignore file. `None` if no pattern matches.
+/// Whether the patterns exclude (`true`) or re-include (`false`) `name`, which is relative to the directory that the
+/// patterns apply to. `None` if no pattern matches.
 fn verdict(patterns: &Gitignore, name: &TreePath, is_dir: bool) -> Option<bool> {
     match patterns.matched(name.to_path().ok()?, is_dir) {
         Match::None => None,

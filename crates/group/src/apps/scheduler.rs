@@ -258,7 +258,7 @@ impl AppScheduler {
             return Some(Some(literal!(AppRecord { current, fallback: None, note: Some(note), ..record.clone() })));
         }
         let is_replaced = |index| new().any(|instance| instance.index == index && self.is_steady(instance));
-        // An instance for which no worker has room does not block an update that has succeeded for the other instances.
+        // An instance that no worker can take does not block an update that has succeeded for the other instances.
         let is_done = (0..record.copies).all(|index| is_replaced(index) || (new().count() > 0 && fits_nowhere(index)));
         is_done.then(|| Some(literal!(AppRecord { fallback: None, ..record.clone() })))
     }

@@ -37,8 +37,9 @@ impl ConsensusGroup {
         self.catch_up = Some(CatchUp { since: now, log_ends: SortedMap::new(), goal: None });
     }
 
-    /// Whether a message may reach the Raft engine. While a restored member is catching up, election messages are
-    /// dropped unless they favour the candidate with the longest log.
+    /// Whether a message may reach the Raft engine. While a restored member is catching up, vote requests and granted
+    /// votes pass only if no voter is awaited and the candidate's log is the longest known. Other `Elect` messages are
+    /// dropped.
     pub(super) fn admits(&mut self, message: &RaftMessage, now: Time) -> bool {
         let (Some(catch_up), Some(active)) = (&mut self.catch_up, &self.active) else { return true };
         let own = active.engine.last();

@@ -64,7 +64,7 @@ struct GreetingTarget {
     has_changed: bool,
     is_in_flight: bool,
     is_absent: bool,
-    /// The number of greetings since the member last answered while paired.
+    /// The retry count for the backoff: consecutive greetings that got no answer or left the two labs unpaired.
     tries: u32,
     /// When the last greeting finished.
     last_greeted: Duration,

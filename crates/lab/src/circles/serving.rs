@@ -1,7 +1,8 @@
-//! Handles the `POST /lab` requests that concern a circle: greetings and circle invitations.
+//! Handles the `POST /lab` requests that concern a circle: joining with an invitation, and *greetings*, by which two
+//! labs become neighbours and compare their member lists.
 //!
-//! These requests are authenticated by the lab's proof, not by the member key. The caller holds
-//! [`LabHome::lock_for_edit`].
+//! The sender is identified by a signature made with its lab's CA key, not with the sending machine's own key. The
+//! caller holds [`LabHome::lock_for_edit`].
 
 use std::sync::{LazyLock, Mutex, PoisonError};
 

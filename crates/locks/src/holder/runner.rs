@@ -313,8 +313,8 @@ impl<'a> CandidateRunner<'a> {
         Ok(())
     }
 
-    /// Tells the candidate about the command's processes that now run as another user, and so cannot be stopped.
-    /// Reports only new ones unless `again` is set. Returns whether there are any.
+    /// Tells the candidate about the command's processes that now run as another user, and so cannot be stopped. Does
+    /// so only if the list has changed or `again` is set. Returns whether there are any.
     fn report_unstoppable(&mut self, again: bool) -> bool {
         let Some(running) = self.running.as_mut().filter(|_| !os::may_signal_all()) else { return false };
         let found = running.tree.unstoppable();

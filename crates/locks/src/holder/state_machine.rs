@@ -621,7 +621,7 @@ impl LockCandidate {
                 }
                 if matches!(end, CommandEnd::NotStarted(_)) && held.start_by.is_some_and(|limit| now.at >= limit) {
                     // The command failed to start only because this machine stalled until the lease had nearly expired.
-                    // Compete for the lease again instead of exiting.
+                    // That must not end a schedule, so compete for the lease again instead of exiting.
                     self.print(format!(
                         "lost `{}` (fencing token {fence}) before the command could start",
                         self.config.name

@@ -175,7 +175,7 @@ impl SharedValues {
             && !(is_record && own().count() < MAX_USER_RECORDS)
     }
 
-    /// Accepts a client's write, without letting it use the space reserved for schedule status records.
+    /// Accepts a write, without letting it use the space reserved for schedule status records.
     /// [`SharedValues::on_stored`] returns the write once it is persisted.
     pub fn publish(
         &mut self,

@@ -206,10 +206,9 @@ impl Queue {
         let Some(worker) = worker.filter(|_| process != Some(WorkerProcessHistory::Same)) else { return };
         let Some(job) = self.table.get(number) else { return };
         let nth = job.attempt;
-        // Up to attempt number `tolerated`, losing the worker does not bury the job. So a power cut during the first
-        // attempt never does, however few attempts the job has, but a job that keeps crashing its machine is eventually
-        // stopped. For that, `nth` must include uncounted attempts, because the job log does not record why they were
-        // not counted.
+        // Up to attempt number `tolerated`, the job is retried even if it has reached its attempt limit, because a
+        // power cut may have caused the loss. Later losses can bury it, which stops a job that keeps crashing its
+        // machine. `nth` includes uncounted attempts, because the job log does not record why they were not counted.
         let tolerated = if process == Some(WorkerProcessHistory::New) {
             1
         } else {

@@ -44,8 +44,8 @@ impl Queue {
         }
         let name_bytes = name_bytes_of(&service, &method);
         let options = stored.as_ref().map(|it| &it.options);
-        // A job's timeout restricts which workers it may use only if it differs from the master's default, however long
-        // that is.
+        // The master's default timeout, however long, does not restrict which workers a job may use, unless the job
+        // asked for it explicitly. `time_requirement` handles that case.
         let own_timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
         let submit = Submit { timeout: own_timeout, ..Submit::new(service, method, params) };
         let needs = Needs::for_job(&submit, options);

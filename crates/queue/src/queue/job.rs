@@ -392,8 +392,8 @@ impl Job {
         self.reset_start_state();
     }
 
-    /// Advances the attempt number to at least `nth`, rounded up to a multiple of `attempts`, so that the job has a
-    /// full set of attempts left.
+    /// Skips whole rounds of attempts, until at least `nth` attempt numbers are used. The job then has a full round of
+    /// attempts left.
     pub(super) fn begin_round_after(&mut self, nth: u32) {
         self.attempt = nth.next_multiple_of(self.attempts).saturating_add(self.uncounted.into());
         self.reset_start_state();

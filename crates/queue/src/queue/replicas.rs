@@ -58,8 +58,8 @@ pub(crate) enum MergeResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum AttemptParity {
     All,
-    /// Only odd numbers. This master is the job's primary, but has been out of contact with the master that holds the
-    /// replica, which may have taken the job over.
+    /// Only odd numbers. This master is the job's primary, but the master that holds the replica has been out of
+    /// contact or is unusable, and may have taken the job over.
     Odd,
     /// Only even numbers, because the job is a replica of another master's job.
     Even,

@@ -79,8 +79,8 @@ impl Queue {
     pub(super) fn as_submitted(&self, job: &Job, timeout: Duration) -> Submit {
         let service = self.classes.service(job.class).clone();
         let method = self.classes.method(job.class).clone();
-        // A job's timeout restricts which workers it may use only if it differs from the master's default, however long
-        // that is.
+        // Omit a timeout that equals the master's default. The default alone, however long, does not restrict which
+        // workers a job may use.
         let timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
         Submit { timeout, ..Submit::new(service, method, job.params()) }
     }

@@ -98,8 +98,8 @@ impl Queue {
         }
     }
 
-    /// Starts a speculative attempt on `worker`, for a job that is already running on a borrowed slot. Its assignment
-    /// can be sent immediately.
+    /// Starts a speculative attempt on `worker`, for a job that is running on a borrowed slot in a sandbox without
+    /// network access. Its assignment can be sent immediately.
     pub fn speculate(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
         let job = self.table.get(number)?;
         let attempt = self.speculation.guests.get(&number)?.checked_add(SPECULATIVE_STEP)?;

@@ -171,8 +171,8 @@ impl JobTable {
 }
 
 impl Queue {
-    /// Whether a user has reached their quota. A user may use less of a resource than remains free, where the resources
-    /// are the number of jobs, their total size, and the number of ready queues.
+    /// Whether a user has reached their quota: their unfinished jobs use at least as much of a resource as remains
+    /// free. The resources are the number of jobs, their total size, and the number of ready queues.
     pub fn is_quota_reached(&self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
         let Some(row) = self.table.user_row(user) else { return false };
         let open = [None, Some(JobStatus::Delayed), Some(JobStatus::Queued), Some(JobStatus::Running)];

@@ -369,7 +369,8 @@ impl Replicator {
         let (Some(job), Some(partner)) = (self.jobs.get_mut(&number), self.partners.get_mut(from)) else { return };
         if partner.ignores_revisions {
             // This partner is too old to report the job's revision (the changes made by `RETRY`), so assume the current
-            // one. That is safe, because a job cannot be revised while such an old partner holds it.
+            // one. It must have received the job after the last revision, because a job cannot be revised while such a
+            // partner holds it.
             replica.revision = queue.revision(number);
         }
         job.has_newer_options |= replica.revision.is_some();

@@ -83,7 +83,7 @@ struct ReplicatedJob {
     /// The job was loaded from disk at startup, and no other master has since reported on it or stored its replica.
     is_unclaimed: bool,
     /// The master that shares this job has not reported its state since this master lost contact with the majority of
-    /// its group. The job must not start until then.
+    /// its group. The job must not start until it does, or until `rejoin_deadline` has passed.
     awaits_report: bool,
     /// A master that shares the job has been out of contact with this one, so both may have run it.
     is_contested: bool,

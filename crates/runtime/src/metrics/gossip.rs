@@ -6,8 +6,8 @@ use mutirao_wire::gossip::State;
 use super::page::MetricValue::{Counter, Gauge};
 use super::page::MetricsPage;
 
-/// Datagram counters for the gossip port since startup. Valid incoming gossip packets are not included, because the
-/// core counts them.
+/// Datagram counters for the gossip port since startup. The number of valid incoming gossip packets is not kept here,
+/// because the core counts them.
 #[derive(Default)]
 pub(crate) struct PacketCounts {
     /// Datagrams that are malformed, or not encrypted with an accepted secret.

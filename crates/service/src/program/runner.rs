@@ -364,7 +364,7 @@ impl ProgramRunner {
             self.fail_unreadable();
         }
         if self.manifest.concurrency == 1 && self.in_flight.values().all(|it| it.running.is_none() && !it.is_health) {
-            // Only stopped requests are left, so there is no reason to wait long for their answers. Shorten their
+            // The program was kept alive for other requests, but only stopped ones are left, so shorten their
             // deadlines.
             self.in_flight.values_mut().for_each(|pending| pending.deadline = pending.deadline.min(now + STOP_GRACE));
         }

@@ -51,8 +51,8 @@ pub(super) struct JobPlan {
     pub(super) local_percent: u64,
     /// The services from which each job's service is chosen. If empty, the default service is used.
     pub(super) services: Vec<&'static str>,
-    /// The times at which bursts of jobs arrive, measured from the start of the simulation. Each job is delayed until
-    /// roughly one of these times.
+    /// The times at which bursts of jobs become ready to run, measured from the start of the simulation. Each job is
+    /// delayed until roughly one of these times.
     pub(super) bursts: Vec<Duration>,
     /// The percentage of attempts that fail.
     pub(super) failure_percent: u64,

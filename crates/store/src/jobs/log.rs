@@ -102,7 +102,7 @@ impl<D: LogDisk> JobLog<D> {
         self.older_segments.values().sum::<u64>() + self.appender.written.end
     }
 
-    /// Begins the next segment if the current one is full, or was abandoned after a disk error.
+    /// Begins the next segment if the current one is full or was abandoned after a disk error, or if there is none yet.
     pub(super) fn rotate_if_needed(&mut self) -> Result<(), DiskError> {
         if !self.appender.abandoned {
             if self.appender.written.end < self.sizes.segment {

@@ -31,8 +31,9 @@ pub(crate) struct Appender<D> {
     pub(crate) synced: BatchBoundary,
     /// Whether a batch counts as stored only when it is synced.
     pub(crate) must_sync: bool,
-    /// Whether a disk error has left the newest file's content uncertain, so that it must not be written to again.
-    /// Until a new file is started, a restart might recover the batch that failed.
+    /// Whether a new file must be started before the next write: either there is no file yet, or a disk error has left
+    /// the newest file's content uncertain. After such an error, a restart might recover the failed batch until a new
+    /// file is started.
     pub(crate) abandoned: bool,
     /// The length of the file, including preallocated space.
     allocated: u64,

@@ -48,7 +48,7 @@ pub(super) trait LogFormat {
     /// the part that was allocated.
     const RELEASES_SPACE: bool;
     /// A phrase for the error message about a corrupt frame. It says why a later valid frame rules out a torn write,
-    /// such as "was written after it".
+    /// such as "shows that they were fully written".
     const PROOF_TEXT: &'static str;
     /// A phrase for the error message about a corrupt log. It says what happens if the operator moves the log away,
     /// such as "lose the jobs".

@@ -194,7 +194,8 @@ struct NodeTracker {
 }
 
 impl NodeTracker {
-    /// Whether the node needs no attention until the files change.
+    /// Whether the node need not be checked until the lab's files change. True if it runs as this supervisor's child,
+    /// whose exit is reported anyway, or if this supervisor has never started it.
     fn is_settled(&self) -> bool {
         self.has_child || self.last_start.is_none()
     }

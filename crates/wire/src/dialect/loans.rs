@@ -95,7 +95,8 @@ impl KnownForms {
     }
 }
 
-/// Appends a loan message, or a master's answer to a borrowed worker's registration. Returns the form used.
+/// Appends a loan message, or an answer to a 2026/1 envelope such as a borrowed worker's registration. Returns the form
+/// used.
 ///
 /// Returns `None`, and appends nothing, for any other message.
 pub(super) fn render(message: &Message, known: KnownForms, out: &mut Vec<u8>) -> Option<LoanForm> {

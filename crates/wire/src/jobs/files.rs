@@ -24,7 +24,8 @@ pub const EXECUTABLES: &str = ".mutirao-executables";
 pub const SINGLE_USE_SUFFIX: &str = "-once";
 /// The name prefix of a file set with an app's inputs. The set holds a single archive, whose hash completes the name.
 pub const APP_SET_PREFIX: &str = "mutirao-service-";
-/// The name of a virtual file in a job's file set. A worker downloads it to get the outputs of the job's dependencies.
+/// The name of a virtual file in an attempt's folder. A worker downloads it to get the outputs of the job's
+/// dependencies.
 pub const AFTER_FILE: &str = ".mutirao-after";
 /// The name of a virtual file that gives a worker an identifier of the dependencies' outputs. Two jobs have the same
 /// identifier only if they get the same outputs.

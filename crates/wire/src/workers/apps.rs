@@ -257,8 +257,8 @@ declare! {
         pub slots: u32 = "SLOTS" as Sparse,
         /// `HAS`: the worker's memory and named resources.
         pub stock: Option<WorkerResources> = "HAS",
-        /// `DRAINED`: set by the worker's master if the worker is drained. Its instances are then moved once another
-        /// worker can take them.
+        /// `DRAINED`: set by the worker's master if the worker is drained, or is borrowed from another group. Its
+        /// instances are then moved once another worker can take them.
         pub drained: bool = "DRAINED" as Sparse,
         /// `STOPPING`: the worker is shutting down.
         pub stopping: bool = "STOPPING" as Sparse,

@@ -291,16 +291,17 @@ declare! {
         pub count: u64 = "COUNT",
         /// `EXCEPT`: workers that must not be offered for these jobs.
         pub except: Vec<ServerId> = "EXCEPT" as Sparse,
-        /// `HAS_HOME`: the borrower's own workers can also run these jobs. The lender should therefore offer only idle
-        /// cores, so that the jobs do not wait for CPU time there.
+        /// `HAS_HOME`: the borrower's own workers can also run these jobs, so they should not wait for a busy core at
+        /// the lender. If the lender would sandbox them, it offers only slots that have an idle core.
         pub can_run_locally: bool = "HAS_HOME" as Sparse,
         /// `NEEDS`: each job's resource requirements. If present, `COUNT` is a number of jobs rather than slots.
         pub needs: Needs = "NEEDS" as NestedNeeds,
         /// `PERSON`: for fair sharing, the user whose turn is next: the one who holds the fewest slots among the owners
         /// of these jobs. Sent only to a master of the same lab.
         pub next_user: Option<UserShare> = "PERSON",
-        /// `RUNNING`: the number of jobs that the borrower had at this lender when it counted the `SLOTS` in `PERSON`.
-        /// Sent only with `PERSON`.
+        /// `RUNNING`: how many of the borrower's jobs were running at this lender when `next_user` was computed. The
+        /// lender uses it to correct that user's slot count for jobs started or finished since. Sent only with
+        /// `PERSON`.
         pub running: u32 = "RUNNING" as Sparse,
     }
 

@@ -114,8 +114,8 @@ pub(super) struct RelayedRequests {
     deferred: VecDeque<(Instant, String)>,
     unprobed_bytes: usize,
     open_probes: usize,
-    /// When the master began refusing submissions, if no job has finished since, and the reason that it gave. The
-    /// reason becomes `None` once it has been reported to the program.
+    /// When the master began refusing requests with retryable errors, and its reason. Any other answer to a `SUBMIT`
+    /// clears this. The reason becomes `None` once it has been reported to the program.
     refusal: Option<(Instant, Option<String>)>,
 }
 

@@ -1,4 +1,5 @@
-//! Synthesises the traffic that the recordings omit: most tasks, some workers, and the answers to routine requests.
+//! Helps the tests that replay recorded runs of a third-party program. It synthesises what the recordings omit: most
+//! jobs ("tasks" in the course protocol), some workers, and the answers to routine requests.
 //!
 //! The recorded lines reveal the state of a master's queue: task labels are sequential, and help requests and reports
 //! include the queue length. Tasks are submitted and run over the protocol until the node's counts match.
