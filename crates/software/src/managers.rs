@@ -175,7 +175,7 @@ pub(crate) fn requirements(
     let others = BTreeSet::from_iter(environment.python_pins().filter(differs));
     if !others.is_empty() {
         environment.warnings.push(format!(
-            "jobs get {}, while {} has other versions",
+            "jobs get {}, but {} has other versions, so results may differ; install the file there too",
             listed(&others),
             python.display()
         ));

@@ -30,7 +30,7 @@ use crate::cli::node::run::NodeRunError;
 use crate::cli::node_args::{AddressList, with_default_port};
 
 const WAITING_NOTICE: &str =
-    "waiting for running jobs; those that take longer than --grace are stopped and queued again";
+    "waiting for running jobs; any still running after the worker's grace period are stopped and queued again";
 
 /// Options of `node up`.
 #[derive(Args, Debug, Default)]

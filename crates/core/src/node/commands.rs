@@ -56,8 +56,8 @@ impl WorkerSide<'_> {
         let offered = self.own.offers.iter().any(|offer| offer.name.as_str() == SHELL);
         if has_changed && open && offered && !self.own.config.commands_for_anybody {
             let text = format!(
-                "its master is reachable from other machines, so for safety this worker runs no commands for \
-                 it; {ALLOW_EXEC_HINT}"
+                "this worker's master is reachable from other machines without a secret, so for safety this worker \
+                 runs no commands for it; give both the same --secret-file, or {ALLOW_EXEC_HINT}"
             );
             self.outbox.log(LogLevel::Warn, text);
         }

@@ -182,7 +182,7 @@ impl SlotLoans {
         if !is_valid {
             self.reject(
                 link,
-                "protocol error by the other master: a message before HELLO or from the wrong side, or too \
+                "protocol error between two masters: a message before HELLO or from the wrong side, or too \
                     many unconfirmed messages",
                 now,
             );

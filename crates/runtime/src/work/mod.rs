@@ -66,7 +66,8 @@ impl Execution {
             Some(services) if run.attempt.is_none() => return services.run_inline(run),
             Some(services) => services.run(run),
             None => {
-                let detail = "this node was started without services, so it cannot run jobs or calls".to_owned();
+                let detail =
+                    "this node is not set up to run jobs or calls; send them to a master that has workers".to_owned();
                 let outcome = Outcome::Failed { detail, result: None, retry: true };
                 core.defer(Input::Finished { run: run.run, outcome });
             }

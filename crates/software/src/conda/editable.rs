@@ -165,7 +165,8 @@ impl EditableProject {
         let (added, ignored): (BTreeSet<_>, _) =
             self.walk(false)?.into_keys().filter(is_new).partition(|name| files.contains_key(name));
         self.report(reporter, "note", "also sends", &added);
-        self.report(reporter, "note", "leaves out these ignored files (!NAME in .mutiraoignore sends one)", &ignored);
+        let what = "does not send these ignored files (to send one, add the line !NAME to .mutiraoignore)";
+        self.report(reporter, "note", what, &ignored);
         self.reported.extend(added.into_iter().chain(ignored));
         self.files = files;
         Ok(())
@@ -173,7 +174,11 @@ impl EditableProject {
 
     fn report(&self, reporter: SoftwareReporter, level: &str, what: &str, names: &BTreeSet<String>) {
         if !names.is_empty() {
-            (reporter.line)(&printable(&format!("{level}: -e {} {what}: {}", self.project.display(), listed(names))));
+            (reporter.line)(&printable(&format!(
+                "{level}: the editable package {} {what}: {}",
+                self.project.display(),
+                listed(names)
+            )));
         }
     }
 }

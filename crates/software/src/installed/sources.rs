@@ -125,9 +125,9 @@ pub(super) fn add_to(
     fs::create_dir_all(&versions)?;
     let reported = base.path.with_file_name(format!("ignored-{:016x}", digest(&ignored)));
     if !ignored.is_empty() && fs::File::create_new(reported).is_ok() {
-        let what =
-            "jobs do not get these hidden or ignored files of editable packages (!NAME in .mutiraoignore sends one)";
-        (reporter.line)(&format!("note: {what}: {}", listed(&ignored)));
+        let what = "jobs do not get these hidden or ignored files of your packages";
+        let advice = "To send one, add the line !NAME to .mutiraoignore";
+        (reporter.line)(&format!("note: {what}: {}. {advice}", listed(&ignored)));
     }
 
     let stamps = files.iter().map(|(target, path)| Ok((target, FileStamp::at(path).map_err(with_path(path))?)));

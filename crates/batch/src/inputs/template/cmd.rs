@@ -20,7 +20,8 @@ impl CommandTemplate {
             };
             for (nth, value) in chosen.iter().enumerate() {
                 line += if nth > 0 { " " } else { "" };
-                let text = String::from_utf8(part_of_path(value, part)).map_err(|_| "a value is not UTF-8")?;
+                let text = String::from_utf8(part_of_path(value, part))
+                    .map_err(|_| "an input is not UTF-8, which cmd requires; save the inputs as UTF-8")?;
                 let is_plain =
                     !text.is_empty() && text.chars().all(|it| it.is_alphanumeric() || r"_-+./:@\".contains(it));
                 if !is_plain {

@@ -100,7 +100,7 @@ impl RelayUploads {
         let mut options = JobOptions::default();
         let name = |options: &JobOptions| options.files.as_ref().map(ToString::to_string).unwrap_or_default();
         match upload.with.as_ref().map(|set| self.held.get_mut(set)) {
-            Some(None) => return Err(io::Error::other("`WITH` is not a file set created by this bridge")),
+            Some(None) => return Err(io::Error::other("an earlier upload (`WITH`) is unknown; run the program again")),
             Some(Some((sharing, _))) => sharing.add(inputs, &mut options).and_then(|()| sharing.flush())?,
             None => {
                 let shared = SharedInputs::begin(inputs, &upload.run, master, &mut options)?;
