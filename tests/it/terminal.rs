@@ -50,7 +50,7 @@ fn a_job_fails_only_if_it_starts_a_program_that_its_worker_lacks() {
     let hidden = submit("echo theirs | nice sort | cat");
     let mentioned = submit("echo sort; env | grep MUTIRAO_PROGRAMS || true");
     ana.fails(&format!("rm -r own; node queue set q --limit 1; {hidden}"), "own/sort; install it there");
-    assert_eq!(ana.ok(&mentioned), "sort");
+    assert!(ana.ok(&mentioned).contains(r#""STDOUT":"sort\n""#));
 }
 
 #[test]

@@ -213,7 +213,7 @@ fn a_worker_finishes_its_job_on_term_and_then_ends() {
     let running = gate.submit(&master.node);
     wait_job(&master.node, &running, "RUNNING");
     process.signal(Signal::TERM);
-    wait_for_stderr(&process, "waits up to 30.0 s for 1 running job");
+    wait_for_stderr(&process, "waiting up to 30.0 s for 1 running job");
     gate.open();
     assert!(process.wait().0.success());
     assert_eq!(job(&master.node, &running), ("OK".to_owned(), 1));
