@@ -97,7 +97,7 @@ def test_an_executor_inside_a_call_has_the_same_environment(environment, cluster
     monkeypatch.setattr(sys, "argv", ["script.py"])
     with mutirao.Executor(conda=environment(), output_dir="out") as pool:
         assert list(pool.map(nest, [None, "./environment.yml"])) == ["HELLO A FROM 1.0"] * 2
-        with pytest.raises(ValueError, match="pass conda= to the outer executor"):
+        with pytest.raises(ValueError, match="pass conda= or software= to the outer executor"):
             pool.submit(nest, "other.yml").result()
 
 
