@@ -14,10 +14,13 @@ from typing import NamedTuple
 _MAX_INLINE = 2 << 10
 
 # Its last byte is the version of the layout.
-_MAGIC = b"MUT\x01"
+_MAGIC = b"MUT\x02"
 
 # The magic, `is_described`, and the length of each report. The reports and the pickle follow.
-_HEADER = struct.Struct("<4s?4I")
+_HEADER = struct.Struct("<4s?5I")
+
+# Release 0.5.0 has stored answers without `classes`.
+_HEADERS = {_MAGIC: _HEADER, b"MUT\x01": struct.Struct("<4s?4I")}
 
 
 class Answer(NamedTuple):
@@ -26,11 +29,12 @@ class Answer(NamedTuple):
     pickled: bytes | memoryview
     # Whether the pickle is a description for `_frames.rebuild`.
     is_described: bool = False
-    # The reports of `_versions`, `_place`, `_getenv` and `_reads`.
+    # The reports of `_versions`, `_place`, `_getenv`, `_reads` and `_classes`.
     versions: bytes = b""
     place: bytes = b""
     variables: bytes = b""
     reads: bytes = b""
+    classes: bytes = b""
 
 
 def pack(answer: Answer) -> list[bytes | memoryview]:
@@ -41,10 +45,11 @@ def pack(answer: Answer) -> list[bytes | memoryview]:
 
 def unpack(data: bytes) -> Answer:
     """A stored answer in another layout, such as that of 0.4.0, has no `reads`, so its call runs again."""
-    if not data.startswith(_MAGIC) or len(data) < _HEADER.size:
+    header = _HEADERS.get(data[: len(_MAGIC)])
+    if header is None or len(data) < header.size:
         return Answer(data)
-    _, is_described, *lengths = _HEADER.unpack_from(data)
-    start = _HEADER.size
+    _, is_described, *lengths = header.unpack_from(data)
+    start = header.size
     reports = []
     for length in lengths:
         reports.append(data[start : start + length])

@@ -20,7 +20,9 @@ from typing import Any, NoReturn
 
 import cloudpickle
 
-load = pickle.loads
+from . import _classes
+
+load = _classes.load
 
 
 class NotData(pickle.UnpicklingError):
