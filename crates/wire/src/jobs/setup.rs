@@ -80,13 +80,13 @@ pub struct NeighbourOrigin {
     pub circle: Option<String>,
 }
 
-/// Adds a record to a resident command's result that says which neighbour produced it, if any. Returns `None` for any
-/// other result, or if the record does not fit.
+/// Adds a record to a command's result that says which neighbour produced it, if any. Returns `None` if the result is
+/// not an object with members, or if the record does not fit.
 ///
 /// The client trusts a result only if this record contains the job's `key`. Neighbours never see that key, so they
 /// cannot forge the record, even through a master that is too old to write it.
 pub fn with_origin(result: &Json, key: &str, producer: Option<&NeighbourOrigin>) -> Option<Json> {
-    let members = result.as_str().strip_prefix('{').filter(|_| has_answer(result))?;
+    let members = result.as_str().strip_prefix('{').filter(|members| members.starts_with('"'))?;
     let mut origin = serde_json::json!({"KEY": key, "NEIGHBOUR": producer.map(|producer| &producer.neighbour)});
     if let Some(circle) = producer.and_then(|producer| producer.circle.as_deref()) {
         origin["CIRCLE"] = circle.into();
@@ -106,13 +106,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_answer_gets_an_origin_and_only_if_that_fits() {
+    fn only_an_object_with_members_gets_an_origin_and_only_if_that_fits() {
         let rui = NeighbourOrigin { neighbour: "rui".into(), circle: None };
         let origin = |text: String| with_origin(&Json::new(text).unwrap(), "k", Some(&rui)).map(|it| it.value());
         let marked = origin(r#"{"ANSWER":"a","EXIT":0}"#.to_owned()).unwrap();
         assert_eq!(marked["mutirao.origin"], serde_json::json!({"KEY": "k", "NEIGHBOUR": "rui"}));
         assert_eq!(marked[ANSWER], "a");
-        assert_eq!(origin(r#"{"EXIT":0}"#.to_owned()), None);
+        assert_eq!(origin("{}".to_owned()), None);
         assert_eq!(origin(format!(r#"{{"ANSWER":"{}"}}"#, "a".repeat(MAX_JSON_BYTES - 20))), None);
     }
 }

@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 pub use summary::{
     CommandSummary, has_space_for_files, may_be_resident, may_have_conda, may_have_datasets, may_have_setup,
-    with_default_locale, with_locale, with_one_thread, with_terminal, without_terminal,
+    may_want_origin, with_default_locale, with_locale, with_one_thread, with_terminal, without_terminal,
 };
 
 use super::conda::CondaEnvironment;
@@ -107,6 +107,12 @@ pub struct CommandSpec {
     /// Keeps the process alive to serve further jobs. Requires a `setup`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resident: Option<ResidentRequest>,
+    /// Whether the job's memory is only reserved. The command may then use more.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub may_exceed_memory: bool,
+    /// Whether the master marks the result [with its origin](super::setup::with_origin), as for a resident command.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub wants_origin: bool,
 
     /// The number of threads that numeric libraries should start. The master sets it for a job that explicitly requests
     /// one slot.
@@ -187,6 +193,8 @@ impl From<Value> for CommandSpec {
             setup: read(&source["setup"]),
             conda: read(&source["conda"]),
             python: read(&source["python"]),
+            may_exceed_memory: read(&source["may_exceed_memory"]),
+            wants_origin: read(&source["wants_origin"]),
             threads: read(&source["threads"]),
             locale: source["locale"].as_object().map(|members| members.iter().filter_map(text_of).collect()),
             time_limit: source["env"][legacy::TIME_LIMIT_VARIABLE].as_str().and_then(legacy::time_limit),

@@ -70,6 +70,11 @@ pub fn may_be_resident(params: &Json) -> bool {
     params.as_str().contains("\"resident\":")
 }
 
+/// Whether the command may set [`super::CommandSpec::wants_origin`].
+pub fn may_want_origin(params: &Json) -> bool {
+    params.as_str().contains("\"wants_origin\"")
+}
+
 /// Returns `params` with [`super::CommandSpec::threads`] defaulting to 1. `None` unless it is a non-empty object.
 pub fn with_one_thread(params: &Json) -> Option<Json> {
     with_default(params, "threads", "1")
