@@ -119,6 +119,8 @@ class Calls:
         self.files: _files.Files | None = None
         self.variables = Variables(self.bridge)
         self.processes: Processes | None = None
+        # The time limit of each call, in seconds.
+        self.timeout: float | None = None
         self.nearby = Nearby(self)
         self._advisor = Advisor(self.bridge)
         self._batch = batch
@@ -218,14 +220,20 @@ class Calls:
                 self._change_key(call)
                 self._send(call, job)
 
-    def _go_home(self, call: Call, lacks: Look, is_inherited: bool, error: BaseException | None) -> None:
-        """Repeats a call that has missed a file, or whose process had missed it before. Fails it if that is no use."""
+    def _go_home(self, call: Call, report: Fields, error: BaseException | None, keep: Callable[[], None]) -> None:
+        """Repeats a call that has missed a file, or whose process had missed it before.
+
+        If that is no use, it fails the call, or calls `keep` if the file is optional.
+        """
         job = call.job
+        lacks = report["lacks"]
         may_repeat = job.get("ATTEMPTS") != 1
 
         def without_home() -> None:
             call.without_home = None
-            if is_inherited and may_repeat and not call.has_own_process:
+            if report.get("optional"):
+                keep()
+            elif report.get("is_inherited") and may_repeat and not call.has_own_process:
                 call.has_own_process = True
                 self._repeat(call, _home.with_resident(job, key=secrets.token_hex(8), idle_ms=0))
             else:
@@ -287,9 +295,9 @@ class Calls:
             value, error = outcome()
         except BaseException as unreadable:
             value, error = None, unreadable
-        report = job.get("report") or _home.report_of_denial(job)
+        report = _home.after_error(job.get("report") or _home.report_of_denial(job), error)
         if "lacks" in report:
-            return self._go_home(call, report["lacks"], "is_inherited" in report, error)
+            return self._go_home(call, report, error, lambda: self._deliver(call, job, report, value, error))
         if report.get("is_away"):
             self.home.kinds.discard(call.kind)
             if call.without_home:
@@ -299,6 +307,9 @@ class Calls:
         elif call.without_home and job.get("STATUS") == "OK":
             self.home.kinds.add(call.kind)
             self.home.tell_of_lack(call.lacks)
+        self._deliver(call, job, report, value, error)
+
+    def _deliver(self, call: Call, job: Fields, report: Fields, value: Any, error: BaseException | None) -> None:
         # An exception that the function itself has raised has its traceback as the cause.
         if isinstance(error, UntrustedResultError) and not error.__cause__ and self._repeat_at_home(call, error):
             return
@@ -306,10 +317,11 @@ class Calls:
             return
         if report:
             self.home.add_left(report.get("left", ()))
+            self.home.tell_of_optional(report.get("optional", []))
         if self.files and self.files.output_dir and "STATUS" in job and call.key in self._open:
             return self.files.save(job, report.get("appended", ()), functools.partial(self._saved, call, value, error))
         if self.files:
-            self.home.add_left(_files.written_by(job))
+            self.home.add_left(self.files.leave(job))
         self._finish(call, value, error)
 
     def _saved(self, call: Call, value: Any, error: BaseException | None, problem: JobError | None) -> None:
@@ -339,7 +351,7 @@ class Calls:
         if job.get("STATUS") == "CANCELLED":
             self.cancel([call])
         elif not _results.has_answer(job):
-            self._end(call, job, lambda: (None, _results.failure_of(job)))
+            self._end(call, job, lambda: (None, _results.failure_of(job, self.timeout)))
         elif job["RESULT"]["ANSWER"] == "" and self.nearby.send_again(call):
             return
         elif (answer := job["RESULT"]["ANSWER"]) == "" and self.shares_directory:
@@ -348,7 +360,8 @@ class Calls:
         elif answer is not None:
             self._end(call, job, lambda: self._outcome(job, unpack(base64.b64decode(answer))))
         else:
-            path = self.directory / call.key
+            # A resumed cell may download the same job while its abandoned call still does.
+            path = self.directory / secrets.token_hex(16)
             request = {"TASK": "DOWNLOAD", "JOB_ID": job["JOB_ID"], "NAME": "output", "PATH": str(path)}
             self.bridge.send(request, lambda saved: self._end(call, job, lambda: self._load(job, saved, path)))
 

@@ -27,8 +27,8 @@ def mark_of(directory: str) -> Mark:
         status = os.stat(directory)
     except (OSError, ValueError):
         return ()
-    is_remote = status.st_dev in _network_devices() or (os.name == "nt" and os.path.realpath(directory)[:2] == r"\\")
-    return machine(), status.st_dev, status.st_ino, is_remote
+    is_share = os.name == "nt" and os.path.realpath(directory)[:2] == r"\\"
+    return machine(), status.st_dev, status.st_ino, is_share or status.st_dev in devices_of(_OF_THE_NETWORK)
 
 
 def are_same(one: Mark, other: Mark) -> bool:
@@ -37,8 +37,9 @@ def are_same(one: Mark, other: Mark) -> bool:
 
 
 @functools.cache
-def _network_devices() -> set[int]:
+def devices_of(types: tuple[str, ...]) -> set[int]:
+    """Those of the mounted file systems whose type begins with one of these. It is empty except on Linux."""
     with contextlib.suppress(OSError), open("/proc/self/mountinfo", errors="replace") as mounts:
-        devices = (line.split()[2] for line in mounts if line.partition(" - ")[2].startswith(_OF_THE_NETWORK))
+        devices = (line.split()[2] for line in mounts if line.partition(" - ")[2].startswith(types))
         return {os.makedev(*map(int, device.split(":"))) for device in devices}
     return set()

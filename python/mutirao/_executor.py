@@ -41,7 +41,7 @@ from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _dask, _disks, _getenv, _packages, _platforms, _sandbox, _software, _unpack
+from . import _checkpoints, _classes, _dask, _disks, _getenv, _packages, _platforms, _sandbox, _software, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
@@ -66,6 +66,7 @@ _T = TypeVar("_T")
 _DAY_MS = 24 * 3600 * 1000
 
 # The process of a call enforces its time limit. That of its job is longer by this much, for files and packages.
+# A call with a checkpoint has the limit of its job, because only the worker can stop it between two writes.
 _SETUP_MS = 3600 * 1000
 
 # How long an initialized process on another machine waits for a call, in seconds. It cannot see its executor end.
@@ -104,6 +105,9 @@ class Executor(concurrent.futures.Executor):
         needs: What its worker must have, such as `"gpu=1"`.
         timeout: The time limit of one attempt, in seconds. By default there is none.
         attempts: How often a call is begun at most, if its worker is lost or may be at fault.
+        checkpoint: Files and directories in which a call saves its state, and which its next attempt finds again, on
+            any worker. Each call then has its own directory and process, and is also retried after `timeout`.
+        stop_within: The seconds from SIGTERM to SIGKILL when a call is stopped: by default 2, or 10 with `checkpoint`.
         local: Whether the calls stay on the master's own workers.
         env: Variables for the processes.
         inherit_env: Whether calls get this program's variables, as with `--inherit-env`. It implies `local`.
@@ -140,6 +144,8 @@ class Executor(concurrent.futures.Executor):
         needs: Iterable[str] = (),
         timeout: float | None = None,
         attempts: int | None = None,
+        checkpoint: Paths = (),
+        stop_within: float | None = None,
         local: bool = False,
         env: Mapping[str, str] | None = None,
         inherit_env: bool = False,
@@ -154,6 +160,9 @@ class Executor(concurrent.futures.Executor):
             raise TypeError("initializer must be a callable")
         if timeout is not None and not 0 < timeout <= 365 * _DAY_MS / 1000:
             raise ValueError(f"timeout is {timeout}; expected a number of seconds above 0, up to 365 days")
+        if stop_within is not None and not 0.1 <= stop_within <= 3600:
+            raise ValueError(f"stop_within is {stop_within}; expected 0.1 to 3600 seconds")
+        checkpoint = _checkpoints.paths_of(listed(() if checkpoint is None else checkpoint))
         if batch is not None and not _NAME.fullmatch(batch):
             raise ValueError(f"batch is {batch!r}; expected 1 to 64 letters, digits, _ and -")
         if update and batch is None:
@@ -165,6 +174,7 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("solve_again=True needs conda= or software=")
         self._identities: Identities | None = None
         self.batch = batch or new_batch()
+        limit_ms = math.inf if timeout is None else round(timeout * 1000) + (0 if checkpoint else _SETUP_MS)
         self._job: Fields = {
             "TASK": "SUBMIT",
             "SERVICE": "shell",
@@ -173,15 +183,19 @@ class Executor(concurrent.futures.Executor):
             "OUTPUT": True,
             "BASE64": True,
             "SLOTS": 1 if slots is None else slots,
-            "TIMEOUT_MS": min(365 * _DAY_MS, math.inf if timeout is None else round(timeout * 1000) + _SETUP_MS),
+            "TIMEOUT_MS": min(365 * _DAY_MS, limit_ms),
         }
         optional = {"MEMORY": _bytes_of(memory), "ATTEMPTS": attempts, "LOCAL": local or None}
         self._job.update({name: value for name, value in optional.items() if value is not None})
         self._variables = dict(env or {})
         # Workers up to release 0.4.0 would pass it on as if they had set it.
         self._variables.pop(_sandbox.VARIABLE, None)
-        if timeout is not None:
+        if checkpoint:
+            self._variables["MUTIRAO_CHECKPOINT"] = "\n".join(checkpoint)
+        elif timeout is not None:
             self._variables["MUTIRAO_TIME_LIMIT"] = str(timeout)
+            if stop_within is not None:
+                self._variables["MUTIRAO_STOP_WITHIN"] = str(stop_within)
         if max_tasks_per_child is not None:
             self._variables["MUTIRAO_MAX_CALLS"] = f"{max_tasks_per_child:d}"
         self._lock = threading.RLock()
@@ -193,9 +207,11 @@ class Executor(concurrent.futures.Executor):
         spellings = set() if environment is None else _software.spellings_of(environment)
         self._children = self._nest(needs, packages, requirements, spellings, first_call)
         if self._children:
-            if any(paths):
+            if any(paths) or checkpoint:
                 raise ValueError(
                     "an executor inside a call takes no input=, dataset= or output_dir=; it has that call's files"
+                    if any(paths)
+                    else "an executor inside a call takes no checkpoint=; pass it to the outer executor"
                 )
             self._calls = cast(Calls, self._children)
             self._calls.set_limit(max_workers)
@@ -214,8 +230,11 @@ class Executor(concurrent.futures.Executor):
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
-            if any(paths):
-                self._use(Files(self._calls.bridge, *paths))
+            options, self._more_params = _checkpoints.options_for(self._calls.bridge, checkpoint, stop_within)
+            self._job.update(options)
+            self._calls.timeout = timeout
+            if any(paths) or checkpoint:
+                self._use(Files(self._calls.bridge, *paths, checkpoint))
             if self._environment:
                 self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _software.IMPLIED_NEEDS]
                 self._variables["MUTIRAO_IN_CONDA"] = "1"
@@ -368,7 +387,8 @@ class Executor(concurrent.futures.Executor):
                 if self._identities and isinstance(self._calls, ResumedCalls):
                     identity = self._identities.of((fn, args, kwargs, _directory(), project and project.digest()))
                     identity = identity._replace(digest=self._calls.variables.identity(identity.digest))
-                    named = self._calls.claim(call, identity, self._job, _directory()), identity.paths
+                    claimed = self._calls.claim(call, identity, self._job, _directory())
+                    named = claimed, identity.paths, _classes.report(identity.classes)
                 place = None
                 if files and self._calls.shares_directory:
                     # The workers of this program read its files where they are.
@@ -399,6 +419,7 @@ class Executor(concurrent.futures.Executor):
                     "has_inputs": bool(files),
                     **self._lifetime,
                 },
+                **self._more_params,
             }
             if self._environment:
                 params.update(conda={"id": self._environment.id}, datasets=[self._environment.bundle.name])
@@ -426,13 +447,15 @@ class Executor(concurrent.futures.Executor):
 
         Args:
             timeout: How long all results may take together, in seconds.
-            chunksize: How many calls make one job.
+            chunksize: How many calls make one job. It is ignored with `checkpoint`, of which a job has only one.
             buffersize: How many jobs are submitted ahead of the results that were taken. By default, all.
         """
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
+        if "CHECKPOINT" in self._job:
+            chunksize = 1
         until = None if timeout is None else time.monotonic() + timeout
         items = zip(*iterables)
         chunks = iter(lambda: list(itertools.islice(items, chunksize)), [])

@@ -10,6 +10,7 @@ import stat
 import time
 from collections.abc import Callable, Collection
 
+from . import _checkpoints
 from ._bridge import Bridge, Fields
 from ._console import note
 from ._errors import ClusterError, JobError, NoWorkerError
@@ -24,13 +25,19 @@ _WAIT = 5
 
 
 class Files:
-    def __init__(self, bridge: Bridge, inputs: list[str], datasets: list[str], output_dir: str | None) -> None:
+    def __init__(
+        self, bridge: Bridge, inputs: list[str], datasets: list[str], output_dir: str | None, checkpoint: list[str]
+    ) -> None:
         """Sends the files. Raises `OSError` if one is missing, and `ClusterError` if they cannot be sent."""
         self.has_inputs = bool(inputs) or not all(map(os.path.isabs, datasets))
         # Whether each call has a directory of its own.
-        self.has_directory = self.has_inputs or output_dir is not None
+        self.has_directory = self.has_inputs or output_dir is not None or bool(checkpoint)
         self.need = "mutirao-resident-outputs" if self.has_directory else "mutirao-datasets"
+        if checkpoint:
+            self.need = _checkpoints.NEED
         self.output_dir = output_dir
+        self._checkpoint = checkpoint
+        self._warnings = _checkpoints.Warnings()
         self.datasets = list(map(os.path.abspath, datasets))
         self._bridge = bridge
         self._paths = [os.path.abspath(path) for path in (*inputs, *datasets)]
@@ -50,7 +57,8 @@ class Files:
         """Raises `NoWorkerError` if all of them that run calls are too old."""
         names = {name for worker in workers for name in worker.get("HAS", {}).get("NAMED", [])}
         if "mutirao-setup" in names and self.need not in names:
-            raise NoWorkerError("the workers are too old for input=, dataset= and output_dir=; upgrade them")
+            options = "checkpoint=" if self._checkpoint else "input=, dataset= and output_dir="
+            raise NoWorkerError(f"the workers are too old for {options}; upgrade them")
 
     def _send(self, stamps: dict[str, object]) -> None:
         self._stamps = stamps
@@ -103,11 +111,17 @@ class Files:
                 problem = f"several calls append to {some_of(common)}, and each has its own copy; use different names"
             then(JobError(f"the files of job {job['JOB_ID']} are incomplete: {problem}") if problem else None)
 
+        self._warnings.report(job)
         attached = _attached(job)
         if attached.get("COUNT") == 0 and not attached.get("PATHS"):
             return then(None)
         request = {"TASK": "COLLECT", "JOB_ID": job["JOB_ID"], "RESULT": {"mutirao.files": attached}}
         self._bridge.send({**request, "PATH": self.output_dir}, finish)
+
+    def leave(self, job: Fields) -> list[str]:
+        """For a job whose files are not saved. Returns what it has written besides its checkpoint."""
+        self._warnings.report(job)
+        return [path for path in written_by(job) if not _checkpoints.is_part(path, self._checkpoint)]
 
 
 def written_by(job: Fields) -> list[str]:

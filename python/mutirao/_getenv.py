@@ -1,4 +1,4 @@
-"""On a worker: records the environment variables that a call looks up and does not find. `_variables` judges them.
+"""On a worker: records the environment variables that a call looks up. `_variables` judges those that it does not find.
 
 It sees lookups in `os.environ`, and `$NAME` in the commands that a call starts.
 """
@@ -10,12 +10,23 @@ import os
 import re
 import sys
 import zlib
+from collections.abc import Callable
+from types import CodeType, FrameType
 from typing import Any
 
 from . import _sources
 
 # The caller sets this variable if its calls may lack some of its own.
 SWITCH = "MUTIRAO_REPORT_LOOKUPS"
+
+# `watch_all` reports these in place of a name, if the call's code or a library has gone through all variables.
+LISTED, LISTED_BY_LIBRARY = "=all", "=library"
+
+# Libraries consult these about their installation and the terminal, which changes no result.
+ROUTINE = re.compile(
+    r"_?(PYTHON|PYTEST_|PYDEVD_|CONDA|VIRTUAL_ENV|XDG_|LC_|JPY_).*|.*(COLORS?|PAGER|LIBRARY_PATH)"
+    r"|CLICOLOR_FORCE|LANG|LANGUAGE|SHELL|EDITOR|BROWSER|MPLBACKEND|CI"
+)
 
 # These modules look variables up on behalf of their callers.
 _HELPERS = {__name__, "os", "collections.abc", "_collections_abc", "posixpath", "ntpath", "subprocess"}
@@ -29,6 +40,45 @@ def checksum(value: str | None) -> int | None:
     return None if value is None else zlib.crc32(os.fsencode(value)) & 0xFFFF
 
 
+def _asker() -> FrameType:
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__") in _HELPERS:
+        frame = frame.f_back
+    return frame
+
+
+def watch_all(observer: Callable[[str], None]) -> None:
+    """Tells an observer the name of each variable that is looked up and may affect a result, also if it is set."""
+    kind: Any = type(os.environ)
+    look_up, iterate = kind.__getitem__, kind.__iter__
+    # The instructions that copy all variables.
+    copiers: set[tuple[CodeType, int]] = set()
+
+    def get_item(self: object, name: str | bytes) -> object:
+        asker, text = _asker(), os.fsdecode(name)
+        is_routine = _is_library(asker) and (text == "PATH" or ROUTINE.fullmatch(text))
+        if not is_routine and not _is_ours(asker) and (asker.f_code, asker.f_lasti) not in copiers:
+            observer(text)
+        return look_up(self, name)
+
+    def get_names(self: object) -> object:
+        if not _is_ours(asker := _asker()):
+            copiers.add((asker.f_code, asker.f_lasti))
+            observer(LISTED_BY_LIBRARY if _is_library(asker) else LISTED)
+        return iterate(self)
+
+    kind.__getitem__, kind.__iter__ = get_item, get_names
+
+
+def _is_library(frame: FrameType) -> bool:
+    return _sources.is_installed(frame.f_code.co_filename)
+
+
+def _is_ours(frame: FrameType) -> bool:
+    """The runner's `_call` asks on behalf of a submitted function such as `os.getenv`."""
+    return frame.f_globals.get("__package__") == __package__ and frame.f_code.co_name != "_call"
+
+
 def watch() -> None:
     """Starts to record, if the caller has asked for that."""
     if not os.environ.pop(SWITCH, ""):
@@ -40,10 +90,7 @@ def watch() -> None:
         try:
             return look_up(self, name)
         except KeyError:
-            frame = sys._getframe()
-            while frame.f_back and frame.f_globals.get("__name__") in _HELPERS:
-                frame = frame.f_back
-            _missed.setdefault(os.fsdecode(name), set()).add(frame.f_code.co_filename)
+            _missed.setdefault(os.fsdecode(name), set()).add(_asker().f_code.co_filename)
             raise
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:

@@ -20,8 +20,12 @@ from importlib.machinery import all_suffixes
 from . import _disks, _sources
 from ._bridge import Fields
 from ._console import note
+from ._copies import fingerprint_of
 from ._errors import JobError, RemoteError, name_of, remote_error
 from ._place import Look, count_entries, is_within, names_a_server
+
+# The most files that one executor names as missed.
+_MAX_WARNINGS = 20
 
 
 class Home:
@@ -32,16 +36,18 @@ class Home:
         self.process_key = secrets.token_hex(8)
         # The kinds of calls that have found at home what they had missed.
         self.kinds: set[Hashable] = set()
-        self._harmless: set[str] = set()
+        self._harmless: set[tuple[str, str]] = set()
         self._last_harmless = b""
         self._left: dict[str, None] = {}
         self._has_told = False
+        self._warned: set[str] = set()
         self._has_told_of_lack = False
 
     def read(self, report: bytes) -> Fields:
         """Returns `lacks`, a `Look` that would have succeeded here, with `is_inherited` if an earlier call made it.
 
-        Otherwise it returns `is_away` if the worker has refused the call, or the files `left` and `appended`.
+        `optional` has all such looks if the call may do without them. It also returns the files `left` and `appended`,
+        or only `is_away` if the worker has refused the call.
         """
         if report == self._last_harmless:
             return {}
@@ -50,18 +56,37 @@ class Home:
             return {"is_away": True}
         known: Fields = {name: list(map(str, fields.get(name, ()))) for name in ("left", "appended")}
         if fields.get("is_substitute"):
-            _tell_of_substitute()
-        for look in fields.get("looks", ()):
-            if found := find(Look(*look)):
-                return {"lacks": found}
-            if len(self._harmless) < 100_000:
-                self._harmless.add(look[0])
-        for look in fields["earlier"]:
-            if look[0] not in self._harmless and (found := find(Look(*look))):
-                return {"lacks": found, "is_inherited": True}
-        if "looks" not in fields:
+            _tell_of_substitute(bool(fields.get("is_copy")))
+        looks = [(Look(*look), False) for look in fields.get("looks", ())]
+        earlier = (Look(*look) for look in fields["earlier"])
+        looks += [(look, True) for look in earlier if _key(look) not in self._harmless]
+        missed: list[Fields] = []
+        for look, is_inherited in looks:
+            if found := find(look):
+                missed.append({"lacks": found, "is_inherited": is_inherited})
+                if not _may_be_missing(found):
+                    return {**known, **missed[-1]}
+            elif look.fingerprint and not os.path.lexists(look.path):
+                self._warn("copy", f"calls have read {some_of([look.path])}, which only their worker's copy has")
+            elif len(self._harmless) < 100_000:
+                self._harmless.add(_key(look))
+        optional = [entry["lacks"] for entry in missed]
+        # Another worker may do better. Version control and the script only describe the run.
+        lacks = next((entry for entry in missed if not entry["lacks"].is_input and _is_data(entry["lacks"].path)), {})
+        if "looks" not in fields and not missed:
             self._last_harmless = report
-        return known
+        return {**known, **lacks, "optional": optional}
+
+    def tell_of_optional(self, looks: list[Look]) -> None:
+        """Call it when the result of a call is kept that has missed these files."""
+        for look in looks:
+            how = "" if not _is_data(look.path) else "; if it matters, send it with input="
+            self._warn(look.path, f"a call looked for {some_of([look.path])}, and ran without it{how}")
+
+    def _warn(self, subject: str, text: str) -> None:
+        if subject not in self._warned and len(self._warned) < _MAX_WARNINGS:
+            self._warned.add(subject)
+            note(text if len(self._warned) < _MAX_WARNINGS else f"{text}. Further files are not named")
 
     def retire_process_of(self, job: Fields) -> None:
         """Keeps new calls from it, because it may have cached what it has made without a file."""
@@ -73,7 +98,8 @@ class Home:
         if lacks and not self._has_told_of_lack:
             self._has_told_of_lack = True
             how = "import it in your function" if lacks.is_module else "send it with input= or dataset="
-            note(f"only workers that share your directory run these calls, because others lack {lacks.path!r}; {how}")
+            why = f"others {'have another version of' if lacks.fingerprint else 'lack'} {lacks.path!r}"
+            note(f"only workers that share your directory run these calls, because {why}; {how}")
 
     def add_left(self, paths: Iterable[str]) -> None:
         self._left.update(dict.fromkeys(paths))
@@ -87,8 +113,35 @@ class Home:
 
 
 @functools.cache
-def _tell_of_substitute() -> None:
-    note("some calls run in a substitute directory, because their worker cannot see yours; see input= and output_dir=")
+def _tell_of_substitute(is_copy: bool) -> None:
+    if is_copy:
+        note(
+            "some calls run in their worker's own copy of your directory, where the files that they write stay; "
+            "see input= and output_dir="
+        )
+    else:
+        note(
+            "some calls run in a substitute directory, because their worker cannot see yours; "
+            "see input= and output_dir="
+        )
+
+
+def _key(look: Look) -> tuple[str, str]:
+    return look.path, look.fingerprint
+
+
+def _is_data(path: str) -> bool:
+    script = os.path.abspath(getattr(sys.modules["__main__"], "__file__", None) or "")
+    return path != script and {".git", ".hg", ".svn"}.isdisjoint(path.split(os.sep))
+
+
+def _may_be_missing(look: Look) -> bool:
+    """Whether a call that has returned without this file keeps its result, if it cannot get the file.
+
+    With declared files, the caller has chosen what calls see. Otherwise only tools' own files are optional.
+    """
+    is_of_tools = os.path.basename(look.path).startswith(".") or not _is_data(look.path)
+    return look.is_optional and (is_of_tools or (look.is_input and not os.path.isdir(look.path)))
 
 
 def some_of(paths: Collection[str]) -> str:
@@ -97,6 +150,16 @@ def some_of(paths: Collection[str]) -> str:
     with contextlib.suppress(OSError):
         names = [name.removeprefix(os.getcwd() + os.sep) for name in names]
     return ", ".join(map(repr, names)) + (f" and {len(paths) - 20} more" if len(paths) > 20 else "")
+
+
+def after_error(report: Fields, error: BaseException | None) -> Fields:
+    """An exception may show that a file in the result of `Home.read` was not optional after all."""
+    if not error or not report.get("optional"):
+        return report
+    lacks = max(reversed(report["optional"]), key=lambda look: _is_data(look.path))
+    if isinstance(error, OSError):
+        return {"lacks": lacks}
+    return report if lacks.is_input else {"lacks": lacks, **report}
 
 
 def report_of_denial(job: Fields) -> Fields:
@@ -114,6 +177,8 @@ def find(look: Look) -> Look | None:
         for path in paths:
             if names_a_server(path) or not os.path.exists(path) or _sources.is_installed(path):
                 continue
+            if look.fingerprint:
+                return look if fingerprint_of(path) != look.fingerprint else None
             if look.entries is None and _has_no_settings(path):
                 continue
             # On a shared disk, the file was made after the look.
@@ -160,6 +225,8 @@ def refusal(lacks: Look, error: BaseException | None, may_repeat: bool) -> BaseE
     if lacks.is_input:
         why = "with input=, dataset= or output_dir= it runs in a directory that has only its inputs"
     text = f"the call could not find {lacks.path!r}, and {why}. Send it with input=, and use a relative path"
+    if lacks.fingerprint:
+        text = f"the worker's copy of {lacks.path!r} differs from yours, and {why}. Update it, or send it with input="
     if lacks.is_module:
         text += "; a module is sent if your function has an import statement for it"
     if isinstance(error, (OSError, ImportError)):

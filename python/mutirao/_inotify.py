@@ -1,7 +1,7 @@
-"""Observes the project with inotify, which needs no privileges and never delays or interrupts a system call.
+"""Observes folders with inotify, which needs no privileges and never delays or interrupts a system call.
 
 It reports what any process of this machine opens, lists and writes, but not which process. It cannot see `stat` or a
-failed lookup. Each observed directory is reported as "watched"; the caller compares all files of the others.
+failed lookup. Each observed directory of the project is reported as "watched"; the caller compares the others.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ import sys
 import threading
 import time
 
-from ._project import GIT_HEAD, MISSING, UNSTABLE, Access, Project, append, stamp_of, stamp_of_code
+from ._contents import descriptor_of
+from ._project import GIT_HEAD, MAX_NAMED_ENTRIES, MISSING, UNSTABLE, Access, Project, append, stamp_of, stamp_of_code
 
 # From <sys/inotify.h>.
 _ACCESS, _MODIFY, _CLOSE_WRITE, _CLOSE_NOWRITE, _OPEN = 0x1, 0x2, 0x8, 0x10, 0x20
 _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x40, 0x80, 0x100, 0x200
-_UNMOUNT, _OVERFLOW, _IS_DIRECTORY = 0x2000, 0x4000, 0x40000000
+_UNMOUNT, _OVERFLOW, _IGNORED, _IS_DIRECTORY = 0x2000, 0x4000, 0x8000, 0x40000000
 _NAME_CHANGES = _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE
 _EVENTS = _ACCESS | _MODIFY | _CLOSE_WRITE | _CLOSE_NOWRITE | _OPEN | _NAME_CHANGES
 _HEADER = struct.Struct("iIII")
@@ -73,7 +74,8 @@ class Watcher:
         # Links can give one watch several paths.
         self._paths: dict[int, set[str]] = {}
         self._inodes: dict[str, int] = {}
-        self._marker_watch = self._libc.inotify_add_watch(self._queue, os.fsencode(project.markers), _CREATE | _DELETE)
+        markers = os.fsencode(project.markers if project.run_directory else "")
+        self._marker_watch = self._libc.inotify_add_watch(self._queue, markers, _CREATE | _DELETE)
         self._markers: set[str] = set()
         self._uses: dict[str, _Use] = collections.defaultdict(_Use)
         self._listed: dict[str, bool] = {}
@@ -85,6 +87,24 @@ class Watcher:
             self._drain()
         self._uses.clear()
         threading.Thread(target=self._follow, name="inotify", daemon=True).start()
+
+    def add(self, folder: str) -> bool:
+        """Also observes a folder outside the project. Returns false if it is too large."""
+        tree = []
+        count = 0
+        for directory, entries in self._project.walk([folder], lambda directory: not self.covers(directory)):
+            tree.append((directory, entries))
+            count += len(entries)
+            if count > MAX_NAMED_ENTRIES or len(self._paths) + len(tree) > self._max_watches:
+                return False
+        with self._lock:
+            for directory, entries in tree:
+                if self._watch(directory):
+                    self._complete(directory, entries)
+        return True
+
+    def covers(self, directory: str) -> bool:
+        return directory in self._inodes
 
     def _watch(self, path: str) -> bool:
         has_room = len(self._paths) < self._max_watches
@@ -103,8 +123,8 @@ class Watcher:
         others += filter(os.path.isfile, [directory + GIT_HEAD])
         with contextlib.suppress(OSError):
             self._inodes[directory] = os.stat(directory).st_ino
-            if all(map(self._watch, others)):
-                self._found.append(Access("watched", directory, str(self._inodes[directory])))
+            if all(map(self._watch, others)) and self._project.contains(directory):
+                self._found.append(Access("watched", directory))
 
     def _follow(self) -> None:
         """Keeps the queue from overflowing during a long call."""
@@ -138,6 +158,9 @@ class Watcher:
             name = os.fsdecode(events[end - length : end].rstrip(b"\0"))
             if mask & (_OVERFLOW | _UNMOUNT):
                 self._found.append(Access("lost", ""))
+            elif mask & _IGNORED:
+                for deleted in self._paths.pop(watch, ()):
+                    self._inodes.pop(deleted, None)
             elif watch == self._marker_watch:
                 (self._markers.add if mask & _CREATE else self._markers.discard)(name)
             elif mask & _EVENTS:
@@ -173,7 +196,7 @@ class Watcher:
                 self._uses[entry].add(_CREATE)
         elif os.path.islink(path) and os.path.isfile(path):
             self._watch(path)
-        if self._is_in_call:
+        if self._is_in_call and self._project.run_directory:
             # The next run may begin before this call has ended.
             append(os.path.join(self._project.run_directory, "products"), (Access("call", entry) for entry in made))
 
@@ -222,10 +245,9 @@ def _stamp_of_version(path: str, _stamp: str) -> str:
 
 
 def _is_open_here(path: str) -> bool:
-    for descriptor in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):
-            if os.path.samefile(f"/proc/self/fd/{descriptor}", path):
-                return True
+    with contextlib.suppress(OSError):
+        if descriptor_of(os.stat(path)) is not None:
+            return True
     with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as maps:
         return os.fsencode(os.path.realpath(path) + "\n") in maps.read()
     return True

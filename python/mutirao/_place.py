@@ -12,10 +12,13 @@ import os
 import re
 import sys
 from collections.abc import Collection
-from typing import Any, NamedTuple, Optional
+from typing import TYPE_CHECKING, Any, NamedTuple, Optional
 
 from . import _disks, _sandbox, _sources, _spies
 from ._lookups import Lookups
+
+if TYPE_CHECKING:
+    from ._copies import Copy
 
 # The mark of the caller's directory (`None` in a private cluster), whether the call has a directory of its own, and
 # the path for which it must run at home. That is empty if it only needs the directory.
@@ -37,6 +40,10 @@ class Look(NamedTuple):
     entries: int | None = None
     # The nearest directory that the worker has, with its mark.
     above: tuple[str, _disks.Mark] | None = None
+    # Whether the call has only asked for this file, and has not listed it or passed it to a command.
+    is_optional: bool = False
+    # For a file that was read in the worker's copy of the project: what `_copies` compares.
+    fingerprint: str = ""
 
 
 class NotAtHome(OSError):
@@ -73,6 +80,8 @@ class Place:
         if self._has_inputs:
             # Modules may be among the inputs.
             sys.path.append("")
+        self._checkpoint = os.environ.pop("MUTIRAO_CHECKPOINT", "").splitlines()
+        self._copy: Copy | None = None
         self._wanted: object = None
         self._callers = self._root = ""
         self._is_home = self._is_away = self._is_own = self._is_watching = False
@@ -99,6 +108,8 @@ class Place:
         if self._is_watching and not self._lookups:
             _spies.install(self._observe)
             self._lookups = Lookups()
+        if self._copy:
+            self._copy.begin_call()
 
     def _choose(self, directory: str, mark: _disks.Mark | None) -> None:
         own = _disks.mark_of(directory)
@@ -107,6 +118,10 @@ class Place:
         self._is_home = _disks.are_same(own, own if mark is None else mark)
         is_same_machine = self._is_home and (mark is None or own[0] == mark[0])
         self._is_watching = self._is_own or self._is_confined or not is_same_machine
+        if not self._is_home and not self._copy:
+            from ._copies import copy_at
+
+            self._copy = copy_at(directory)
         if own:
             self._move_to(directory)
         else:
@@ -170,11 +185,13 @@ class Place:
         elif self._root == self._substitute:
             with contextlib.suppress(OSError):
                 self._find_new_files()
-        if not self._seen and self._usual_report is not None:
+        in_copy = self._copy.end_call() if self._copy else []
+        if not self._seen and not in_copy and self._usual_report is not None:
             return self._usual_report
         seen, self._seen = self._seen, {}
         report: dict[str, Any] = {"is_substitute": not self._is_home and not self._is_own}
-        report.update(looks=[], left=[], appended=[], earlier=list(self._remembered))
+        report["is_copy"] = report["is_substitute"] and self._root != self._substitute
+        report.update(looks=in_copy, left=[], appended=[], earlier=list(self._remembered))
         for (action, path, has_worked), is_relative in list(seen.items()):
             with contextlib.suppress(OSError, ValueError):
                 self._add(report, action, path, has_worked, is_relative)
@@ -230,10 +247,13 @@ class Place:
         if action == "list" and has_worked:
             is_unrelated = is_within(path, os.path.dirname(self._root)) and self._root != self._callers
             looks = [look._replace(entries=0 if is_unrelated else count_entries(path)) for look in looks]
-        report["looks"] += looks
+        report["looks"] += [look._replace(is_optional=action in ("test", "read")) for look in looks]
 
     def _looks_at(self, path: str, is_relative: bool) -> list[Look]:
         """What the call may have meant by a path of this machine."""
+        if any(is_within(path, os.path.normpath(os.path.join(self._root, top))) for top in self._checkpoint):
+            # The caller's file of that name is no state of this call.
+            return []
         is_elsewhere = self._is_own or self._root == self._substitute
         if is_elsewhere and (is_relative or is_within(path, os.path.dirname(self._root))):
             return [Look(_moved(path, self._root, self._callers), is_input=self._is_own)]

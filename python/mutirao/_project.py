@@ -4,6 +4,7 @@ Each executor has a *run directory* in the user's cache. Deleting it only makes 
 
 ```text
 snapshot    the project's files and the installed packages before the first call
+variables-* the hashes of the caller's environment variables, at each change
 products    a journal of the paths that the program or its calls have written
 *.journal   the accesses of one worker process
 ../listing/ a marker for each directory that this package is listing
@@ -13,13 +14,19 @@ products    a journal of the paths that the program or its calls have written
 from __future__ import annotations
 
 import contextlib
+import fnmatch
+import glob
 import hashlib
+import itertools
 import json
+import math
 import os
 import re
 import stat
 import sys
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from types import CodeType
 from typing import NamedTuple
 
@@ -31,13 +38,19 @@ MISSING = "missing"
 # The stamp of a file that may have changed after it was read. It equals no real stamp.
 UNSTABLE = "unstable"
 
+# The stamp of a file of which only the existence was asked.
+ANY_FILE = "file"
+
+# The most entries of a folder or a pattern outside the project that are checked.
+MAX_NAMED_ENTRIES = 50_000
+
 # Git reads this file first. The rest of a repository is not observed.
 GIT_HEAD = "/.git/HEAD"
 
 # Editors and other tools change these on their own.
 _OF_TOOLS = re.compile(
-    r"\.(git|hg|svn|idea|vscode|DS_Store|ipynb_checkpoints|(mypy|ruff|pytest)_cache|nfs\w+|.*\.sw.)"
-    r"|__pycache__|.*\.ipynb|.*~|mutirao-(calls|local)-\w+|\.mutirao-trash-\d+"
+    r"\.(git|hg|svn|idea|vscode|DS_Store|ipynb_checkpoints|(mypy|ruff|pytest)_cache|nfs\w+|.*\.sw.|[#~].*)"
+    r"|__pycache__|.*\.ipynb|.*~|#.*#|mutirao-(calls|local)-\w+|\.mutirao-trash-\d+"
 )
 
 
@@ -55,6 +68,9 @@ class Project(NamedTuple):
     roots: list[str]
     skipped: list[str]
     run_directory: str
+    # Of one call: the places outside the project that it names, and the file with the caller's variables.
+    named: tuple[str, ...] = ()
+    variables: str = ""
 
     def contains(self, path: str) -> bool:
         return any(is_within(path, root) for root in self.roots)
@@ -96,11 +112,58 @@ class Project(NamedTuple):
                         waiting.append((entry.path, (*above, real)))
             yield directory, entries
 
+    def stamp(self, kind: str, path: str) -> str:
+        """The present state of what an access of this kind has seen. It is not for code."""
+        if kind in ("list", "os-list"):
+            return self.stamp_of_names(path)
+        if kind == "match":
+            directory, pattern = os.path.split(path)
+            if not os.path.isdir(directory):
+                return MISSING
+            entries = (entry for entry in self._list(directory) if entry.name != "__pycache__")
+            return hash_of(sorted(entry.name for entry in entries if _may_match(entry, pattern)))
+        if kind == "link":
+            return os.readlink(path) if os.path.islink(path) else MISSING
+        if kind == "package":
+            return stamp_of_package(path)
+        return _stamp_of_matches(path) if kind == "pattern" else stamp_of(path)
+
     def stamp_of_names(self, directory: str) -> str:
         """Unlike `entries`, this includes the files of tools, because a call may look for notebooks."""
         if not os.path.isdir(directory):
             return MISSING
         return hash_of(sorted(entry.name for entry in self._list(directory) if entry.name != "__pycache__"))
+
+
+def root_of(directory: str) -> str:
+    """The top of the Git repository around a directory, or else the nearest `pyproject.toml`'s, or else itself."""
+    above = [directory]
+    while not is_too_general(parent := os.path.dirname(above[-1])) and parent != above[-1]:
+        above.append(parent)
+    markers = (os.path.join(place, name) for name in (".git", "pyproject.toml") for place in above)
+    return next(map(os.path.dirname, filter(os.path.exists, markers)), directory)
+
+
+def is_too_general(directory: str) -> bool:
+    """Whether it holds the files of all of the user's programs, like the home directory."""
+    return any(is_within(place, directory) for place in (os.path.expanduser("~"), tempfile.gettempdir(), "/dev/shm"))
+
+
+def _may_match(entry: os.DirEntry[str], pattern: str) -> bool:
+    """A directory may be on the way to a match."""
+    return any(fnmatch.fnmatch(case(entry.name), case(pattern)) for case in (str, str.lower)) or os.path.isdir(entry)
+
+
+def _stamp_of_matches(pattern: str) -> str:
+    """It is the same for copies with equal times. It is empty if there are too many matches."""
+    paths = sorted(itertools.islice(glob.iglob(pattern, recursive=True), MAX_NAMED_ENTRIES + 1))
+    if len(paths) > MAX_NAMED_ENTRIES:
+        return ""
+    return hash_of([(path, stamp_of(path).split()[:2]) for path in paths]) if paths else MISSING
+
+
+def existence_in(stamp: str) -> str:
+    return ANY_FILE if " " in stamp else stamp
 
 
 def hash_of(value: object) -> str:
@@ -131,6 +194,36 @@ def _meaning(value: object) -> object:
         return sorted(map(ascii, value)) if isinstance(value, frozenset) else value
     names = "name code names varnames freevars cellvars exceptiontable flags argcount posonlyargcount kwonlyargcount"
     return [getattr(value, f"co_{name}", None) for name in names.split()], list(map(_meaning, value.co_consts))
+
+
+def stamp_of_package(place: str, loaded_at: float = math.inf) -> str:
+    """Of an installed module or package, to notice edits. `loaded_at`: when a process began to load it."""
+    paths = [place] if os.path.isfile(place) else []
+    for directory, below, names in os.walk(place):
+        below[:] = sorted(set(below) - {"__pycache__", "tests", "include"})
+        paths += (os.path.join(directory, name) for name in sorted(names))
+    digest = hashlib.sha256()
+    for path in paths:
+        with contextlib.suppress(OSError):
+            status = os.stat(path)
+            if path.endswith(".py"):
+                if status.st_mtime > loaded_at:
+                    return UNSTABLE
+                with open(path, "rb") as file:
+                    digest.update(file.read())
+            digest.update(os.fsencode(f"{path} {status.st_size}"))
+    return digest.hexdigest()[:16]
+
+
+def read_journal(journal: str | Path, offset: int) -> tuple[list[Access], int]:
+    """The accesses from this offset up to any damaged line, and the offset after them."""
+    accesses = []
+    with contextlib.suppress(OSError, ValueError, TypeError), open(journal, "rb") as file:
+        file.seek(offset)
+        for line in file:
+            accesses.append(Access(*json.loads(line[:-1])))
+            offset += len(line)
+    return accesses, offset
 
 
 def append(journal: str, accesses: Iterable[Access]) -> bool:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import datetime
 import functools
 import linecache
 import re
 from collections.abc import Collection
 from typing import Any
 
-from . import _data
+from . import _data, _logs
 from ._answers import Answer
 from ._arguments import sources
 from ._bridge import Fields
@@ -22,6 +23,9 @@ from ._keywords import with_keywords
 class Output:
     """Prints what a call prints, each byte of an attempt once."""
 
+    # The start of a log record whose end is still to come.
+    _pending = ""
+
     def __init__(self) -> None:
         self._attempt = 0
         self._shown = {"stdout": 0, "stderr": 0}
@@ -29,6 +33,7 @@ class Output:
     def _begin(self, attempt: int) -> None:
         if attempt != self._attempt:
             self._attempt = attempt
+            self._pending = ""
             self._shown = dict.fromkeys(self._shown, 0)
 
     def add(self, event: Fields) -> None:
@@ -61,7 +66,10 @@ class Output:
             if stream == "stderr" and (warning := re.search(r"mutirao: warning: (the sandbox .*)\n\Z", text)):
                 text = text[: warning.start()]
                 _note_once(warning[1])
-            show(stream, text)
+            if stream == "stderr":
+                self._pending = _logs.show(self._pending + text)
+            else:
+                show(stream, text)
 
 
 @functools.lru_cache
@@ -77,14 +85,15 @@ def has_answer(job: Fields) -> bool:
     return job.get("STATUS") in ("OK", "NOK") and isinstance(result, dict) and "ANSWER" in result and "EXIT" in result
 
 
-def failure_of(job: Fields) -> Exception:
-    """The exception for a job without an answer."""
+def failure_of(job: Fields, timeout: float | None = None) -> Exception:
+    """The exception for a job without an answer. `timeout`: that of its call, in seconds."""
     if "ERROR" in job:
         return ClusterError(with_keywords(job["DETAIL"]))
     reason = with_keywords(job.get("REASON", "no reason was given"))
     result = job.get("RESULT") or {}
-    if limit := re.search(r"Timeout \(([\d:.]+)\)!\n", result.get("STDERR", "")):
-        return JobError(f"job {job['JOB_ID']} had no result within its timeout of {limit[1]}, and was stopped")
+    if timeout and re.search(r"Timeout \([\d:.]+\)!\n", result.get("STDERR", "")):
+        limit = datetime.timedelta(seconds=timeout)
+        return JobError(f"job {job['JOB_ID']} had no result within its timeout of {limit}, and was stopped")
     if job.get("CAUSE") == "SETUP_FAILED":
         return SetupError(f"{reason}\n{result.get('STDOUT', '')}{result.get('STDERR', '')}".strip())
     return JobError(f"job {job['JOB_ID']} is {job['STATUS']}: {reason}")

@@ -25,6 +25,10 @@ from ._errors import name_of
 from ._lifetime import Lifetime
 from ._nearby import Offer
 from ._place import NotAtHome, Place
+from ._time_limit import TimeLimit
+
+if sys.platform != "win32":
+    import fcntl
 
 # The most bytes of output in one frame.
 _PIECE = 8192
@@ -64,6 +68,9 @@ class _Channel:
     @staticmethod
     def _redirect(descriptor: int) -> IO[bytes]:
         file = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115
+        if sys.platform != "win32":
+            # `TemporaryFile` ignores the "a", and child processes share the position with our reads.
+            fcntl.fcntl(file, fcntl.F_SETFL, os.O_APPEND)
         os.dup2(file.fileno(), descriptor)
         return file
 
@@ -110,7 +117,7 @@ class _Channel:
 
         threading.Thread(target=look, name="output", daemon=True).start()
 
-    def answer(self, frames: bytes, *pieces: bytes | memoryview) -> None:
+    def _flush_streams(self) -> None:
         self._flush_c_stdout()
         for stream in self._streams:
             try:
@@ -118,10 +125,20 @@ class _Channel:
             except ValueError:
                 # A call has closed or detached it.
                 continue
+
+    def flush(self) -> None:
+        """Passes on all that was printed."""
+        self._flush_streams()
+        with self._lock:
+            self._pass_on_files()
+
+    def answer(self, frames: bytes, *pieces: bytes | memoryview) -> None:
+        self._flush_streams()
         with self._lock:
             self._pass_on_files()
             for descriptor in [descriptor for descriptor, read in self._read.items() if read]:
                 self._files[descriptor].truncate(0)
+                self._files[descriptor].seek(0)
                 self._read[descriptor] = 0
             length = sum(map(len, pieces))
             pieces = (frames + _head(b"A", length), *pieces)
@@ -229,7 +246,8 @@ def main() -> None:
     used = _versions.Used()
     initializer = os.path.join(setup, "initializer")
     is_initialized = not os.path.exists(initializer)
-    time_limit = float(os.environ.pop("MUTIRAO_TIME_LIMIT", 0))
+    has_checkpoint = "RESIDENT_DEADLINE_MS" in os.environ
+    time_limit = TimeLimit(channel.last_words, channel.flush)
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
     place = Place(setup, caller.places)
     lifetime = Lifetime()
@@ -244,17 +262,17 @@ def main() -> None:
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
     _getenv.watch()
     requests = _exit.Requests(channel.requests)
+    failure = b""
     for line in requests:
         request, _ = _parse(line.decode())
         os.environ["JOB_ID"] = request["JOB_ID"]
         os.environ["ATTEMPT"] = str(request["ATTEMPT"])
-        if time_limit:
-            # This also ends a call that holds the interpreter's lock, and shows where it was.
-            faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)
+        time_limit.begin_call()
+        named = None
         try:
             wanted, files, (pickled, private, named, terms) = pickle.loads(binascii.a2b_base64(request["REQUEST"]))
             if isinstance(files, Offer) and not (files := files.resolve(request["FILES"], pickled)):
-                faulthandler.cancel_dump_traceback_later()
+                time_limit.end_call()
                 channel.answer(b"", b"")
                 continue
             place.enter(wanted, terms, request["FILES"], pickled[0])
@@ -274,8 +292,7 @@ def main() -> None:
             is_described = False
         if not channel.is_owner():
             os._exit(0)
-        if time_limit:
-            faulthandler.cancel_dump_traceback_later()
+        time_limit.end_call()
         if place.flush_open_outputs() or place.remembers_too_much() or lifetime.is_over(result):
             channel.send(_frame(b"L", b""))
         answer = _answers.Answer(
@@ -285,10 +302,14 @@ def main() -> None:
             place=place.leave(),
             variables=_getenv.encoded_report(setup),
             reads=reads.end() if reads else b"",
+            classes=named[2] if named else b"",
         )
         channel.answer(failure, *_answers.hand_over(answer, answers, request["JOB_ID"]))
         del result, answer
     channel.release()
+    if has_checkpoint and failure:
+        # The worker judges by the exit status whether the checkpoint may be half written.
+        sys.exit(1)
 
 
 def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None, is_guest: bool) -> tuple[bytes, bool]:

@@ -9,6 +9,7 @@ import contextlib
 import functools
 import io
 import os
+import pathlib
 import re
 import subprocess  # noqa: F401 (it loads the function that starts processes)
 import sys
@@ -19,7 +20,11 @@ from typing import Any, Literal
 
 from . import _sandbox, _sources
 
-Action = Literal["test", "read", "list", "write", "append", "remove", "name", "import", "child"]
+# `_reads` explains them. "exists" is a "test" that has worked and has revealed nothing else about the file.
+Action = Literal[
+    "test", "exists", "read", "list", "match", "link", "write", "append", "remove", "name", "mention", "import",
+    "child", "helper",
+]  # fmt: skip
 
 # It gets the action, the path or the name of the module, and whether that has worked.
 Observer = Callable[[Action, str, bool], None]
@@ -43,6 +48,14 @@ _SEARCHERS = {"linecache", "inspect", "zipimport", "site", "tempfile", "joblib.f
 _SEARCHERS |= {"importlib.metadata", "importlib_metadata", "pkg_resources"}
 _SEARCHES = {"realpath", "resolve", "which", "_path_stat", "_fill_cache"}
 
+# These functions return only whether something exists.
+_EXISTENCE_TESTS = {"access", "exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir", "is_symlink"}
+
+# Libraries run these commands to describe the machine or the commit. They look for no file of the user.
+_QUERIES = re.compile(
+    r"(\S*/)?(uname|lscpu|sysctl|ldconfig|nvidia-smi|fc-list|git (-*version|rev-parse|config|cat-file))( [^;|&<>$`]*)?"
+)
+
 # The files that were opened for writing.
 writers: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -64,10 +77,50 @@ def install(observer: Observer, with_all_reads: bool = False) -> None:
     sys.meta_path.append(_LastFinder(observer))
 
 
+def watch_paths(observer: Observer) -> None:
+    """Also reports the paths that the call or its libraries build.
+
+    A path passes through these functions on its way to most compiled code, whose own lookups cannot be seen.
+    """
+
+    def spy_on(real: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(real)
+        def spy(*args: Any, **kwargs: Any) -> Any:
+            path = real(*args, **kwargs)
+            frame = sys._getframe().f_back
+            if frame and _is_code_of_call(frame.f_code.co_filename):
+                with contextlib.suppress(OSError, ValueError):
+                    observer("mention", os.fsdecode(path), True)
+            return path
+
+        return spy
+
+    builders = (os, "fsencode"), (os.path, "join abspath expanduser"), (pathlib.PurePath, "__str__ __fspath__")
+    for holder, names in builders:
+        for name in names.split():
+            setattr(holder, name, spy_on(getattr(holder, name)))
+
+
+@functools.cache
+def _is_code_of_call(file: str) -> bool:
+    is_standard = file.startswith("<frozen ") or (_sources.is_installed(file) and "-packages" not in file)
+    return not is_standard and not file.startswith(os.path.dirname(__file__) + os.sep)
+
+
+def _announce_child(command: object) -> None:
+    words = command if isinstance(command, (list, tuple)) else [command]
+    text = " ".join(os.fsdecode(word) if isinstance(word, bytes) else str(word) for word in words)
+    is_query = _QUERIES.fullmatch(text.removeprefix("/bin/sh -c "))
+    for observer in _observers_of_all_reads:
+        observer("helper", "query", True) if is_query else observer("child", "", True)
+
+
 def _audit(event: str, args: tuple[Any, ...]) -> None:
-    if event in ("os.fork", "os.forkpty", "os.posix_spawn", "os.spawn", "subprocess.Popen"):
+    if event in ("os.fork", "os.forkpty"):
         for observer in _observers_of_all_reads:
-            observer("child", "", True)
+            observer("helper", "fork", True)
+    elif event in ("os.posix_spawn", "os.spawn", "os.exec", "subprocess.Popen"):
+        _announce_child(args[1])
     elif event in ("open", "sqlite3.connect"):
         # This is `io.FileIO` or SQLite, because a spy is no asker. The path may be a descriptor.
         with contextlib.suppress(TypeError, ValueError, OSError):
@@ -134,16 +187,49 @@ class _Spy:
             path = args[0] if args else kwargs.get("file", kwargs.get("path", kwargs.get("src")))
             if not has_worked and _sandbox.IS_CONFINED:
                 failed.append((action, os.path.abspath(os.fsdecode(path or "."))))
+            if has_worked and self._real.__name__ == "readlink" and not _is_our_question(sys._getframe(2)):
+                # This includes `realpath`, after which the call uses only the link's target.
+                for observer in observers:
+                    observer("link", os.fsdecode(path or ""), True)
             if path != "" and (asker := _asker(sys._getframe(2))):
                 path = os.fsdecode("." if path is None else path)
+                if has_worked and action == "test" and self._tests_only_existence(sys._getframe(2), asker):
+                    action = "exists"
+                pattern = _pattern_of_glob(sys._getframe(2)) if has_worked and action == "list" else None
                 for observer in observers:
-                    observer(action, path, has_worked)
+                    if pattern and observer in _observers_of_all_reads:
+                        observer("match", os.path.join(path, pattern), True)
+                    else:
+                        observer(action, path, has_worked)
                 for observer in _observers_of_all_reads if has_worked else ():
                     if self._real.__name__ in ("rename", "replace"):
                         observer("write", os.fsdecode(args[1] if len(args) > 1 else kwargs.get("dst", path)), True)
                     elif self._real.__name__ == "scandir" and asker is sys._getframe(2) and _may_stat(asker):
                         for name in os.listdir(path):
                             observer("test", os.path.join(path, name), True)
+
+    def _tests_only_existence(self, frame: FrameType, asker: FrameType) -> bool:
+        names = {self._real.__name__.removeprefix("_path_")}
+        while frame is not asker and frame.f_back:
+            names.add(frame.f_code.co_name)
+            frame = frame.f_back
+        return not names.isdisjoint(_EXISTENCE_TESTS)
+
+
+def _pattern_of_glob(frame: FrameType | None) -> str | None:
+    """If `glob` or `pathlib` lists a directory: the pattern for the names of files, where this Python reveals it."""
+    while frame and str(frame.f_globals.get("__name__")).partition(".")[0] in ("glob", "pathlib"):
+        if frame.f_code.co_name in ("_glob1", "glob", "rglob"):
+            pattern = frame.f_locals.get("pattern")
+            return os.path.basename(pattern) if isinstance(pattern, str) and os.pardir not in pattern else None
+        frame = frame.f_back
+    return None
+
+
+def _is_our_question(frame: FrameType) -> bool:
+    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in _HELPERS:
+        frame = frame.f_back
+    return frame.f_code.co_name != "_call" and str(frame.f_globals.get("__name__")).startswith("mutirao.")
 
 
 def _may_stat(frame: FrameType) -> bool:
@@ -155,15 +241,16 @@ class _CommandSpy(_Spy):
     """Not all that a child process does is observed, so each word of its command that looks like a path counts."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        _audit("os.fork", ())
+        name = self._real.__name__
+        words = args[1:2] if name == "posix_spawn" else args[:1]
+        _announce_child(words[0] if words else "")
         with contextlib.suppress(TypeError, ValueError, OSError, IndexError):
-            name = self._real.__name__
-            command = list(map(os.fsdecode, args if name == "system" else args[1 if name == "posix_spawn" else 0]))
+            command = list(map(os.fsdecode, args if name == "system" else words[0]))
             directory = os.fsdecode(args[4] or "") if name == "fork_exec" else ""
             for word in {*command, *re.split(r"""[\s<>|;&()='"]+""", " ".join(command))}:
                 if re.fullmatch(r"(?!/).{1,200}[./]\w.{0,50}", word):
                     _announce("name", os.path.join(directory, word))
-                elif re.fullmatch(r"[\w/][\w/. -]*", word):
+                elif re.fullmatch(r"[\w/][\w/. -]*|(/|\.\./|~/).*", word):
                     for observer in _observers_of_all_reads:
                         observer("name", os.path.join(directory, word), True)
         return self._real(*args, **kwargs)

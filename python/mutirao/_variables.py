@@ -9,7 +9,6 @@ import base64
 import contextlib
 import hashlib
 import os
-import re
 import secrets
 from concurrent.futures import Future, wait
 from typing import Any
@@ -17,16 +16,10 @@ from typing import Any
 from ._bridge import Bridge, Fields
 from ._console import note
 from ._errors import ClusterError
-from ._getenv import checksum
+from ._getenv import ROUTINE, checksum
 
 # How long a call waits for changed variables to be stored, in seconds. A callback may keep the answer from being read.
 _WAIT = 5
-
-# Libraries consult these about their installation and the terminal, which changes no result.
-_ROUTINE = re.compile(
-    r"_?(PYTHON|PYTEST_|PYDEVD_|CONDA|VIRTUAL_ENV|XDG_|LC_|JPY_).*|.*(COLORS?|PAGER|LIBRARY_PATH)"
-    r"|CLICOLOR_FORCE|LANG|LANGUAGE|SHELL|EDITOR|BROWSER|MPLBACKEND|CI"
-)
 
 # A program that makes an executor for each step hears of each variable once.
 _named: set[str] = set()
@@ -95,7 +88,7 @@ class Variables:
                 if name in _named or not self._seen.get(name) or checksum(self._seen[name]) == assigned:
                     continue
                 is_withheld = name in (self._bridge.not_inherited or ())
-                if (is_own or not (is_withheld or _ROUTINE.fullmatch(name))) and (is_withheld or not self._request):
+                if (is_own or not (is_withheld or ROUTINE.fullmatch(name))) and (is_withheld or not self._request):
                     _named.add(name)
                     inherit = "" if is_withheld else "inherit_env=True, or "
                     note(

@@ -4,6 +4,7 @@ import logging
 import marshal
 import os
 import pickle
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -52,8 +53,8 @@ def check_files():
         assert isinstance(pool.submit(work, "failed", 0).exception(), ZeroDivisionError)
         Path("data/a.csv").write_text("new")
         assert pool.submit(lambda _: Path("data/a.csv").read_text(), bytes(1 << 20)).result() == "new"
-        with pytest.raises(mutirao.JobError, match="unsent.txt.*input="):
-            pool.submit(os.path.exists, "unsent.txt").result()
+        with pytest.raises(OSError, match="unsent.txt.*input="):
+            pool.submit(lambda: open("unsent.txt").close()).result()
     assert sorted(os.listdir("out")) == ["data", "failed", "output"]
 
 
@@ -81,6 +82,37 @@ def test_calls_that_write_one_name_lose_nothing(cluster):
         assert sorted(path.read_text() for path in Path("out").iterdir()) == list("abc")
         pool.submit(add).result()
         assert "several calls append to 'log'" in str(pool.submit(add).exception())
+
+
+def test_a_call_that_has_only_looked_for_a_file_is_kept(cluster, caplog):
+    def work():
+        Path("made").touch()
+        return [os.path.exists(name) for name in (".git", ".env", "unsent.txt")]
+
+    Path(".git").mkdir()
+    Path(".env").touch()
+    with mutirao.Executor(output_dir="out") as pool:
+        assert [pool.submit(work).result() for _ in "ab"] == [[False] * 3] * 2
+        assert isinstance(pool.submit(lambda: work() and 1 / 0).exception(), ZeroDivisionError)
+        assert "data" in str(pool.submit(lambda: work() and list(Path().glob("data/*"))).exception())
+    assert Path("out/made").exists() and caplog.text.count("looked for 'unsent.txt'") == 1
+
+
+@in_labs
+def test_a_call_does_not_use_an_old_copy_of_the_project(nodes, tmp_path, tmp_path_factory, monkeypatch):
+    clone = shutil.copytree(tmp_path, tmp_path_factory.mktemp("clone"), dirs_exist_ok=True)
+    Path("data/a.csv").write_text("newer")
+    master = nodes.master("master")
+    mount = ["unshare", "-rm", "sh", "-ec", f'mount --bind {clone} {tmp_path}; exec "$@"', "sh"]
+    nodes.worker(master, "far", "--slots=1", through=mount)
+    monkeypatch.setenv("NODE_TO", master.address)
+    for read in (Path("data/a.csv").read_text, lambda: os.popen("cat dat*/*").read()):
+        with mutirao.Executor() as pool:
+            assert pool.submit(Path("unsent.txt").read_text).result() == "unsent.txt"
+            assert "a.csv' differs from yours" in str(pool.submit(read).exception())
+    nodes.worker(master, "desk", "--slots=1")
+    with mutirao.Executor() as pool:
+        assert set(pool.map(lambda _: Path("data/a.csv").read_text(), range(6))) == {"newer"}
 
 
 def test_a_call_makes_a_folder_whose_parent_only_the_caller_has(cluster):

@@ -1,11 +1,15 @@
 """With `update=True`, each run gives what a fresh run gives, and an unchanged run reuses everything."""
 
+import fcntl
+import mmap
 import os
 import random
 import shutil
 import sqlite3
 import subprocess
 import sys
+import tempfile
+import urllib.request
 import uuid
 from contextlib import closing
 from pathlib import Path
@@ -13,6 +17,10 @@ from pathlib import Path
 import mutirao
 import pytest
 from conftest import default_port_is_taken
+from mutirao._contents import content_of
+from test_labs import pytestmark as in_labs
+
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 SCRIPT = """
 import logging, os, pathlib, sqlite3, subprocess, sys
@@ -109,7 +117,8 @@ def run(cluster):
     batch = uuid.uuid4().hex
 
     def run(expression, **options):
-        names = {name: __import__(name) for name in ("io", "os") if f"{name}." in expression}
+        modules = ("io", "os", "glob", "ctypes", "multiprocessing")
+        names = {name: __import__(name) for name in modules if f"{name}." in expression}
         function = eval(f"lambda: ({expression}, uuid.uuid4())", {"uuid": uuid, **names})
         with mutirao.Executor(1, batch=batch, update=True, **options) as pool:
             return pool.submit(function).result()
@@ -119,6 +128,12 @@ def run(cluster):
 
 def shell(command):
     subprocess.run(command, shell=True, check=True)
+
+
+# Returns the first byte of a file, as compiled code reads it.
+READ = "(lambda path, c=ctypes.CDLL(None): c.read(c.open(path, 0), byte := ctypes.c_buffer(1), 1) and byte.raw)"
+FORKED = "multiprocessing.get_context('fork').Pool(1).map"
+OUTSIDE = "os.sys.modules['pathlib'].Path(os.pardir, 'outside')"
 
 
 @pytest.mark.parametrize(
@@ -131,18 +146,117 @@ def shell(command):
         ("os.popen('n=fl; test -e ${n}ag && echo set').read()", "touch flag"),
         ("os.popen('du -sb dat?').read()", "echo 22 > data/a"),
         ("os.makedirs('inbox', exist_ok=True) or os.listdir('inbox')", "touch inbox/a"),
+        ("glob.glob('**/*.csv', recursive=True)", "mkdir new; touch new/a.csv"),
+        ("list(os.sys.modules['pathlib'].Path().rglob('*.csv'))", "touch data/parts/a.csv"),
+        ("open('../project/link').read()", "ln -sf data/a link"),
+        ("open(os.path.realpath('link')).read()", "ln -sf data/a link"),
+        ("os.path.exists('data/a') and os.path.getsize('data/a')", "echo 22 > data/a"),
+        ("os.popen('cat ../shelf/*').read()", "echo 2 > ../shelf/b"),
+        ("os.popen('d=../shelf; cat $d/a').read()", "echo 2 > ../shelf/a"),
+        (f"{READ}(os.path.join('..', 'shelf', 'a').encode())", "echo 2 > ../shelf/a"),
+        (f"{READ}(('../shelf/%s' % 'a').encode())", "echo 2 > ../shelf/a"),
+        (f"{READ}(f'data/fold{{1 + 1}}.csv'.encode())", "echo 2 > data/fold2.csv"),
+        (f"{FORKED}(os.sys.modules['pathlib'].Path.read_text, [{OUTSIDE}])", "echo 2 > ../outside"),
         ("[entry.stat().st_size for entry in os.scandir('data')]", "echo 22 > data/a"),
         (f"os.popen('{sys.executable} -c \"import module\"').read()", "echo 'print(22)' > module.py"),
     ],
 )
 def test_a_change_counts_however_the_call_has_used_the_file(run, expression, edit):
     shell("echo 1 > ../outside; ln -s ../outside link; ln -s . loop; echo 0 > data/a; touch notes module.py")
-    shell(f"{sys.executable} -m compileall -q module.py")
+    shell(f"{sys.executable} -m compileall -q module.py; mkdir ../shelf; echo 1 > ../shelf/a")
     first = run(expression)
     shell("echo unrelated > notes")
     assert run(expression) == first
     shell(edit)
     assert run(expression)[0] != first[0]
+
+
+@pytest.mark.parametrize("marker", [".git", "pyproject.toml"])
+def test_the_project_is_found_from_a_subdirectory(run, marker, monkeypatch):
+    shell(f"touch {marker}; echo 1 > data/a")
+    monkeypatch.chdir("out")
+    expression = f"{READ}(b'../data/a')"
+    first = run(expression)
+    assert run(expression) == first
+    shell("echo 2 > ../data/a")
+    assert run(expression)[0] == b"2"
+
+
+def test_what_compiled_code_has_not_used_reruns_nothing(run):
+    shell("echo 1 > data/train.csv; echo 2 > data/labels.csv; touch notes.md")
+    expression = f"{READ}('data/train.csv'.encode()), os.path.isfile('data/labels.csv'), open('data/labels.csv').read()"
+    expression += ", glob.glob('data/*.png')"
+    first = run(expression)
+    shell("touch new.md other.py loss.png data/other.csv data/train2.csv '#notes.md#'; echo more >> notes.md")
+    # A checkout of another branch and back does this.
+    shell("cp -r data new; rm -r data; mv new data")
+    assert run(expression) == first
+
+
+def test_a_temporary_directory_of_a_call_does_not_count(cluster):
+    def work():
+        with tempfile.TemporaryDirectory() as directory:
+            Path(directory, "a").write_text("a")
+            return subprocess.check_output(["cat", *Path(directory).glob("*")], cwd=directory), uuid.uuid4()
+
+    def run():
+        with mutirao.Executor(batch="temporary", update=True) as pool:
+            return pool.submit(work).result()
+
+    assert run() == run()
+
+
+def test_a_write_through_a_memory_map_counts(run, monkeypatch):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory, open(f"{directory}/a", "w+b") as file:
+        monkeypatch.chdir(directory)
+        file.truncate(1)
+        memory = mmap.mmap(file.fileno(), 1)
+        for value in b"12":
+            memory[0] = value
+            first = run("open('a', 'rb').read()[0]")
+            assert first[0] == value and run("open('a', 'rb').read()[0]") == first
+
+
+def test_hashing_a_file_releases_no_lock():
+    with open("data/locked", "w+") as file:
+        fcntl.lockf(file, fcntl.LOCK_EX)
+        assert content_of("data/locked")
+        assert f":{os.stat('data/locked').st_ino} " in Path("/proc/locks").read_text()
+
+
+def test_a_variable_counts_under_any_name(monkeypatch):
+    if default_port_is_taken():
+        pytest.skip("a master listens at the usual address")
+
+    def run(seed, other):
+        monkeypatch.setenv("seed".upper(), seed)
+        monkeypatch.setenv("zyx"[::-1].upper(), other)
+        with mutirao.Executor(1, batch="variables", update=True) as pool:
+            # A library that copies all variables uses only those that the call's code mentions.
+            calls = (lambda: os.environ["seed".upper()], lambda: urllib.request.getproxies_environment())
+            return list(pool.map(lambda call: (call(), uuid.uuid4()), calls))
+
+    first = run("1", "a")
+    assert run("1", "b") == first and run("2", "b")[0][0] == "2"
+
+
+@in_labs
+def test_a_worker_checks_the_files_that_only_it_has(nodes, tmp_path, monkeypatch):
+    shell("mkdir ../there ../scratch; echo 1 > ../there/a; echo other > ../boot")
+    mounts = f"mount --bind {tmp_path}/there {tmp_path}/scratch; mount --bind {tmp_path}/boot {BOOT_ID}"
+    master = nodes.master("master")
+    nodes.worker(master, "far", "--slots=1", through=["unshare", "-rm", "sh", "-ec", f'{mounts}; exec "$@"', "sh"])
+
+    def run():
+        with mutirao.Executor(to=master.address, batch="far", update=True) as pool:
+            return pool.submit(lambda path: (path.read_text(), uuid.uuid4()), tmp_path / "scratch/a")
+
+    first = run().result()
+    assert run().result() == first
+    shell("echo 2 > ../there/a")
+    assert run().result()[0] == "2\n"
+    shell("rm ../there/a")
+    assert isinstance(run().exception(), FileNotFoundError)
 
 
 def test_a_file_that_changes_after_it_was_read_counts(run):
@@ -180,6 +294,27 @@ def test_a_new_package_counts_only_if_the_call_has_looked_for_it(run, tmp_path, 
 
     monkeypatch.syspath_prepend(tmp_path)
     assert run_with("first") == run_with("unrelated") != run_with("wanted")
+
+
+def test_an_installed_package_counts_only_if_the_call_has_imported_it(run, tmp_path, monkeypatch):
+    def install(name, version):
+        shell(f"cd ../site-packages; rm -rf {name}*; mkdir {name} {name}-{version}.dist-info")
+        (tmp_path / f"site-packages/{name}/__init__.py").write_text("VALUE = 1")
+        (tmp_path / f"site-packages/{name}-{version}.dist-info/RECORD").write_text(f"{name}/__init__.py,,")
+
+    shell("mkdir ../site-packages")
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    for name in ("used", "unused"):
+        install(name, 1)
+    first = run("__import__('used').VALUE")
+    install("unused", 2)
+    install("used", 1)
+    assert run("__import__('used').VALUE") == first
+    (tmp_path / "site-packages/used/__init__.py").write_text("VALUE = 2")
+    edited = run("__import__('used').VALUE")
+    assert edited[0] == 2
+    shell("mv ../site-packages/used-1.dist-info ../site-packages/used-2.dist-info")
+    assert run("__import__('used').VALUE") != edited
 
 
 def test_a_commit_reruns_only_the_calls_that_run_git(run):
