@@ -1,4 +1,4 @@
-"""On a worker that has a copy of the caller's project at the same path: reports which of its files the calls read.
+"""On a worker that has a copy of the caller's project at the same path: reports what the calls read and list there.
 
 `_home` compares them with the caller's files.
 """
@@ -6,21 +6,29 @@
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import functools
 import os
 import sys
 
-from . import _contents, _sandbox, _sources, _spies
+from . import _contents, _sandbox, _sources, _spies, _wheels
 from ._place import Look, is_within
-from ._project import Project, root_of, stamp_of
+from ._project import Project, hash_of, root_of, stamp_of
 
 # Larger files, in bytes, are compared only by their size.
 _MAX_COMPARED = 1 << 30
 
 
-def fingerprint_of(path: str) -> str:
-    """It is equal for equal files on two machines, and empty for anything but a readable file."""
-    return _fingerprint(path, stamp) if " " in (stamp := stamp_of(path)) else ""
+def fingerprint_of(path: str, pattern: str | None) -> str:
+    """It is equal for equal files on two machines, and empty if there is nothing to compare.
+
+    With a pattern, it stands for the names in a directory that match, except hidden ones and those of tools.
+    """
+    if pattern is None:
+        return _fingerprint(path, stamp) if " " in (stamp := stamp_of(path)) else ""
+    names = fnmatch.filter((entry.name for entry in Project([], [], "").entries(path)), pattern)
+    visible = sorted(name for name in names if name[0] != ".")
+    return hash_of(visible) if visible else ""
 
 
 @functools.lru_cache(100_000)
@@ -40,26 +48,34 @@ class Copy:
     def __init__(self, directory: str, root: str) -> None:
         self._directory = directory
         self._root = root
-        # The fingerprint of each file that was read and is not reported yet, and the files that need no report.
-        self._read: dict[str, str] = {}
-        self._known: set[str] = set()
+        # What is not reported yet, and the files and listings that need no further report.
+        self._looks: list[Look] = []
+        self._known: set[tuple[str, str | None]] = set()
+        self._globbed: set[str] = set()
         self._watcher = None
         _spies.install(self._observe, with_all_reads=True)
         if sys.platform == "linux" and not _sandbox.IS_CONFINED:
             with contextlib.suppress(ImportError, OSError):
                 from ._inotify import Watcher
 
-                self._watcher = Watcher(Project([root], [], ""))
+                # Its markers keep the watchers of several processes from taking each other's listings for a call's.
+                project = Project([root], [], str(_wheels.cache().parent / "projects" / hash_of(directory) / "copy"))
+                os.makedirs(project.markers, exist_ok=True)
+                self._watcher = Watcher(project)
 
     def _observe(self, action: _spies.Action, path: str, has_worked: bool) -> None:
-        if not has_worked or action not in ("read", "name", "write"):
+        if not has_worked or action not in ("read", "name", "write", "list", "match"):
             return
         is_relative = not os.path.isabs(path) and os.getcwd() == self._directory
+        path, pattern = os.path.split(path) if action == "match" else (path, "*" if action == "list" else None)
         path = os.path.abspath(path)
-        if path not in self._known and (is_relative or is_within(path, self._root)) and not _sources.is_installed(path):
-            self._known.add(path)
-            if action != "write" and "__pycache__" not in path:
-                self._read[path] = fingerprint_of(path)
+        is_of_copy = (is_relative or is_within(path, self._root)) and not _sources.is_installed(path)
+        if action == "match":
+            self._globbed.add(path)
+        if is_of_copy and (path, pattern) not in self._known and "__pycache__" not in path:
+            self._known.add((path, pattern))
+            if action != "write" and (fingerprint := fingerprint_of(path, pattern)):
+                self._looks.append(Look(path, fingerprint=fingerprint, pattern=pattern))
 
     def begin_call(self) -> None:
         if self._watcher:
@@ -67,8 +83,12 @@ class Copy:
             self._watcher.report(begins_call=True)
 
     def end_call(self) -> list[Look]:
+        # Any import lists the search path.
+        explained = {self._directory, *map(os.path.abspath, sys.path), *self._globbed}
         for access in self._watcher.report(begins_call=False) if self._watcher else ():
             if access.kind == "os-read" and access.time < sys.maxsize and "/.git/" not in access.path:
                 self._observe("read", access.path, True)
-        read, self._read = self._read, {}
-        return [Look(path, fingerprint=fingerprint) for path, fingerprint in read.items() if fingerprint]
+            elif access.kind == "os-list" and access.path not in explained:
+                self._observe("list", access.path, True)
+        looks, self._looks = self._looks, []
+        return looks

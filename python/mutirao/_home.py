@@ -66,8 +66,8 @@ class Home:
                 missed.append({"lacks": found, "is_inherited": is_inherited})
                 if not _may_be_missing(found):
                     return {**known, **missed[-1]}
-            elif look.fingerprint and not os.path.lexists(look.path):
-                self._warn("copy", f"calls have read {some_of([look.path])}, which only their worker's copy has")
+            elif look.fingerprint and not names_a_server(look.path) and not fingerprint_of(look.path, look.pattern):
+                self._warn("copy", f"calls have used {some_of([look.path])}, whose content only their worker has")
             elif len(self._harmless) < 100_000:
                 self._harmless.add(_key(look))
         optional = [entry["lacks"] for entry in missed]
@@ -178,7 +178,7 @@ def find(look: Look) -> Look | None:
             if names_a_server(path) or not os.path.exists(path) or _sources.is_installed(path):
                 continue
             if look.fingerprint:
-                return look if fingerprint_of(path) != look.fingerprint else None
+                return look if fingerprint_of(path, look.pattern) not in ("", look.fingerprint) else None
             if look.entries is None and _has_no_settings(path):
                 continue
             # On a shared disk, the file was made after the look.

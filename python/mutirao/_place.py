@@ -42,8 +42,9 @@ class Look(NamedTuple):
     above: tuple[str, _disks.Mark] | None = None
     # Whether the call has only asked for this file, and has not listed it or passed it to a command.
     is_optional: bool = False
-    # For a file that was read in the worker's copy of the project: what `_copies` compares.
+    # For what was read in the worker's copy of the project, or listed with this pattern: what `_copies` compares.
     fingerprint: str = ""
+    pattern: str | None = None
 
 
 class NotAtHome(OSError):

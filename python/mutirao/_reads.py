@@ -304,6 +304,10 @@ class Reads:
                 found.append(Access(kind, path, stamp, time.time()))
         return found
 
+    def _shallow(self, access: Access) -> Access:
+        is_watched = self._is_watched(os.path.dirname(access.path))
+        return access._replace(stamp=existence_in(access.stamp)) if is_watched else access
+
     def _is_irrelevant(self, access: Access) -> bool:
         """Other programs write to the folders outside the project too, and calls remove their temporary ones."""
         if not access.path or self._project.contains(access.path):
@@ -337,6 +341,9 @@ class Reads:
         found += self._contents
         self._contents = []
         outputs = [access for access in found if access.kind in OUTPUTS]
+        if not has_programs:
+            # As with a mention, a watcher has seen whether the file was read.
+            found = [self._shallow(access) if access.kind == "name" else access for access in found]
         self._keep([access for access in found if access.kind not in OUTPUTS])
         if self._journal and self._project.run_directory and (self._unwritten or outputs):
             if append(self._journal, self._unwritten + outputs):
