@@ -4,7 +4,7 @@ Every start of Snakemake imports this module, so the rest is loaded only when th
 """
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Optional
 
 from snakemake_interface_executor_plugins.executors.base import AbstractExecutor
@@ -14,14 +14,16 @@ from snakemake_interface_executor_plugins.settings import CommonSettings, Execut
 INITIAL_VARIABLES = dict(os.environ)
 
 # Snakemake itself runs only on this machine, and finds all files here, as it would on a shared disk.
-common_settings = CommonSettings(
-    non_local_exec=True,
-    implies_no_shared_fs=False,
-    can_transfer_local_files=True,
-    job_deploy_sources=False,
-    pass_envvar_declarations_to_cmd=False,
-    auto_deploy_default_storage_provider=False,
-)
+_COMMON = {
+    "non_local_exec": True,
+    "implies_no_shared_fs": False,
+    "can_transfer_local_files": True,
+    "job_deploy_sources": False,
+    "pass_envvar_declarations_to_cmd": False,
+    "auto_deploy_default_storage_provider": False,
+}
+# Early releases of Snakemake 8 lack one of these, and must keep working with other executors.
+common_settings = CommonSettings(**{it.name: _COMMON[it.name] for it in fields(CommonSettings) if it.name in _COMMON})
 
 
 @dataclass
@@ -38,6 +40,11 @@ class ExecutorSettings(ExecutorSettingsBase):  # type: ignore[misc]
 
 class Executor(AbstractExecutor):  # type: ignore[misc]
     def __new__(cls, workflow: Any, logger: Any) -> Any:
+        from snakemake import __version__
+        from snakemake.exceptions import WorkflowError
+
+        if not hasattr(common_settings, "can_transfer_local_files"):
+            raise WorkflowError(f"mutirao needs Snakemake 9, not {__version__}; type `pip install -U snakemake`")
         from ._dispatch import Dispatcher
 
         return Dispatcher(workflow, logger)

@@ -18,8 +18,9 @@ from typing import Any
 from snakemake.executors.local import run_wrapper
 
 from . import _run_blocks
+from ._resources import stated_tmpdir
 from ._software import RuleSoftware, prefix_of
-from ._step import RunsHere, Step, is_inside
+from ._step import Placement, RunsHere, Step, is_inside
 from ._survey import Survey
 
 _PREAMBLE_END = "######## snakemake preamble end #########\n"
@@ -34,8 +35,10 @@ def _start(*arguments: Any, **options: Any) -> Any:
 vars(sys.modules["snakemake.shell"])["sp"] = SimpleNamespace(**{**vars(subprocess), "Popen": _start})
 
 
-def step_of(job: Any, arguments: dict[str, Any], directory: Path, software: RuleSoftware) -> Step:
-    """`arguments` are those of Snakemake's `run_wrapper`."""
+def survey_of(
+    job: Any, arguments: dict[str, Any], directory: Path, software: RuleSoftware, placement: Placement
+) -> Survey:
+    """Returns the survey that has the step. `arguments` are those of Snakemake's `run_wrapper`."""
     for feature, is_used in {
         "a container": arguments["container_img"],
         "environment modules": arguments["env_modules"],
@@ -47,25 +50,29 @@ def step_of(job: Any, arguments: dict[str, Any], directory: Path, software: Rule
     }.items():
         if is_used:
             raise RunsHere(f"it uses {feature}")
-    for path in (*arguments["output"], *arguments["log"]):
-        if not is_inside(path):
-            raise RunsHere(f"it writes {path}, which is not inside the working directory")
-        if os.path.lexists(path):
-            raise RunsHere(f"it updates {path}")
-    outputs, logs = (set(map(os.path.normpath, arguments[kind])) for kind in ("output", "log"))
     own = arguments["conda_env"] and prefix_of(arguments["conda_env"])
-    step = Step(directory, set(), outputs, logs, own or software.environment, bool(software.environment and not own))
-    made = job.dag.dependencies[job]
+    step = Step(directory, set(), set(), set(), own or software.environment, bool(software.environment and not own))
+    step.placement = placement
+    step.stays_in_lab = placement.stays_in_lab
     step.seconds = int(job.resources.get("runtime") or 0) * 60
-    generated = {os.path.normpath(path) for paths in made.values() for path in paths}
-    survey = Survey(step, generated, software.may_send)
+    made = job.dag.dependencies[job]
+    generated = {os.path.relpath(path) for paths in made.values() for path in paths}
+    survey = Survey(step, generated, software.may_send, str(job.rule.workflow.sourcecache.cache_path))
+    survey.is_in_command = job.is_shell
+    for kind, paths in ("output", step.outputs), ("log", step.logs):
+        for path in arguments[kind]:
+            survey.add_output(path, paths)
+    if stated_tmpdir(job) or "resources.tmpdir" in (job.rule.shellcmd or ""):
+        survey.set_tmpdir(job.resources.tmpdir)
     for name in sorted(software.started):
         survey.add_program(name)
     for path in arguments["input"]:
-        survey.add_input(path)
+        survey.add_input(path, is_declared=True)
     command = (_run_blocks.command_for if job.is_run else _intercept)(job, arguments, survey)
     (directory / "command").write_bytes(os.fsencode(command))
-    return step
+    if (elsewhere := survey.command_elsewhere(command)) != command:
+        (directory / "command-elsewhere").write_bytes(os.fsencode(elsewhere))
+    return survey
 
 
 def _intercept(job: Any, arguments: dict[str, Any], survey: Survey) -> str:
@@ -87,6 +94,8 @@ def _intercept(job: Any, arguments: dict[str, Any], survey: Survey) -> str:
     finally:
         del _thread.start
     [(command, scripts)] = started
+    if "/.snakemake/shell_tmp." in command:
+        raise RunsHere("its command is too long")
     if job.is_shell:
         survey.read_shell(command)
         return command

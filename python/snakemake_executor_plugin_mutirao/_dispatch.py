@@ -1,9 +1,16 @@
-"""Snakemake's local executor, which first tries each step on a worker. The user learns once per rule why one stays."""
+"""Snakemake's local executor, which first tries each step on a worker.
+
+An attempt that shows what the step lacks is repeated with that, and the rule remembers it. The user learns once per
+rule why a step stays on this machine.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import collections
 import concurrent.futures
 import contextlib
+import dataclasses
 import functools
 import inspect
 import os
@@ -20,18 +27,31 @@ from mutirao._bridge import Fields
 from snakemake.benchmark import BenchmarkRecord, write_benchmark_records
 from snakemake.exceptions import WorkflowError
 from snakemake.executors import local
+from snakemake.io import is_flagged
 from snakemake_interface_executor_plugins.executors.base import SubmittedJobInfo
 from snakemake_interface_executor_plugins.settings import SharedFSUsage
 
-from . import INITIAL_VARIABLES, ExecutorSettings
-from ._commands import step_of
-from ._lab import Lab
+from . import INITIAL_VARIABLES, ExecutorSettings, _resources
+from ._commands import survey_of
+from ._lab import Lab, TooManyThreads
+from ._privacy import Privacy
+from ._repairs import Need, NeedsFiles, Repairs, is_specific
+from ._returned import Returned
 from ._software import RuleSoftware, UnusableSoftware
-from ._step import RuleRunsHere, RunsHere, Step
-from ._workspace import Returned, write_settings
+from ._step import Misplaced, Placement, RuleRunsHere, RunsHere, Step
+from ._workspace import write_settings
 
 # A step that fails within so many seconds may lack software on its worker, and is cheap to try again here.
 _QUICK_FAILURE = 60
+
+# A rule stays here once this many of its steps have failed only on workers, unless one has succeeded there.
+_MAX_FAILURES = 3
+
+# How often a step is sent again with further files.
+_MAX_REPAIRS = 12
+
+# The master forgets a job whose `temp()` files have more bytes. Smaller ones are not worth the loss of its record.
+_MAX_KEPT_BYTES = 64 << 10
 
 # The exit code of the program `timeout`.
 _TIMED_OUT = 124
@@ -39,6 +59,34 @@ _TIMED_OUT = 124
 
 class _FailedElsewhere(RunsHere):
     """Only a run on this machine shows whether the step or its worker is at fault."""
+
+
+@dataclasses.dataclass
+class _Rule:
+    """What the run has shown about a rule."""
+
+    repairs: Repairs
+    software: RuleSoftware = RuleSoftware()
+    placement: Placement = Placement()
+    # Whether its steps are not sent any more, and whether one has failed on this machine too.
+    is_pinned: bool = False
+    is_faulty: bool = False
+    has_succeeded_remotely: bool = False
+    failures_of_workers: int = 0
+
+
+@dataclasses.dataclass
+class _Attempts:
+    """Those of one step."""
+
+    # Those of Snakemake's `run_wrapper`.
+    arguments: dict[str, Any]
+    needs: set[Need] = dataclasses.field(default_factory=set)
+    repairs: int = 0
+    jobs: list[str] = dataclasses.field(default_factory=list)
+    # How often its command has started.
+    starts: int = 0
+    has_written_in_place: bool = False
 
 
 class Dispatcher(local.Executor):  # type: ignore[misc]
@@ -55,10 +103,11 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         self._changed = threading.Condition()
         self._is_cancelled = False
         self._told: set[tuple[str, str]] = set()
-        # The names of the rules that are not sent again, and of those that have failed on this machine too.
-        self._pinned: set[str] = set()
-        self._faulty: set[str] = set()
-        self._software: dict[str, RuleSoftware] = {}
+        self._rules: dict[str, _Rule] = {}
+        self._privacy = Privacy(self.dag)
+        # The steps that ran "remotely" and "locally", and those that were "repeated".
+        self._counts: collections.Counter[str] = collections.Counter()
+        _resources.apply_global_limits(self.workflow)
         os.makedirs(".snakemake", exist_ok=True)
         self._scratch = Path(os.path.relpath(tempfile.mkdtemp(prefix="mutirao-", dir=".snakemake")))
         self._connection: Lab | None = None
@@ -96,19 +145,34 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         future = self.pool.submit(self._run_group, job) if job.is_group() else self._start(job)
         future.add_done_callback(functools.partial(self._callback, submitted))
 
-    def job_args_and_prepare(self, job: Any) -> Any:
-        # Snakemake leaves `tmpdir` to the process that it expects on the worker.
-        job._resources = job.rule.expand_resources(job.wildcards_dict, job.input, job.attempt, skip_evaluation=set())
-        job._params = None
+    def job_args_and_prepare(self, job: Any, max_threads: int | None = None) -> Any:
+        _resources.evaluate(job, max_threads)
         return super().job_args_and_prepare(job)
 
-    def _start(self, job: Any) -> concurrent.futures.Future[None]:
+    def _arguments(self, job: Any, max_threads: int | None = None) -> dict[str, Any]:
         # A shadow directory is prepared by the process that runs in it.
-        values = () if job.is_shadow else self.job_args_and_prepare(job)
-        arguments = dict(zip(inspect.signature(local.run_wrapper).parameters, values))
+        values = () if job.is_shadow else self.job_args_and_prepare(job, max_threads)
+        return dict(zip(inspect.signature(local.run_wrapper).parameters, values))
+
+    def _prepare_again(self, job: Any, attempts: _Attempts, max_threads: int) -> None:
+        """Removes what earlier attempts have written in place, and limits the threads."""
+
+        def prepare() -> dict[str, Any]:
+            if attempts.has_written_in_place:
+                # Early releases of Snakemake 9 have no event loop in the workflow.
+                getattr(self.workflow, "async_run", asyncio.run)(job.remove_existing_output())
+            return self._arguments(job, max_threads)
+
+        if attempts.has_written_in_place or min(job.threads, max_threads) != job.threads:
+            # With `--cache`, this thread already runs an event loop.
+            attempts.arguments = self.pool.submit(prepare).result()
+            attempts.has_written_in_place = False
+
+    def _start(self, job: Any) -> concurrent.futures.Future[None]:
+        attempts = _Attempts(self._arguments(job))
         if self.workflow.workflow_settings.cache is None:
-            return self.pool.submit(self._run, job, arguments)
-        return self.pool.submit(self.cached_or_run, job, self._run, job, arguments)
+            return self.pool.submit(self._run, job, attempts)
+        return self.pool.submit(self.cached_or_run, job, self._run, job, attempts)
 
     def _run_group(self, group: Any) -> None:
         """Groups exist to save time in a queue, so their members can be separate jobs."""
@@ -118,49 +182,82 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
                     self._tell(job, "runs on this machine, because its group has a pipe or a service")
                 with self._taking_cores(sum(job.threads for job in level)):
                     self.run_group_job(level)
+                with self._changed:
+                    self._counts["locally"] += len(level)
             else:
                 for future in concurrent.futures.wait(list(map(self._start, level))).done:
                     future.result()
             for job in level:
                 self.dag.handle_touch(job)
 
-    def _run(self, job: Any, arguments: dict[str, Any]) -> None:
-        has_failed = False
+    def _run(self, job: Any, attempts: _Attempts) -> None:
+        rule = self._rules.setdefault(job.rule.name, _Rule(Repairs(self._privacy)))
+        has_large_temp = _temp_bytes(job) > _MAX_KEPT_BYTES
+        place = "remotely"
         try:
-            if job.rule.name not in self._pinned:
-                return self._run_with_software(job, arguments)
-        except RunsHere as reason:
-            self._tell(job, f"runs on this machine, because {reason}")
-            has_failed = isinstance(reason, _FailedElsewhere)
-            if isinstance(reason, RuleRunsHere):
-                self._pinned.add(job.rule.name)
-        except ClusterError as error:
-            raise KeyboardInterrupt if self._is_cancelled else WorkflowError(f"mutirao: {error}") from None
+            reason = None
+            try:
+                if not rule.is_pinned:
+                    self._run_with_repairs(job, rule, attempts)
+                    rule.has_succeeded_remotely = True
+            except RunsHere as raised:
+                reason = raised
+                self._tell(job, f"runs on this machine, because {reason}")
+                rule.is_pinned |= isinstance(reason, RuleRunsHere)
+            except ClusterError as error:
+                raise KeyboardInterrupt if self._is_cancelled else WorkflowError(f"mutirao: {error}") from None
+            if reason or not attempts.jobs:
+                place = "locally"
+                self._run_here(job, rule, attempts, isinstance(reason, _FailedElsewhere))
+            if attempts.jobs and (has_large_temp or _temp_bytes(job) > _MAX_KEPT_BYTES):
+                self._lab.forget(attempts.jobs)
+        finally:
+            with self._changed:
+                self._counts.update({place: 1, "repeated": attempts.starts > 1})
+
+    def _run_here(self, job: Any, rule: _Rule, attempts: _Attempts, has_failed: bool) -> None:
+        self._prepare_again(job, attempts, self._local_cores)
+        attempts.starts += 1
         try:
             with self._taking_cores(job.threads):
                 if job.is_shadow or job.is_run and not self.use_threads and not job.is_template_engine:
                     self.spawn_job(job)
                 else:
-                    local.run_wrapper(**arguments)
+                    local.run_wrapper(**attempts.arguments)
         except Exception:
-            if has_failed and job.attempt > job.restart_times:
-                self._faulty.add(job.rule.name)
+            rule.is_faulty |= has_failed and job.attempt > job.restart_times
             raise
-        if has_failed:
-            self._pinned.add(job.rule.name)
+        with self._changed:
+            rule.failures_of_workers += has_failed
+            rule.is_pinned |= rule.failures_of_workers >= _MAX_FAILURES and not rule.has_succeeded_remotely
 
-    def _run_with_software(self, job: Any, arguments: dict[str, Any]) -> None:
-        """Sends the step again for as long as its attempts show that it needs other software."""
+    def _run_with_repairs(self, job: Any, rule: _Rule, attempts: _Attempts) -> None:
+        """Sends the step again for as long as its attempts show that it needs other files, software or workers."""
         while True:
-            tried = self._software.setdefault(job.rule.name, RuleSoftware())
+            software, placement = rule.software, rule.placement
+            self._prepare_again(job, attempts, self._lab.max_threads.get(job.threads, job.threads))
             try:
                 with tempfile.TemporaryDirectory(dir=self._scratch) as directory:
-                    return self._run_elsewhere(job, arguments, Path(os.path.relpath(directory)), tried)
-            except RunsHere as reason:
-                if tried.revised(reason) == tried:
+                    step = self._prepare(job, rule, attempts, Path(os.path.relpath(directory)), software, placement)
+                    return self._run_elsewhere(job, rule, attempts, step)
+            except TooManyThreads:
+                continue
+            except NeedsFiles as reason:
+                attempts.repairs += 1
+                if attempts.repairs > _MAX_REPAIRS:
+                    raise RuleRunsHere(str(reason)) from None
+                rule.repairs.learn(job, reason, attempts.needs)
+                self._tell(job, f"needs {reason.needs[0].path} without declaring it, so this lab's workers get it too")
+            except Misplaced as reason:
+                if dataclasses.replace(placement, **reason.changes) == placement:
                     raise
                 with self._changed:
-                    self._software[job.rule.name] = self._software[job.rule.name].revised(reason)
+                    rule.placement = dataclasses.replace(rule.placement, **reason.changes)
+            except RunsHere as reason:
+                if software.revised(reason) == software:
+                    raise
+                with self._changed:
+                    rule.software = rule.software.revised(reason)
                 if isinstance(reason, UnusableSoftware):
                     self._tell(job, f"does not get the active environment, because {reason}")
 
@@ -179,12 +276,18 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
                 self._used_cores -= cores
                 self._changed.notify_all()
 
-    def _prepare(self, job: Any, arguments: dict[str, Any], directory: Path, software: RuleSoftware) -> Step:
+    def _prepare(
+        self, job: Any, rule: _Rule, attempts: _Attempts, directory: Path, software: RuleSoftware, placement: Placement
+    ) -> Step:
         if job.is_shadow:
             raise RunsHere("it uses a shadow directory")
         try:
-            step = step_of(job, arguments, directory, software)
-            write_settings(step, arguments["benchmark_repeats"], not self._settings.trust_inputs)
+            survey = survey_of(job, attempts.arguments, directory, software, placement)
+            step = survey.step
+            if not self._settings.trust_inputs or step.watched:
+                rule.repairs.apply(job, survey, attempts.needs)
+            survey.finish()
+            write_settings(step, attempts.arguments["benchmark_repeats"], not self._settings.trust_inputs)
         except RunsHere:
             raise
         except Exception as error:
@@ -202,32 +305,40 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             self._tell(job, f"stays in this lab, because it gets the value of ${min(step.private_variables)}")
         return step
 
-    def _run_elsewhere(self, job: Any, arguments: dict[str, Any], directory: Path, software: RuleSoftware) -> None:
-        step = self._prepare(job, arguments, directory, software)
+    def _run_elsewhere(self, job: Any, rule: _Rule, attempts: _Attempts, step: Step) -> None:
+        attempts.has_written_in_place = bool(step.shared_outputs)
         answer = self._lab.run(job, step)
+        attempts.jobs.append(answer["JOB_ID"])
         result = answer.get("RESULT") or {}
         reason = answer.get("REASON") or answer["STATUS"].lower()
-        if answer.get("CAUSE") == "NO_DATASET":
-            raise RuleRunsHere(f"no worker sees {', '.join(sorted(step.in_place)[:3])}")
         if answer.get("CAUSE") in ("NO_ENVIRONMENT", "SETUP_FAILED") or "SANDBOX_DOUBT" in result:
             raise UnusableSoftware(f"it does not work on the workers: {result.get('SANDBOX_DOUBT', reason)}")
-        self._lab.collect(answer, directory / "returned")
-        returned = Returned(step, directory / "returned")
+        self._lab.collect(answer, step.directory / "returned")
+        returned = Returned(job, step, step.directory / "returned", answer["IS_TRUSTED"])
+        attempts.starts += bool(returned.times)
+        returned.check()
         if deleted := result.get("mutirao.files", {}).get("DELETED"):
-            raise RuleRunsHere(f"it deletes {deleted[0].removeprefix('work/')}")
+            path = deleted[0].removeprefix("work/")
+            is_leftover = is_specific(path, job) and path not in step.declared_inputs
+            raise (RunsHere if is_leftover else RuleRunsHere)(f"it deletes {path}")
         if returned.has_succeeded != (answer["STATUS"] == "OK") or "FILES_LEFT_BEHIND" in result and returned.times:
             raise RunsHere(f"its files did not return from job {answer['JOB_ID']}: {reason}")
         is_quick = returned.times and returned.times[-1][0] < _QUICK_FAILURE
         if step.seconds and result.get("EXIT") == _TIMED_OUT:
             reason = f"it exceeded its runtime of {step.seconds // 60} min"
-        elif result.get("EXIT") and is_quick and job.rule.name not in self._faulty:
+        elif result.get("EXIT") and is_quick and not rule.is_faulty:
             raise _FailedElsewhere(f"it failed on a worker; `mutirao job show {answer['JOB_ID']}` has the details")
-        returned.install(lambda files: self._lab.install(answer, files))
+        elif not returned.has_ended and answer["STATUS"] == "NOK" and step.placement.reserves_memory:
+            stated = _resources.stated_memory(job)
+            if stated and (self._lab.peak_mebibytes(answer) or 0) * 2**20 >= stated:
+                attempts.starts += 1
+                raise Misplaced(f"it failed on a worker: {reason}", {"reserves_memory": False})
+        self._privacy.returned |= returned.install(lambda files: self._lab.install(answer, files))
         self._lab.show_output(answer, step)
         if not returned.has_succeeded:
             raise WorkflowError(f"mutirao: job {answer['JOB_ID']} failed: {reason}", rule=job.rule)
-        if arguments["benchmark"]:
-            self._write_benchmark(job, arguments, returned, answer)
+        if attempts.arguments["benchmark"]:
+            self._write_benchmark(job, attempts.arguments, returned, answer)
 
     def _write_benchmark(self, job: Any, arguments: dict[str, Any], returned: Returned, answer: Fields) -> None:
         records = []
@@ -252,3 +363,19 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             self._lab.bridge.join()
         self.pool.shutdown()
         shutil.rmtree(self._scratch, ignore_errors=True)
+        if counts := self._counts:
+            self._counts = collections.Counter()
+            # Snakemake runs local rules itself.
+            here = counts["locally"] + sum(job.is_local and not job.is_norun for job in self.dag.finished_jobs)
+            remote, repeated = counts["remotely"], counts["repeated"]
+            self.logger.info(f"mutirao: steps: {remote} remote, {here} local, {repeated} repeated")
+
+
+def _temp_bytes(job: Any) -> int:
+    """The size of the step's inputs and outputs that Snakemake will delete."""
+    if job.dag.workflow.storage_settings.notemp:
+        return 0
+    made = job.dag.dependencies[job]
+    outputs = [*job.output, *(path for other, used in made.items() for path in other.output if path in used)]
+    tops = [Path(path) for path in outputs if is_flagged(path, "temp")]
+    return sum(file.stat().st_size for top in tops for file in (top, *top.rglob("*")) if file.is_file())

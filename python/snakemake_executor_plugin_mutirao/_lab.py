@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import concurrent.futures
+import contextlib
 import os
 import re
 import secrets
@@ -24,8 +25,9 @@ from mutirao._platforms import PLATFORM
 
 from . import ExecutorSettings
 from ._library import library_for
+from ._resources import stated_memory
 from ._software import UnusableSoftware, is_same, without_python
-from ._step import RunsHere, Step
+from ._step import RuleRunsHere, RunsHere, Step
 
 _DAY_MS = 86_400_000
 
@@ -42,6 +44,10 @@ _BACK_WITHIN = 60
 _SETTINGS = re.compile(r"LANG|LC_[A-Z]+|TZ|PYTHONHASHSEED|SOURCE_DATE_EPOCH|POSIXLY_CORRECT")
 
 
+class TooManyThreads(Exception):
+    """No worker has a slot for each of the step's threads. `Lab.max_threads` now says how many it can get."""
+
+
 class Lab:
     def __init__(self, settings: ExecutorSettings, scratch: Path, tell: Callable[[Any, str], None]) -> None:
         project = re.sub("[^A-Za-z0-9]+", "-", Path.cwd().name).strip("-")[:24]
@@ -52,8 +58,9 @@ class Lab:
         self._tell = tell
         self._locks: dict[Hashable, threading.Lock] = {}
         self._made: dict[Hashable, Fields] = {}
-        # The slots to request instead of a number that no worker has.
-        self._reduced: dict[int, int] = {}
+        # What to request instead of slots, or slots and memory, that no worker has.
+        self.max_threads: dict[int, int] = {}
+        self._max_memory: dict[tuple[int, int], int] = {}
         # The slots and needs for which a worker has been found.
         self._proven: set[Hashable] = set()
 
@@ -67,15 +74,19 @@ class Lab:
             return self._made[key]
 
     def run(self, job: Any, step: Step) -> Fields:
-        """Returns the master's answer about the ended job."""
+        """Returns the master's answer about the ended job, with `IS_TRUSTED` if a worker of this lab has run it."""
         variables = {name: value for name, value in os.environ.items() if _SETTINGS.fullmatch(name)}
         params: Fields = {
             "command": ["bash", "rule", job.rule.name, *(f"{name}={value}" for name, value in job.wildcards.items())],
             "env": {"LANG": "C", **variables, **step.variables, "MUTIRAO_STEP": str(step.directory)},
             "outputs": ["."],
             "terminal": {"required_programs": sorted(step.programs)},
+            "may_exceed_memory": True,
+            "wants_origin": True,
         }
         is_private = step.has_active_environment and not self._settings.share_environment
+        # Neighbours neither share this lab's disks, nor can their sandboxes provide a path or follow system calls.
+        needs_lab = step.stays_in_lab or step.needs_own_path or step.in_place or step.shared_outputs or step.watched
         request: Fields = {
             "TASK": "SUBMIT",
             "SERVICE": "shell",
@@ -83,7 +94,7 @@ class Lab:
             "BATCH": self.batch,
             "ROW": {"N": job.jobid, "INPUTS": {**job.wildcards_dict, "rule": job.rule.name}},
             "NEEDS": [PLATFORM, "mutirao-datasets", *([PYTHON] if step.uses_python else [])],
-            "LOCAL": self._settings.local or bool(step.in_place) or is_private,
+            "LOCAL": self._settings.local or bool(needs_lab) or is_private,
             "TIMEOUT_MS": 365 * _DAY_MS,
             "WAIT_MS": _DAY_MS,
         }
@@ -92,8 +103,19 @@ class Lab:
         if step.seconds:
             request["TIMEOUT_MS"] = step.seconds * 1000 + (_SETUP_MS if step.environment else 0)
         self._add_variables(request, frozenset(step.private_variables))
-        self._add_files(request, job, step)
-        return self._submit(request, job, step)
+        with contextlib.ExitStack() as stack:
+            # Only a worker that shares a directory sees a file that has just been made there.
+            probes = {it: tempfile.NamedTemporaryFile(dir=it, prefix=".mutirao-") for it in step.shared_directories}  # noqa: SIM115
+            for probe in map(stack.enter_context, probes.values()):
+                os.chmod(probe.name, 0o644)
+            self._add_files(request, job, step, [probe.name for probe in probes.values()])
+            answer = self._submit(request, job, step)
+        if answer.get("CAUSE") == "NO_DATASET":
+            raise RuleRunsHere(f"no worker sees {', '.join(sorted({*step.in_place, *probes})[:3])}")
+        # No neighbour knows the job's key.
+        origin = (answer.get("RESULT") or {}).get("mutirao.origin")
+        is_own = isinstance(origin, dict) and str(origin.get("KEY")).endswith(answer["ID"]) and not origin["NEIGHBOUR"]
+        return {**answer, "IS_TRUSTED": request["LOCAL"] or is_own}
 
     def _add_variables(self, request: Fields, names: frozenset[str]) -> None:
         if withheld := names.intersection(self.bridge.not_inherited or ()):
@@ -104,7 +126,7 @@ class Lab:
             request.update(VARIABLES=stored["SET"], LOCAL=True, NEEDS=[*request["NEEDS"], "mutirao-inherit-env"])
             request["PARAMS"]["inherited"] = stored["DIGEST"]
 
-    def _add_files(self, request: Fields, job: Any, step: Step) -> None:
+    def _add_files(self, request: Fields, job: Any, step: Step, probes: list[str]) -> None:
         params = request["PARAMS"]
         shared = []
         if step.environment:
@@ -117,10 +139,12 @@ class Lab:
         needs_library = not is_same(step.environment, sys.prefix) if step.environment else step.uses_python
         if needs_library and (entries := library_for(frozenset(step.modules))):
             shared.append(self._once(entries, lambda: self._link(entries))["PATH"])
-        upload = {"TASK": "UPLOAD", "PATHS": [str(Path(__file__).with_name("rule")), *shared]}
+        scripts = [str(Path(__file__).with_name(name)) for name in ("rule", "_observer.py")]
+        upload = {"TASK": "UPLOAD", "PATHS": [*scripts, *shared]}
         base = self._once(tuple(shared), lambda: self._ask(upload))
         inputs = [f"./{path}" for path in step.inputs if step.inputs.isdisjoint(map(str, Path(path).parents))]
-        project = {"BASE": os.getcwd(), "INPUT": [str(step.directory), *inputs], "DATASET": sorted(step.in_place)}
+        in_place = sorted({*step.in_place, *probes})
+        project = {"BASE": os.getcwd(), "INPUT": [str(step.directory), *inputs], "DATASET": in_place}
         uploaded = self._ask({"TASK": "UPLOAD", "PATHS": [], "WITH": base["SET"], "PROJECT": project})
         request["FILES"] = uploaded["SET"]
         params.update(uploaded["PARAMS"], datasets=list(map(os.path.basename, shared)))
@@ -149,10 +173,13 @@ class Lab:
 
     def _submit(self, request: Fields, job: Any, step: Step) -> Fields:
         key = secrets.token_hex(16)
-        slots = self._reduced.get(job.threads, max(job.threads, 1))
-        answer = self.bridge.ask({**request, "ID": key, "KEY": key, "SLOTS": slots})
+        slots = max(job.threads, 1)
+        stated = stated_memory(job) if step.placement.reserves_memory else 0
+        memory = self._max_memory.get((slots, stated), stated)
+        amounts = {"SLOTS": slots, "MEMORY": memory} if memory > 0 else {"SLOTS": slots}
+        answer = self.bridge.ask({**request, "ID": key, "KEY": key, **amounts})
         pause = 2.0
-        kind = (slots, *request["NEEDS"])
+        kind = (slots, memory, request["LOCAL"], *request["NEEDS"])
         stuck_for = 0.0
         while not concurrent.futures.wait([answer], pause).done:
             state = self.bridge.ask({"TASK": "RESULT", "KEY": key}).result()
@@ -161,21 +188,27 @@ class Lab:
             # Neighbours need a moment to answer, and workers that have run such steps may be reconnecting.
             if is_stuck and stuck_for > (_BACK_WITHIN if kind in self._proven else 0):
                 self.bridge.withdraw(key)
-                largest = max((worker["SLOTS"] for worker in self.bridge.workers()), default=1)
-                if not 0 < largest < slots:
-                    reason = state.get("REASON", "").removeprefix("waits: ").partition(";")[0]
-                    reason = f"no worker can run it: {reason}"
-                    if kind in self._proven:
-                        raise RunsHere(reason)
-                    lacks_python = step.uses_python and "NO_PYTHON" in causes and not step.environment
-                    raise without_python(reason) if lacks_python else UnusableSoftware(reason)
-                self._tell(job, f"takes {largest} instead of {slots} slots, because no worker has more")
-                self._reduced[job.threads] = largest
-                return self._submit(request, job, step)
+                workers = self.bridge.workers()
+                largest = max((worker["SLOTS"] for worker in workers), default=1)
+                if 0 < largest < slots:
+                    self._tell(job, f"takes {largest} instead of {slots} slots, because no worker has more")
+                    self.max_threads[slots] = largest
+                    raise TooManyThreads
+                most = max((it.get("HAS", {}).get("MEMORY", 0) for it in workers if it["SLOTS"] >= slots), default=0)
+                if 0 < most < memory:
+                    self._tell(job, f"reserves only {most // 10**6} MB of memory, because no worker has more")
+                    self._max_memory[slots, stated] = most
+                    return self._submit(request, job, step)
+                reason = state.get("REASON", "").removeprefix("waits: ").partition(";")[0]
+                reason = f"no worker can run it: {reason}"
+                if kind in self._proven:
+                    raise RunsHere(reason)
+                lacks_python = step.uses_python and "NO_PYTHON" in causes and not step.environment
+                raise without_python(reason) if lacks_python else UnusableSoftware(reason)
             pause = 3 if is_stuck else min(2 * pause, 30)
             stuck_for = stuck_for + pause if is_stuck else 0
         self._proven.add(kind)
-        return _checked(answer.result())
+        return {**_checked(answer.result()), "ID": key}
 
     def collect(self, answer: Fields, directory: Path) -> None:
         request = {"TASK": "COLLECT", "JOB_ID": answer["JOB_ID"], "RESULT": answer.get("RESULT")}
@@ -185,6 +218,10 @@ class Lab:
         """Moves collected files into the project. What they replace goes to the trash."""
         request = {"TASK": "INSTALL", "JOB_ID": answer["JOB_ID"], "FROM": str(directory.absolute())}
         self._ask({**request, "PATH": os.getcwd()})
+
+    def forget(self, jobs: list[str]) -> None:
+        """Removes ended jobs from the master, which can then delete their files."""
+        self.bridge.ask({"TASK": "BATCH", "ACTION": "EDIT", "NAME": self.batch, "REMOVE": jobs}).result()
 
     def show_output(self, answer: Fields, step: Step) -> None:
         result = answer.get("RESULT") or {}

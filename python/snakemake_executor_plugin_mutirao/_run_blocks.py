@@ -18,6 +18,7 @@ from typing import Any
 import cloudpickle
 from snakemake.shell import shell
 
+from ._resources import stated_tmpdir
 from ._step import RunsHere, is_inside
 from ._survey import Survey
 
@@ -73,7 +74,8 @@ def command_for(job: Any, arguments: dict[str, Any], survey: Survey) -> str:
             raise RunsHere(f"the Snakefile may change settings of `{name}`, which would not apply on a worker")
     passed = dict.fromkeys(name for name in inspect.signature(function).parameters if not name.startswith("__"))
     passed.update({name: arguments[name] for name in ("input", "output", "params", "wildcards", "threads", "log")})
-    passed.update(rule=job.rule.name, resources=type(job.resources)(fromdict={**job.resources, "tmpdir": "/tmp"}))
+    resources = type(job.resources)(fromdict={**job.resources, "tmpdir": stated_tmpdir(job) or "/tmp"})
+    passed.update(rule=job.rule.name, resources=resources)
     # `shell("{NAME}")` reads globals that the code does not refer to.
     fields = set(re.findall(r"\{(\w+)", repr(function.__code__.co_consts))).difference(passed)
     names = {name: function.__globals__[name] for name in fields.intersection(function.__globals__)}

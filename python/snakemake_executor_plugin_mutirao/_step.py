@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
 # Workers are expected to have their own versions of what is in these.
 SYSTEM_DIRECTORIES = ("/usr/", "/bin/", "/sbin/", "/lib/", "/lib64/")
+
+# The names in a directory with more entries are sent only to a step that turns out to need them.
+_MAX_NAMES = 500
 
 
 class RunsHere(Exception):
@@ -16,6 +20,29 @@ class RunsHere(Exception):
 
 class RuleRunsHere(RunsHere):
     """The same, found by trying, so the rule's further steps do not try again."""
+
+
+class Misplaced(RuleRunsHere):
+    """The rule's steps may succeed with these `changes` to their `Placement`."""
+
+    def __init__(self, reason: str, changes: dict[str, bool]) -> None:
+        super().__init__(reason)
+        self.changes = changes
+
+
+@dataclass(frozen=True)
+class Placement:
+    """What attempts have shown about where and how a rule's steps can run."""
+
+    stays_in_lab: bool = False
+    # Whether the steps must run at the project's own path, and whether they can.
+    needs_own_path: bool = False
+    has_own_path: bool = True
+    may_trace: bool = True
+    # Whether a worker needs the names even in crowded directories, to lay its tripwires.
+    lists_everything: bool = False
+    # A worker of release 0.5.0 kills a command that exceeds its reservation.
+    reserves_memory: bool = True
 
 
 @dataclass
@@ -30,6 +57,25 @@ class Step:
     # The directory of the environment that is sent with it: the rule's conda environment, or else the active one.
     environment: str | None = None
     has_active_environment: bool = False
+    placement: Placement = Placement()
+    stays_in_lab: bool = False
+    needs_own_path: bool = False
+    # The inputs that its rule declares, and the versions of the others.
+    declared_inputs: set[str] = field(default_factory=set)
+    stamps: dict[str, tuple[int, ...] | None] = field(default_factory=dict)
+    # The directories that exist on the worker besides those above its files, and those that it is known to list.
+    directories: set[str] = field(default_factory=set)
+    listed: set[str] = field(default_factory=set)
+    # Absolute: the outputs outside the project, which the worker writes in place, and the directories that have them.
+    shared_outputs: set[str] = field(default_factory=set)
+    shared_directories: set[str] = field(default_factory=set)
+    # The beginnings of absolute paths that its text mentions. The worker must report any use of them.
+    watched: set[str] = field(default_factory=set)
+    # The absolute path of Snakemake's source cache, if `directory` has copies from there in `sources`.
+    source_cache: str | None = None
+    # The stated `tmpdir`, and its place in the project if it has one.
+    tmpdir: str | None = None
+    relative_tmpdir: str | None = None
     shell: str = "bash"
     # The stated run time, or 0.
     seconds: int = 0
@@ -43,10 +89,6 @@ class Step:
     # Whether it uses the Python that runs Snakemake, and which installed modules it imports.
     uses_python: bool = False
     modules: set[str] = field(default_factory=set)
-    # Python lists these directories for its imports.
-    import_path: set[str] = field(default_factory=set)
-    # Whether it may use a program that passes over symbolic links without following them.
-    skips_links: bool = False
 
     def has_program(self, name: str) -> bool:
         """Whether its environment has this program."""
@@ -63,3 +105,23 @@ def is_hidden(path: str) -> bool:
 
 def is_within(path: str, roots: set[str]) -> bool:
     return path in roots or not roots.isdisjoint(map(str, Path(path).parents))
+
+
+def stamp_of(path: str) -> tuple[int, ...] | None:
+    """It changes with the file."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+
+
+def unsent_entries(directory: str, sent: set[str], is_unlimited: bool = False) -> list[str] | None:
+    """The paths of the other entries, in which a directory ends with a slash. `None` if there are too many."""
+    prefix = "" if directory == "." else f"{directory}/"
+    with os.scandir(directory) as entries:
+        unsent = (it for it in entries if prefix + it.name not in sent and it.name not in ("__pycache__", ".snakemake"))
+        found = list(itertools.islice(unsent, None if is_unlimited else _MAX_NAMES + 1))
+    if len(found) > _MAX_NAMES and not is_unlimited:
+        return None
+    return [f"{prefix}{entry.name}{'/' if entry.is_dir() else ''}" for entry in found]

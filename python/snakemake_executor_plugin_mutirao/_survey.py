@@ -1,7 +1,7 @@
 """Reads commands and scripts for what they need beyond their declared inputs, and adds it to the step.
 
-It raises `RunsHere` for what no worker can have. On the worker, tripwires catch the project files that it
-misses, and stubs catch the programs.
+It raises `RunsHere` for what no worker can have. The worker notices the project files and the programs that it misses,
+and whether the step uses the other paths that it mentions.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from ._software import NeedsEnvironment, active_environment_of, is_same
-from ._step import SYSTEM_DIRECTORIES, RunsHere, Step, is_hidden, is_inside
+from ._step import SYSTEM_DIRECTORIES, Misplaced, RunsHere, Step, is_hidden, is_inside, is_within
 
 # Programs look for these beside a file or a prefix that they are given.
 _INDEXES = [
@@ -28,7 +28,8 @@ _ON_EVERY_MACHINE = re.compile(r"/tmp/?$|/dev/(?!shm/)|/proc/|/sys/")
 _PERSONAL = {"git", "ssh", "scp", "sudo", "docker", "podman", "sbatch", "srun", "conda", "mamba", "pip", "snakemake"}
 
 _ABSOLUTE = re.compile(r"""/(?:(?<![\w.}$)/*\]-]/)|(?<=\s-\w/)|(?<=:/{3}))\w[^\s'"`;|&<>(),:\\]*""")
-_OUTSIDE = re.compile(r"""(?<![\w./])(?:\.\./|~\w*/)[^\s'";]*|\bcd +(?:\.\.|~)|["']\.\.["']|expanduser|\.home\(\)""")
+_HOME = re.compile(r"""(?<![\w./])~\w*/[^\s'";]*|\bcd +~|expanduser|\.home\(\)""")
+_PARENT = re.compile(r"""(?<![\w./])\.\./[^\s'";]*|\bcd +\.\.[./]*|["']\.\.["']""")
 _PROGRAM = re.compile(
     r"(?:^|[;|&(`\n]|\{ )\s*(?:(?:if|then|do|else|while|!|time|env|exec|nice|nohup|timeout|xargs|parallel|which|type"
     r"|command|-\S+|\d\w*|\w+=[^\s(`;]*) +)*([A-Za-z][\w.+-]*)(?![^\s;|&)`<>])"
@@ -44,16 +45,99 @@ _MAX_TEXT_BYTES = 256 << 10
 
 
 class Survey:
-    def __init__(self, step: Step, generated: set[str], may_send_environment: bool) -> None:
+    def __init__(self, step: Step, generated: set[str], may_send_environment: bool, source_cache: str) -> None:
         """A neighbour may have written the `generated` inputs, so the files that these name are never sent."""
         self._may_send_environment = may_send_environment
         self.step = step
         self._generated = generated
+        self._project = os.getcwd()
+        self._source_cache = source_cache
+        self._in_project = re.compile(rf"""(?<![\w.+])({re.escape(self._project)})(?![\w.+-])([^\s'"`;|&<>(),:]*)""")
+        # Whether the paths that are being read come from a shell command, in which a worker can replace them.
+        self.is_in_command = False
 
-    def add_input(self, path: str) -> None:
-        if not os.path.isabs(path) and (not is_inside(path) or os.path.normpath(path) == "."):
-            raise RunsHere(f"its input {path} is not below the working directory")
-        path = os.path.normpath(path)
+    def command_elsewhere(self, command: str) -> str:
+        """The command for a worker that cannot provide this machine's paths. `rule` puts in its own directory."""
+        if self.step.source_cache:
+            command = command.replace(self._source_cache, f"@MUTIRAO_WORK@/{self.step.directory}/sources")
+        return self._in_project.sub(r"@MUTIRAO_WORK@\2", command) if self.step.placement.has_own_path else command
+
+    def finish(self) -> None:
+        step = self.step
+        if step.placement.needs_own_path:
+            self._need_own_path("it depends on the project's path, which no worker can provide")
+        if step.placement.has_own_path and any(Path(path).is_relative_to(self._project) for path in step.in_place):
+            # The step's own copy of the project would hide them.
+            raise Misplaced("it uses programs or hidden files in the project", {"has_own_path": False})
+
+    def _need_own_path(self, reason: str) -> None:
+        if not self.step.placement.has_own_path:
+            raise RunsHere(reason)
+        self.step.needs_own_path = True
+
+    def _watch(self, start: str, reason: str) -> None:
+        if not self.step.placement.may_trace:
+            raise RunsHere(reason)
+        self.step.watched.add(start)
+
+    def locate(self, path: str) -> str:
+        """The path in the step's copy of the project if it leads there, and otherwise the absolute one."""
+        if is_inside(path):
+            return os.path.normpath(path)
+        reason = f"it uses {path}, which is not below the working directory"
+        absolute = os.path.abspath(path)
+        if os.path.realpath(absolute) != os.path.realpath(path):
+            raise RunsHere(f"it uses {path}, which leaves a link through `..`")
+        if os.path.isabs(path) and not (self.step.placement.has_own_path and self._in_project.match(path)):
+            return absolute
+        spelled = path.removeprefix(self._project).lstrip("/") if os.path.isabs(path) else path
+        if not is_inside(os.path.normpath(spelled)) or os.path.isabs(path) and not self.is_in_command:
+            self._need_own_path(reason)
+        for passed in re.finditer(r"/\.\.(?![^/])", spelled):
+            directory = os.path.normpath(spelled[: passed.start()])
+            if is_inside(directory):
+                self.step.directories.add(directory)
+        relative = os.path.relpath(absolute)
+        return relative if is_inside(relative) else absolute
+
+    def add_output(self, path: str, paths: set[str]) -> None:
+        if os.path.lexists(path):
+            raise RunsHere(f"it updates {path}")
+        path = self.locate(path)
+        if os.path.isabs(path):
+            self.step.shared_outputs.add(path)
+            self.step.shared_directories.add(os.path.dirname(path))
+        else:
+            paths.add(path)
+
+    def set_tmpdir(self, path: str) -> None:
+        self.step.tmpdir = os.path.abspath(path)
+        if is_inside(relative := os.path.relpath(path)):
+            self.step.relative_tmpdir = relative
+            self.step.directories.add(relative)
+        elif self.step.tmpdir != "/tmp":
+            self.step.stays_in_lab = True
+
+    def _add_source(self, path: str) -> None:
+        """Takes a result of `workflow.source_path`."""
+        if not self.is_in_command:
+            self.step.needs_own_path = True
+        self.step.source_cache = self._source_cache
+        copy = self.step.directory / "sources" / os.path.relpath(path, self._source_cache)
+        if not copy.exists():
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(path, copy)
+            if copy.stat().st_size <= _MAX_TEXT_BYTES:
+                self._read_file(copy)
+
+    def add_input(self, path: str, is_declared: bool = False) -> None:
+        path = self.locate(path)
+        if path == ".":
+            raise RunsHere("its input is the working directory itself")
+        if path.startswith(f"{self._source_cache}/") and os.path.isfile(path) and self.step.placement.has_own_path:
+            return self._add_source(path)
+        if is_declared and not os.path.isabs(path):
+            self.step.declared_inputs.add(path)
         paths = self.step.in_place if os.path.isabs(path) else self.step.inputs
         if path in paths:
             return
@@ -72,7 +156,14 @@ class Survey:
         (self.step.in_place if os.path.isabs(path) else self.step.inputs).update(filter(os.path.isfile, beside))
 
     def _read_file(self, path: Path) -> None:
-        text = os.fsdecode(path.read_bytes())
+        was_in_command = self.is_in_command
+        self.is_in_command = False
+        try:
+            self._read_content(path, os.fsdecode(path.read_bytes()))
+        finally:
+            self.is_in_command = was_in_command
+
+    def _read_content(self, path: Path, text: str) -> None:
         interpreter = re.match(r"#! *(?:/usr/bin/env +)?(\S+)", text)
         is_own = str(path) not in self._generated
         if is_own and interpreter:
@@ -82,9 +173,14 @@ class Survey:
         elif is_own and path.suffix in (".py", ".sh", ".R", ".r", ".jl", ".pl", ".rb", ".awk"):
             self.read_source(text, path.suffix, str(path.parent))
         elif "\0" not in text:
+            if self.step.placement.has_own_path and self._in_project.search(text):
+                self.step.needs_own_path = True
+                text = self._in_project.sub("", text)
             for named in filter(os.path.exists, set(_ABSOLUTE.findall(text) + re.findall(r"\.\./[\w./-]+", text))):
                 if not named.startswith(SYSTEM_DIRECTORIES) and not _ON_EVERY_MACHINE.match(named):
-                    raise RunsHere(f"its input {path} names {named}")
+                    if not os.path.isabs(named):
+                        self._need_own_path(f"its input {path} names {named}")
+                    self._watch(os.path.abspath(named), f"its input {path} names {named}")
 
     def read_values(self, value: object) -> None:
         """Takes parameters or a configuration."""
@@ -118,31 +214,56 @@ class Survey:
                 self._add_programs("".join(string))
 
     def _read(self, text: str, directory: str | None = None) -> None:
-        if outside := _OUTSIDE.search(text):
-            raise RunsHere(f"it uses {outside[0]}, which may point outside the working directory")
+        if home := _HOME.search(text):
+            raise RunsHere(f"it uses {home[0]}, which may point outside the working directory")
+        if parents := _PARENT.findall(text):
+            reason = f"it uses {parents[0]}, which may point outside the working directory"
+            self._need_own_path(reason)
+            levels = "".join(parents).count("..")
+            self._watch(os.path.abspath("../" * levels).rstrip("/") + "/", reason)
+        if self.step.placement.has_own_path:
+            for path in set(map("".join, self._in_project.findall(text))):
+                self._add_of_project(path)
+            text = self._in_project.sub("", text)
         for path in set(_ABSOLUTE.findall(text)):
             self._add_absolute(path)
         for word in {*re.findall(r"[\w.+@%/-]+", text), *map("".join, _STRING.findall(text))}:
             for path in {os.path.normpath(word), os.path.normpath(os.path.join(directory or "", word))}:
                 if is_inside(path) and not is_hidden(path):
-                    if os.path.isfile(path):
-                        self.add_input(path)
-                    elif "/" in path:
-                        self._add_indexes(path)
+                    self._add_named(path)
         names = set(re.findall(r"""(?:\$\{?|ENV\{|["'])(\w+)""", text)).intersection(os.environ)
         self.step.private_variables.update(name for name in names if not _NOT_SENT.fullmatch(name))
-        self.step.skips_links |= bool(re.search(r"(?<![\w.])(find|du|rsync|rg|grep +-\w*r\w*)\b", text))
+
+    def _add_named(self, path: str) -> None:
+        if os.path.isfile(path):
+            self.add_input(path)
+        elif os.path.isdir(path):
+            self.step.directories.add(path)
+        elif "/" in path:
+            self._add_indexes(path)
+
+    def _add_of_project(self, path: str) -> None:
+        """Takes an absolute path that begins with the project's."""
+        located = self.locate(path)
+        if os.path.isabs(located):
+            self._add_absolute(located)
+        elif not is_hidden(located):
+            self._add_named(located)
+        elif os.path.isfile(located) and located not in self.step.inputs:
+            self.step.in_place.add(os.path.abspath(located))
 
     def _add_absolute(self, path: str) -> None:
+        step = self.step
         # Patterns of sed and awk look like paths too.
         if not os.path.exists("/" + path.split("/")[1]) or _ON_EVERY_MACHINE.match(path):
             return
         if path.startswith(SYSTEM_DIRECTORIES) and os.path.exists(path):
-            self.step.system_files.add(path)
+            step.system_files.add(path)
         elif os.path.isfile(path):
             self.add_input(path)
-        elif os.path.normpath(path) not in self.step.in_place:
-            raise RunsHere(f"it uses the absolute path {path}")
+        elif path != step.tmpdir and not is_within(os.path.normpath(path), step.in_place | step.shared_directories):
+            # A variable or a wildcard may complete it.
+            self._watch(re.split(r"[$*?%{\[]", path)[0], f"it uses the absolute path {path}")
 
     def _add_programs(self, text: str) -> None:
         for name in set(_PROGRAM.findall(re.sub(r"(?<!sh -c )'[^']*'", "''", text).replace("sh -c '", ";"))):
@@ -174,7 +295,7 @@ class Survey:
 
     def add_imports(self, modules: Iterable[str], directories: list[str]) -> None:
         """Sends those that are in these directories as files of the project."""
-        self.step.import_path.update(filter(is_inside, directories))
+        self.step.directories.update(it for it in directories if is_inside(it) and not is_hidden(it))
         for name in {module.partition(".")[0] for module in modules} - {""}:
             places = [Path(directory, name) for directory in directories]
             files = [file for place in places for file in (place.with_suffix(".py"), *place.rglob("*.py"))]

@@ -1,50 +1,33 @@
-"""Describes a step's directory to the script `rule`, judges its report, and moves the results into the project.
-
-Everything that comes back may be from a neighbour, so it never replaces a file that the rule does not declare.
-"""
+"""Describes a step's directory to the script `rule` and to `_observer`."""
 
 from __future__ import annotations
 
 import locale
-import mmap
 import os
 import shlex
-import shutil
 import sys
-import threading
-from collections.abc import Callable
 from pathlib import Path
 
-from ._software import StartedProgram, private_programs
-from ._step import RuleRunsHere, RunsHere, Step, is_hidden, is_within
-
-_OF_THE_RULE = {
-    "used": "it uses {}, which is not among its inputs",
-    "listed": "it lists the directory {}, which is not among its inputs",
-    "changed": "it changes {}, which is not among its outputs",
-    "linked": "it creates links or special files",
-}
-_OF_THE_WORKER = {
-    "lacks": "a worker does not have {}",
-    "missed": "a worker does not have {}",
-    "blind": "a worker cannot detect undeclared inputs; pass --mutirao-trust-inputs if there are none",
-}
-
-# Two steps may write the same undeclared file.
-_installing = threading.Lock()
+from ._software import private_programs
+from ._step import Step, is_within, stamp_of, unsent_entries
 
 
-def write_settings(step: Step, repeats: int, has_tripwires: bool) -> None:
-    directories = {str(parent) for path in step.inputs | step.outputs | step.logs for parent in Path(path).parents}
-    directories |= {".", *(str(above) for path in step.import_path for above in (path, *Path(path).parents))}
-    present = directories | step.inputs | {".snakemake"}
-    absent = {}
-    for directory in directories if has_tripwires else ():
-        if os.path.isdir(directory) and not is_within(directory, step.inputs):
-            prefix = "" if directory == "." else f"{directory}/"
-            names = [name for name in os.listdir(directory) if prefix + name not in present and name != "__pycache__"]
-            if names and directory != ".snakemake":
-                absent[directory] = names
+def write_settings(step: Step, repeats: int, is_checked: bool) -> None:
+    """`is_checked` says whether the worker must notice undeclared files."""
+    named = step.inputs | step.outputs | step.logs | step.directories
+    directories = {".", *step.directories, *(str(parent) for path in named for parent in Path(path).parents)}
+    directories = set(filter(os.path.isdir, directories))
+    present = directories | step.inputs
+    # `None` stands for too many entries. The observer does without them, so the step's cost does not depend on them.
+    absent = {
+        directory: unsent_entries(directory, present, step.placement.lists_everything or directory in step.listed)
+        for directory in (directories if is_checked else ())
+        if not is_within(directory, step.inputs) and directory != ".snakemake"
+    }
+    step.directories = directories
+    step.stamps = {path: stamp_of(path) for path in step.inputs - step.declared_inputs}
+    _write_plan(step, absent, is_checked)
+    _write_tripwires(step, absent)
     # With the terminal's PATH, the worker itself compares the programs.
     stubs = () if "PATH" in step.private_variables else private_programs(os.environ.get("PATH", ""))
     provided = ("python", "python3") if step.uses_python else ()
@@ -52,9 +35,9 @@ def write_settings(step: Step, repeats: int, has_tripwires: bool) -> None:
         "stubs": [name for name in sorted(stubs) if name not in provided and not step.has_program(name)],
         "programs": [step.shell, *step.programs],
         "system_files": list(step.system_files),
-        "directories": [f"./{directory}" for directory in directories if os.path.isdir(directory)],
-        "tripwires": [f"./{directory}/{name}" for directory, names in absent.items() for name in names],
-        "watched": [f"./{directory}" for directory in absent if step.skips_links or directory not in step.import_path],
+        "directories": [f"./{directory}" for directory in directories],
+        "outputs": [f"./{path}" for path in step.outputs],
+        "shared_outputs": list(step.shared_outputs),
     }
     # Python has already found out whether this machine has the user's locale.
     language = locale.setlocale(locale.LC_CTYPE)
@@ -62,76 +45,48 @@ def write_settings(step: Step, repeats: int, has_tripwires: bool) -> None:
         "shell": step.shell,
         "python": f"python3.{sys.version_info.minor}" if step.uses_python else "",
         "locale": language if "_" in language else "",
-        "skips_links": "yes" if step.skips_links else "",
-        "seconds": str(step.seconds),
-        "repeats": str(repeats),
+        "seconds": step.seconds,
+        "repeats": repeats,
+        "tmpdir": step.tmpdir,
+        "relative_tmpdir": step.relative_tmpdir,
+        "shared_tmpdir": not step.relative_tmpdir and step.tmpdir,
+        "may_trace": step.placement.may_trace,
+        "needs_observer": bool(step.watched),
+        "has_own_path": step.placement.has_own_path,
+        "needs_own_path": step.needs_own_path,
     }
     lines = [f"{name}=({shlex.join(words)})" for name, words in lists.items()]
-    lines += [f"{name}={shlex.quote(value)}" for name, value in values.items()]
-    lines.append("lay_tripwires() { :")
-    for directory, names in absent.items():
-        for start in range(0, len(names), 500):
-            targets = " ".join(f'"$target"/{shlex.quote(name)}' for name in names[start : start + 500])
+    for name, value in values.items():
+        lines.append(f"{name}={'' if value is None or value is False else shlex.quote(str(value))}")
+    (step.directory / "settings").write_bytes(os.fsencode("\n".join(lines)))
+
+
+def _write_plan(step: Step, absent: dict[str, list[str] | None], is_checked: bool) -> None:
+    entries = {
+        "project": [os.getcwd()],
+        "sources": [step.source_cache] if step.source_cache else [],
+        "trusted": [] if is_checked else [""],
+        "known": [directory for directory, paths in absent.items() if paths is not None],
+        "crowded": [directory for directory, paths in absent.items() if paths is None],
+        "absent": [path for paths in absent.values() for path in paths or ()],
+        "watched": list(step.watched),
+        "allowed": [*step.in_place, *step.shared_directories, *filter(None, [step.source_cache])],
+        "tmpdir": [step.tmpdir] if step.tmpdir else [],
+    }
+    text = "".join(f"{word} {detail}\0" for word, details in entries.items() for detail in details)
+    (step.directory / "plan").write_bytes(os.fsencode(text))
+
+
+def _write_tripwires(step: Step, absent: dict[str, list[str] | None]) -> None:
+    names = {it: [os.path.basename(path.rstrip("/")) for path in paths] for it, paths in absent.items() if paths}
+    lines = [
+        f"tripwires=({shlex.join(f'./{directory}/{name}' for directory in names for name in names[directory])})",
+        f"watched=({shlex.join(f'./{directory}' for directory in names)})",
+        f"is_abridged={'yes' if None in absent.values() else ''}",
+        "lay_tripwires() { :",
+    ]
+    for directory in names:
+        for start in range(0, len(names[directory]), 500):
+            targets = " ".join(f'"$target"/{shlex.quote(name)}' for name in names[directory][start : start + 500])
             lines.append(f"ln -s {targets} {shlex.quote(f'./{directory}')} || return")
-    (step.directory / "settings").write_bytes(os.fsencode("\n".join([*lines, "}\n"])))
-
-
-class Returned:
-    """What a step has written on a worker."""
-
-    def __init__(self, step: Step, directory: Path) -> None:
-        """Raises `RunsHere` if the report casts doubt on the result."""
-        self._step = step
-        self._directory = directory
-        path = directory / step.directory / "report"
-        text = os.fsdecode(path.read_bytes()) if path.exists() else ""
-        entries = [entry.partition(" ")[::2] for entry in text.split("\0")]
-        shutil.rmtree(path.parent, ignore_errors=True)
-        for word, detail in entries:
-            if word == "started" and detail in private_programs(os.environ.get("PATH", "")):
-                raise StartedProgram(detail)
-            if word in _OF_THE_RULE:
-                raise RuleRunsHere(_OF_THE_RULE[word].format(os.path.normpath(detail)))
-            if word in _OF_THE_WORKER and (word != "missed" or shutil.which(detail)):
-                raise RunsHere(_OF_THE_WORKER[word].format(detail))
-        self.has_succeeded = ("ended", "0") in entries
-        # The elapsed, user and system seconds of each repetition.
-        self.times = [
-            list(map(float, detail.replace(",", ".").split()[-3:])) for word, detail in entries if word == "took"
-        ]
-        self._remote_directory = os.fsencode(dict(entries).get("directory", ""))
-        self._paths = sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
-
-    def install(self, move_into_project: Callable[[Path], None]) -> None:
-        """After a failure it takes only declared files. Raises `RuleRunsHere` before it changes anything."""
-        declared = self._step.outputs | self._step.logs
-        paths = [path for path in self._paths if self.has_succeeded or is_within(path, declared)]
-        files = {path for path in paths if (self._directory / path).is_file()}
-        for path in files if self.has_succeeded else ():
-            if not is_within(path, self._step.logs) and _contains(self._directory / path, self._remote_directory):
-                raise RuleRunsHere(f"it writes the path of its working directory into {path}")
-        with _installing:
-            for path in paths:
-                is_known = is_within(path, declared) or path not in files and os.path.isdir(path)
-                if not is_known and (os.path.lexists(path) or not self._is_by_product(path)):
-                    raise RuleRunsHere(f"it writes {path}, which is not among its outputs")
-            wanted = {str(above) for path in paths for above in (path, *Path(path).parents)}
-            for path in reversed(self._paths):
-                if path not in wanted:
-                    (os.rmdir if (self._directory / path).is_dir() else os.unlink)(self._directory / path)
-            if paths:
-                move_into_project(self._directory)
-
-    def _is_by_product(self, path: str) -> bool:
-        """Whether it lies among the outputs or is named after a declared file, and would not be run as code."""
-        if is_hidden(path) or path.endswith((".py", ".pyc", ".so", ".smk", "nakefile")):
-            return False
-        stems = tuple(os.path.splitext(named)[0] + "." for named in self._step.inputs | self._step.outputs)
-        return path.startswith(stems) or is_within(path, set(map(os.path.dirname, self._step.outputs)))
-
-
-def _contains(path: Path, text: bytes) -> bool:
-    if path.stat().st_size == 0:
-        return False
-    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        return content.find(text) >= 0
+    (step.directory / "tripwires").write_bytes(os.fsencode("\n".join([*lines, "}\n"])))

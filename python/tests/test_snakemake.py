@@ -1,16 +1,22 @@
 """The Snakemake plugin, with a worker that sees neither the project nor Snakemake, and a sandboxed neighbour.
 
-The workflows in `workflows` are compared with `snakemake --cores`. Their line `# here:` names the rules that must stay.
+The workflows in `workflows` are compared with `snakemake --cores`. Their line `# here:` names the rules that must stay,
+and `# lab:` says why a neighbour cannot run all steps.
 """
 
+import bz2
 import csv
+import functools
+import gzip
 import importlib.metadata
+import lzma
 import os
 import re
 import shutil
 import signal
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,6 +25,8 @@ from mutirao._bridge import Bridge
 from nodes import until
 
 base_tests = pytest.importorskip("snakemake.common.tests")
+content = pytest.importorskip("snakemake_executor_plugin_mutirao._content")
+privacy = pytest.importorskip("snakemake_executor_plugin_mutirao._privacy")
 
 WORKFLOWS = Path(__file__).with_name("workflows")
 SNAKEMAKE = [sys.executable, "-m", "snakemake", "--scheduler=greedy"]
@@ -30,17 +38,18 @@ def lab(isolation, remote_labs, program, tmp_path, monkeypatch):
     def node(*words):
         return subprocess.check_output([program, *words], text=True)
 
-    def jobs(log):
-        batch = re.search(r"jobs of batch (\S+)", log)[1]
-        return bridge.ask({"TASK": "RECORDS", "BATCH": batch}).result()["JOBS"]
-
     variables = {**remote_labs, "TOKEN": "hunter2", "COLOUR": "green", "MAMBA_ROOT_PREFIX": tmp_path / "mamba"}
     for name, value in variables.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.chdir(tmp_path)
     bridge = Bridge(None)
-    yield SimpleNamespace(node=node, jobs=jobs)
+    yield SimpleNamespace(node=node, jobs=functools.partial(jobs_of, bridge))
     bridge.end()
+
+
+def jobs_of(bridge, log):
+    batch = re.search(r"jobs of batch (\S+)", log)[1]
+    return bridge.ask({"TASK": "RECORDS", "BATCH": batch}).result()["JOBS"]
 
 
 def snakemake(*words, cwd=None, code=0):
@@ -57,6 +66,18 @@ def run(snakefile, *words, code=0):
 
 def stayed(log):
     return sorted(re.findall(r"rule (\w+) runs on this machine", log))
+
+
+def counts(log):
+    """The remote, local and repeated steps."""
+    [found] = re.findall(r"steps: (\d+) remote, (\d+) local, (\d+) repeated", log)
+    return tuple(map(int, found))
+
+
+def write(files):
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
 
 
 def files_in(project):
@@ -107,13 +128,15 @@ def test_a_workflow_gives_the_files_of_a_local_run_also_after_an_edit(name, lab,
     snakemake(*options, "--cores=2", cwd=project)
     second = files_in(project)
 
-    here = sorted(" ".join(re.findall("# here:(.*)", (project / f"{name}.smk").read_text())).split())
+    text = (project / f"{name}.smk").read_text()
+    here = sorted(" ".join(re.findall("# here:(.*)", text)).split())
     start(project)
     log = snakemake(*options, *PLUGIN, "--mutirao-local", cwd=project)
     assert (files_in(project), stayed(log)) == (first, here)
     edit()
     # While the lab's own worker is full, only the neighbour can run steps.
-    blocker = None if here else lab.node("submit", "--local", "--slots=2", "--", "sleep", "600").split()[0]
+    needs_lab = here or "# lab:" in text
+    blocker = None if needs_lab else lab.node("submit", "--local", "--slots=2", "--", "sleep", "600").split()[0]
     try:
         log = snakemake(*options, *PLUGIN, cwd=project)
     finally:
@@ -184,11 +207,12 @@ rule train:
     threads: 16
     resources: gpu=1, runtime="2h", mem_mb=1
     benchmark: repeat("times.tsv", 2)
-    shell: "sleep 0.2; echo $CUDA_VISIBLE_DEVICES > {output}; seq 10000"
+    shell: "sleep 0.2; echo $CUDA_VISIBLE_DEVICES {threads} $OMP_NUM_THREADS > {output}; seq 10000"
 """)
     job = lab.jobs(log)[-1]
     assert (job["SLOTS"], job["TIMEOUT_MS"], job["PARAMS"]["command"][2]) == (2, 7_200_000, "train")
-    assert Path("model").read_text() == "0\n" and "takes 2 instead of 16 slots" in log and log.count("\n77\n") == 2
+    assert job["MEMORY"] == 10**6
+    assert Path("model").read_text() == "0 2 2\n" and "takes 2 instead of 16 slots" in log and log.count("\n77\n") == 2
     rows = csv.DictReader(Path("times.tsv").read_text().splitlines(), delimiter="\t")
     assert [float(row["s"]) >= 0.2 for row in rows] == [True, True]
 
@@ -233,3 +257,195 @@ def test_an_interruption_cancels_the_jobs(lab, number):
         os.killpg(process.pid, number)
     assert process.wait() != 0
     until("all are cancelled", lambda: statuses() == ["CANCELLED"] * 5)
+
+
+# What a worker does in its own namespaces before it starts, and the command that then starts it.
+WORKERS = {
+    "plain": ("true", ""),
+    "unprivileged": ("true", "unshare --map-user=1000 --map-group=1000"),
+    "no namespaces": ("true", "setpriv --bounding-set=-all --inh-caps=-all"),
+    "noatime": ("mount -t tmpfs -o noatime none $XDG_STATE_HOME", ""),
+    "no observer": ("mount --bind /dev/null /usr/bin/python3", ""),
+    "blind": ("mount --bind /dev/null /usr/bin/python3 && mount -t tmpfs -o nodiratime none $XDG_STATE_HOME", ""),
+}
+
+
+@pytest.fixture
+def alone(nodes, tmp_path, monkeypatch):
+    """Starts a lab without neighbours, whose worker does not see `projects`, and enters a project in that."""
+
+    def start(kind="plain"):
+        monkeypatch.delenv("NODE_SECRET_FILE")
+        master = nodes.master("alone")
+        monkeypatch.setenv("NODE_TO", master.address)
+        (tmp_path / "projects/one").mkdir(parents=True)
+        prepare, launcher = WORKERS[kind]
+        hide = f"mount -t tmpfs none {tmp_path}/projects"
+        script = f'mkdir -p $XDG_STATE_HOME && {hide} && {prepare} && exec {launcher} "$@"'
+        through = ["unshare", "-rm", "sh", "-c", script, "sh"]
+        nodes.worker(master, "far", "--slots=2", env={"PATH": "/usr/bin:/bin"}, through=through)
+        monkeypatch.chdir(tmp_path / "projects/one")
+
+    return start
+
+
+def records(log):
+    bridge = Bridge(None)
+    try:
+        return jobs_of(bridge, log)
+    finally:
+        bridge.end()
+
+
+def test_a_repair_stops_the_step_and_serves_the_later_steps_of_its_rule_in_the_lab(alone):
+    alone()
+    names = ["1", "2", "3"]
+    write({f"{kind}/chr{name}.{kind}": f"{kind} {name}\n" for name in names for kind in ("txt", "skip")})
+    write({".Rprofile": "settings\n"})
+    snakefile = """
+rule all:
+    input: expand("out/{n}", n=[1, 2, 3])
+rule filter:
+    input: "txt/chr{n}.txt"
+    output: "out/{n}"
+    shell: "f={input}; cat $f ${{f//txt/skip}} .Rprofile > {output} || sleep 600"
+"""
+    log = run(snakefile, "--jobs=1")
+    assert [Path("out", name).read_text() for name in names] == [f"txt {it}\nskip {it}\nsettings\n" for it in names]
+    assert counts(log) == (3, 0, 1)
+    assert [bool(job.get("LOCAL")) for job in records(log)] == [False, True, True, True]
+
+
+@pytest.mark.parametrize(
+    ("kind", "here"),
+    [
+        ("unprivileged", []),
+        ("noatime", []),
+        ("no namespaces", ["where"]),
+        ("no observer", ["where"]),
+        ("blind", ["archive", "base", "walk", "where"]),
+    ],
+)
+def test_each_kind_of_worker_gives_the_right_files_or_hands_the_step_back(alone, kind, here):
+    alone(kind)
+    write({"notes/old/methods": "text\n", "tools/greet.sh": "echo hello\n"})
+    log = run("""
+rule all:
+    input: "archive", "walk", "base", "where"
+rule archive:
+    output: "archive"
+    shell: "d=note; tar -c ${{d}}s | tar -xO > {output}"
+rule walk:
+    output: "walk"
+    shell: "perl -MFile::Find -e 'find(sub {{ print if ! -l && -f }}, q(notes))' > {output}"
+rule base:
+    output: "base"
+    shell: "sh {workflow.basedir}/tools/greet.sh > {output}"
+rule where:
+    output: "where"
+    shell: "(pwd; pwd -P) | gzip > {output}"
+""")
+    assert [Path(name).read_text() for name in ("archive", "walk", "base")] == ["text\n", "methods", "hello\n"]
+    assert gzip.decompress(Path("where").read_bytes()).decode().split() == [os.getcwd()] * 2
+    assert stayed(log) == here
+
+
+@pytest.mark.parametrize("kind", ["plain", "no observer"])
+def test_side_files_are_replaced_in_a_second_run_without_a_repetition(alone, kind):
+    alone(kind)
+    snakefile = """
+rule all:
+    input: "out/a.counts", "out/b.counts"
+rule count:
+    output: "out/{name}.counts"
+    params: config["limit"]
+    shell: "f={output}; echo {params} > $f; cp $f $f.copy; echo {params} >> ${{f%.*}}.history"
+"""
+    for limit in 1, 2:
+        assert counts(run(snakefile, "--config", f"limit={limit}")) == (2, 0, 0)
+    assert (Path("out/b.counts.copy").read_text(), Path("out/b.history").read_text()) == ("2\n", "1\n2\n")
+
+
+def test_a_step_gets_no_names_of_a_crowded_directory_until_it_needs_them(alone):
+    alone()
+    write({f"data/{number}": f"{number}\n" for number in range(600)})
+    snakefile = """
+rule all:
+    input: "copied", "computed", "counted"
+rule copy:
+    input: "data/1"
+    output: "copied"
+    shell: "(cat {input}; cat $MUTIRAO_STEP/* | grep -ac 'data/5[0-9][0-9]' || true) > {output}"
+rule compute:
+    input: "data/1"
+    output: "computed"
+    shell: "cat data/$((6 * 7)) > {output} || true"
+rule count:
+    output: "counted"
+    shell: "ls data | wc -l > {output}"
+"""
+    assert counts(run(snakefile)) == (3, 0, 2)
+    assert [Path(name).read_text() for name in ("copied", "computed", "counted")] == ["1\n0\n", "42\n", "600\n"]
+
+
+def test_a_passing_failure_keeps_one_step_here_and_outputs_on_a_shared_disk_keep_none(alone, tmp_path):
+    alone()
+    snakefile = f"""
+rule all:
+    input: expand("{tmp_path}/shared/{{n}}", n=range(3)), "../unshared"
+rule flaky:
+    output: "{tmp_path}/shared/{{n}}"
+    shell: "echo ${{{{JOB_ID:+remote}}}} >> {{output}}; ! rmdir $(dirname {{output}})/hiccup"
+rule unshared:
+    output: "../unshared"
+    shell: "echo text > {{output}}"
+"""
+    (tmp_path / "shared/hiccup").mkdir(parents=True)
+    assert counts(run(snakefile, "--jobs=1")) == (2, 2, 1)
+    assert sorted(path.read_text() for path in (tmp_path / "shared").iterdir()) == ["\n", "remote\n", "remote\n"]
+    assert Path("../unshared").read_text() == "text\n"
+
+
+def test_limits_apply_to_all_steps_together_and_temporary_files_leave_the_master(alone):
+    alone()
+    snakefile = """
+rule all:
+    input: "a.size", "b.size"
+rule make:
+    output: temp("{name}.large")
+    resources: mem_mb=2, tmpdir="scratch"
+    shell: "n=$(date +%s%N); perl -e '$x = q(x) x 5e7; sleep 1; print substr $x, 0, 1e5' > {output};"
+        "echo $n $(date +%s%N) $TMPDIR > {wildcards.name}.times"
+rule measure:
+    input: "{name}.large"
+    output: "{name}.size"
+    shell: "wc -c < {input} > {output}"
+"""
+    log = run(snakefile, "--resources", "mem_mb=3")
+    first, second = sorted(Path(name).read_text().split() for name in ("a.times", "b.times"))
+    assert first[1] <= second[0] and first[2] == os.path.abspath("scratch")
+    assert counts(log) == (4, 0, 0) and records(log) == []
+
+
+def test_hidden_ignored_and_secret_files_are_withheld():
+    sent = ["data/a.txt", "data/tokenizer.json", ".Rprofile", "results/declared", "logs/keep.log", "deep/build"]
+    withheld = [".env", ".Renviron", "prod.env", "api_key.txt", ".git/config", "data/.a", "results/x", "logs/a.log"]
+    withheld += ["build/a", "data/raw/b.txt", "a/b/c.tmp", "chr7.big"]
+    write(dict.fromkeys(sent + withheld, "text\n"))
+    write({".gitignore": "results/**\n*.log\n!keep.log\nbuild/\n.Rprofile\na/**/*.tmp\nchr[0-9].big\n"})
+    write({"data/.mutiraoignore": "/raw\n", "identity": "-----BEGIN OPENSSH PRIVATE KEY-----\n"})
+    Path("alias").symlink_to(".env")
+    judge = privacy.Privacy(SimpleNamespace(jobs=[SimpleNamespace(input=[], output=["results/declared"], log=[])]))
+    assert [path for path in (*sent, *withheld, "identity", "alias") if not judge.why_withheld(path)] == sent
+
+
+def test_a_path_is_found_in_compressed_files():
+    text = bytes(1_100_000) + b"/worker/work"
+    files = {module.__name__: module.compress(b"first") + module.compress(text) for module in (gzip, bz2, lzma)}
+    files["cram"] = b"CRAM" + bytes(40) + gzip.compress(text) + b"further blocks"
+    for name, data in files.items():
+        Path(name).write_bytes(data)
+    with zipfile.ZipFile("zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("member", text)
+    for path in map(Path, [*files, "zip"]):
+        assert content.may_contain(path, b"/worker/work") and not content.may_contain(path, b"/worker/other")

@@ -1,5 +1,5 @@
 # Effects beyond the declared files.
-# here: link append delete shadowed
+# here: append delete shadowed
 rule all:
     input: "link", "append", "delete", "shadowed"
 

@@ -1,4 +1,5 @@
 # Temporary outputs, scratch files, and a by-product.
+# lab: the by-product of the first run goes along.
 rule unpack:
     input: "work/a.gz"
     output: "a.txt"

@@ -1,7 +1,7 @@
 # Each rule would succeed with a wrong result if its undeclared files were just missing.
-# here: computed globbed found measured
+# here: secret
 rule all:
-    input: "named", "computed", "globbed", "found", "measured"
+    input: "named", "computed", "globbed", "found", "measured", "sized", "walked", "archived", "secret"
 
 rule named:
     input: "data/a.txt"
@@ -25,3 +25,21 @@ rule found:
 rule measured:
     output: "measured"
     shell: "find scripts -name '*.sh' > {output}"
+
+rule sized:
+    output: "sized"
+    shell: "perl -e 'print((lstat q(dat) . q(a/b.txt))[7])' > {output}"
+
+rule walked:
+    output: "walked"
+    run:
+        entries = os.scandir("".join(["scr", "ipts"]))
+        Path(output[0]).write_text(str(sorted(it.name for it in entries if it.is_file(follow_symlinks=False))))
+
+rule archived:
+    output: "archived"
+    shell: "d=dat; tar -c ${{d}}a | tar -xO | sort > {output}"
+
+rule secret:
+    output: "secret"
+    shell: "cat .env > {output} || true"

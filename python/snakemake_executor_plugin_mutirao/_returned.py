@@ -1,0 +1,196 @@
+"""Judges the report of a step's attempt, and moves its results into the project.
+
+A neighbour may have written both. Its results add only files that would not be run as code, and replace only the step's
+own side files.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import shutil
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from ._content import may_contain
+from ._repairs import Need, NeedsFiles, is_specific
+from ._software import StartedProgram, private_programs
+from ._step import Misplaced, RuleRunsHere, RunsHere, Step, is_hidden, is_inside, is_within, stamp_of, unsent_entries
+
+_OF_THE_RULE = {
+    "moved": "it moves the directory {}",
+    "left": "it writes {}, which is not inside the working directory",
+    "lingered": "it leaves processes running",
+}
+_OF_THE_WORKER = {
+    "lacks": "a worker does not have {}",
+    "missed": "a worker does not have {}",
+    "leftover": "an interrupted attempt has left {}",
+    "blind": "a worker cannot detect undeclared inputs; pass --mutirao-trust-inputs if there are none",
+}
+# The reason, and the change that avoids it.
+_OF_THE_PLACEMENT = {
+    "homeless": ("no worker can provide the project's path", {"has_own_path": False}),
+    "untraceable": ("a worker cannot follow its system calls", {"may_trace": False}),
+    "abridged": ("a worker needs the names of all files beside its own", {"lists_everything": True}),
+}
+
+# Two steps may write the same undeclared file.
+_installing = threading.Lock()
+
+
+class Returned:
+    """What a step has written on a worker."""
+
+    def __init__(self, job: Any, step: Step, directory: Path, is_trusted: bool) -> None:
+        """`is_trusted` says that a worker of this lab has run it."""
+        self._job = job
+        self._step = step
+        self._directory = directory
+        self._is_trusted = is_trusted
+        path = directory / step.directory / "report"
+        text = os.fsdecode(path.read_bytes()) if path.exists() else ""
+        shutil.rmtree(path.parent, ignore_errors=True)
+        self._report: dict[str, list[str]] = {}
+        for word, _, detail in (entry.partition(" ") for entry in text.split("\0")):
+            self._report.setdefault(word, []).append(detail)
+        self.has_ended = "ended" in self._report
+        self.has_succeeded = self._report.get("ended") == ["0"]
+        # The elapsed, user and system seconds of each repetition.
+        self.times = [list(map(float, it.replace(",", ".").split()[-3:])) for it in self._report.get("took", ())]
+        # The step's directory on the worker, unless that was the project's path.
+        self._elsewhere = self._report.get("directory", [""])[0]
+        self._links = dict(zip(self._paths_in("link"), self._report.get("target", ())))
+
+    def _paths_in(self, word: str) -> list[str]:
+        return list(map(os.path.normpath, self._report.get(word, ())))
+
+    def check(self) -> None:
+        """Raises `RunsHere` if the report casts doubt on the result."""
+        for name in self._report.get("started", ()):
+            if name in private_programs(os.environ.get("PATH", "")):
+                raise StartedProgram(name)
+        if needs := self._needs():
+            raise NeedsFiles(needs, self._paths_in("browsed"))
+        for word, details in self._report.items():
+            if word in _OF_THE_RULE:
+                raise RuleRunsHere(_OF_THE_RULE[word].format(details[0]))
+            if word in _OF_THE_PLACEMENT:
+                raise Misplaced(*_OF_THE_PLACEMENT[word])
+            for detail in details if word in _OF_THE_WORKER else ():
+                if word != "missed" or shutil.which(detail):
+                    raise RunsHere(_OF_THE_WORKER[word].format(detail))
+
+    def _needs(self) -> set[Need]:
+        step = self._step
+        needs = set()
+        sent = step.inputs | step.outputs | step.logs | {str(step.directory.parent)}
+
+        def unsent(word: str) -> list[str]:
+            paths = filter(is_inside, self._paths_in(word))
+            return [path for path in paths if not is_within(path, sent) and "__pycache__" not in path]
+
+        for path in unsent("used"):
+            needs.add(Need("tree" if os.path.isdir(path) else "file" if os.path.lexists(path) else "directory", path))
+        for path in filter(os.path.exists, set(unsent("sought")) - step.directories):
+            needs.add(Need("directory" if os.path.isdir(path) else "file", path))
+        for path in filter(os.path.isdir, unsent("listed")):
+            if not is_within(path, {".snakemake"}) and unsent_entries(path, step.inputs | step.directories) != []:
+                needs.add(Need("tree", path))
+        sought = [path for path in self._paths_in("sought") if os.path.isabs(path) and os.path.lexists(path)]
+        for path in sought if step.placement.has_own_path else ():
+            if Path(path).is_relative_to(Path.cwd()):
+                raise Misplaced(f"it uses the absolute path {path}", {"needs_own_path": True})
+        for path in self._paths_in("outside") + sought if self._is_trusted else ():
+            if not os.path.isfile(path):
+                text = f"it uses {path}, which is not inside the working directory"
+                raise (RunsHere if is_specific(path, self._job) else RuleRunsHere)(text)
+            needs.add(Need("file", path))
+        return needs
+
+    def install(self, move_into_project: Callable[[Path], None]) -> set[str]:
+        """Returns the side files. After a failure it takes none. Raises `RunsHere` before it changes anything."""
+        declared = self._step.outputs | self._step.logs
+        everything = sorted(str(path.relative_to(self._directory)) for path in self._directory.rglob("*"))
+        paths = [path for path in everything if self.has_succeeded or is_within(path, declared)]
+        paths = [path for path in paths if "__pycache__" not in path or is_within(path, declared)]
+        files = {path for path in paths if (self._directory / path).is_file()}
+        links = self._links if self.has_succeeded else {}
+        links = {path: self._checked_target(path, target, files) for path, target in links.items()}
+        if self.has_succeeded and self._elsewhere:
+            self._check_for_workers_path(files)
+        with _installing:
+            undeclared = [path for path in (*paths, *links) if not is_within(path, declared)]
+            unwanted = {path for path in undeclared if not self._takes(path, path in files or path in links)}
+            wanted = {str(above) for path in set(paths) - unwanted for above in (path, *Path(path).parents)}
+            for path in reversed(everything):
+                if path not in wanted:
+                    (os.rmdir if (self._directory / path).is_dir() else os.unlink)(self._directory / path)
+            for path, target in links.items():
+                (self._directory / path).parent.mkdir(parents=True, exist_ok=True)
+                (self._directory / path).symlink_to(target)
+            if wanted or links:
+                move_into_project(self._directory)
+        return files.intersection(undeclared)
+
+    def _check_for_workers_path(self, files: set[str]) -> None:
+        outputs = {path: self._directory / path for path in files if not is_within(path, self._step.logs)}
+        for shared in map(Path, self._step.shared_outputs):
+            outputs.update((str(file), file) for file in (shared, *shared.rglob("*")) if file.is_file())
+        for name, file in outputs.items():
+            if may_contain(file, os.fsencode(self._elsewhere)):
+                raise Misplaced(f"it writes the path of its working directory into {name}", {"needs_own_path": True})
+
+    def _checked_target(self, path: str, target: str, files: set[str]) -> str:
+        step = self._step
+        if self._elsewhere and f"{target}/".startswith(f"{self._elsewhere}/"):
+            target = os.getcwd() + target[len(self._elsewhere) :]
+        directory = os.path.dirname(path)
+        is_free = is_inside(path) and not os.path.lexists(path) and not os.path.lexists(self._directory / path)
+        # Below a link, `..` leads elsewhere than on the worker.
+        is_direct = os.path.realpath(directory) == os.path.abspath(directory) or ".." not in target
+        if not is_free or not is_direct or not target or is_within(directory, {*self._links, *files}):
+            raise RuleRunsHere(f"it creates the link {path}")
+        reached = os.path.relpath(os.path.join(directory, target))
+        is_plain = target == os.path.normpath(target) and is_within(reached, step.inputs | step.outputs | files)
+        if not self._is_trusted and not is_plain:
+            raise Misplaced(f"it creates the link {path}", {"stays_in_lab": True})
+        return target
+
+    def _takes(self, path: str, is_file: bool) -> bool:
+        """Whether to install this undeclared path. Raises `RunsHere` if the step must not have written it."""
+        step = self._step
+        if not is_file and os.path.isdir(path):
+            return False
+        text = f"it writes {path}, which is not among its outputs"
+        parts = path.lower().split("/")
+        exists = os.path.lexists(path)
+        if ".git" in parts or parts[0] == ".snakemake" or exists and not (is_file and os.path.isfile(path)):
+            raise RuleRunsHere(text)
+        is_safe = not is_hidden(path) and not path.endswith((".py", ".pyc", ".so", ".smk", "nakefile"))
+        is_named = path.startswith(_stems(step.outputs | step.declared_inputs))
+        if not exists:
+            is_safe &= is_named or is_within(path, set(map(os.path.dirname, step.outputs)))
+        elif is_within(path, step.declared_inputs):
+            raise RuleRunsHere(f"it changes its input {path}")
+        elif path in self._paths_in("replaced"):
+            is_safe &= path.startswith(_stems(step.outputs))
+        elif path not in step.inputs:
+            # Two steps have made the same index.
+            if is_named and filecmp.cmp(path, self._directory / path, shallow=False):
+                return False
+            raise NeedsFiles([Need("file", path)])
+        elif (is_named or is_specific(path, self._job)) and step.stamps.get(path) == stamp_of(path):
+            is_safe &= path.startswith(_stems(step.outputs))
+        else:
+            # Other steps may be changing it too.
+            raise RuleRunsHere(f"it changes {path}, which is not among its outputs")
+        if not is_safe and not self._is_trusted:
+            raise Misplaced(text, {"stays_in_lab": True})
+        return True
+
+
+def _stems(paths: set[str]) -> tuple[str, ...]:
+    return tuple(os.path.splitext(path)[0] + "." for path in paths)
