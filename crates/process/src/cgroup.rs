@@ -3,7 +3,7 @@
 //! This needs no privileges. On systems other than Linux, both are unknown.
 
 use std::fs::{self, File};
-use std::io::{Read, Seek};
+use std::io::{BufRead, BufReader, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex};
 
@@ -52,9 +52,9 @@ fn open_counter(files: Vec<PathBuf>) -> Option<File> {
 }
 
 fn read_counter(mut file: &File) -> Option<u64> {
-    let mut text = String::new();
-    file.rewind().and_then(|()| file.read_to_string(&mut text)).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+    file.rewind().ok()?;
+    // Reading to the end would take three more system calls.
+    BufReader::new(file).lines().map_while(Result::ok).find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use super::cache::{CacheTicket, ResultCache};
 use super::output::utf8_chunks;
 use super::pool::ServicePool;
 use super::run_table::RunTable;
+use super::shell::SentJob;
 use super::{CallCallback, Failure, JobFiles, Report, Workspace, enforce_result_limit};
 
 /// The maximum number of unacknowledged output bytes before a run pauses. It equals the amount of output that a
@@ -99,6 +100,8 @@ pub(super) struct ActiveRun {
     pool: ServicePool,
     /// The processes of the run's command, once they have started.
     tree: Mutex<Option<Weak<ProcessTree>>>,
+    /// The process that [`crate::Service::send_ahead`] has given the job, until somebody reads its answer.
+    sent: Mutex<Option<Box<SentJob>>>,
     /// The permission to store the run's result in the cache. Set only after a cache miss.
     ticket: OnceLock<Box<CacheTicket>>,
     pub(super) report: Arc<dyn Report>,
@@ -191,6 +194,7 @@ impl ActiveRun {
             is_inner: false,
             pool: runs.pool.clone(),
             tree: Mutex::default(),
+            sent: Mutex::default(),
             ticket: OnceLock::new(),
             report,
             state: Mutex::default(),
@@ -313,6 +317,10 @@ impl ActiveRun {
 
     pub(super) fn tree(&self) -> Option<Weak<ProcessTree>> {
         self.tree.lock().expect("no holder of this lock panics").clone()
+    }
+
+    pub(super) fn sent(&self) -> MutexGuard<'_, Option<Box<SentJob>>> {
+        self.sent.lock().expect("no holder of this lock panics")
     }
 
     /// The reason why the run must stop, or `None` if it may continue.
@@ -497,10 +505,12 @@ impl ActiveRun {
         }
     }
 
-    /// Assigns the run to the calling thread. Returns false if it has ended or is stopping.
+    /// Assigns the run to the calling thread. Returns false if it has ended or is stopping, unless a process has the
+    /// job already.
     pub(super) fn claim_thread(&self) -> bool {
+        let is_sent = self.sent().is_some();
         let mut state = self.state();
-        let can_claim = !state.ended && state.stop.is_none();
+        let can_claim = is_sent || !state.ended && state.stop.is_none();
         if can_claim {
             state.thread = ThreadState::OnThread;
         }

@@ -26,6 +26,8 @@ use super::{Context, ExecutorConfig, Failure, Report, Service, Workspace, enforc
 pub struct Executor {
     services: SortedMap<ServiceName, RustService>,
     pub(super) runs: Arc<RunTable>,
+    #[cfg(target_os = "linux")]
+    pub(super) parked: super::parked::ParkedRuns,
     programs: Option<ProgramManager>,
     watch: Option<JoinHandle<()>>,
 }
@@ -73,7 +75,14 @@ impl Executor {
         let runs = Arc::new(RunTable::new(report, config.threads, Arc::new(ResultCache::start(redis)?)));
         let watch = runs.spawn_watcher()?;
         let own: Vec<_> = services.values().map(|it| (it.offer.clone(), it.service.is_fallback())).collect();
-        let mut executor = Executor { services, runs: Arc::clone(&runs), programs: None, watch: Some(watch) };
+        let mut executor = Executor {
+            services,
+            runs: Arc::clone(&runs),
+            #[cfg(target_os = "linux")]
+            parked: super::parked::ParkedRuns::default(),
+            programs: None,
+            watch: Some(watch),
+        };
         match config.directory {
             // An error drops the executor, which also ends the watch thread.
             Some(path) => executor.programs = Some(ProgramManager::start(path, config.rescan, own, runs)?),
@@ -145,6 +154,13 @@ impl Executor {
                 return Some(outcome);
             }
             let service = Arc::clone(service);
+            #[cfg(target_os = "linux")]
+            if running.workspace.is_some() && ticket.is_none() {
+                if self.runs.add(Arc::clone(&running)) {
+                    self.parked.start(&self.runs, running, service);
+                }
+                return None;
+            }
             self.begin(running, ticket, move |runs, running| submit_to_pool(runs, running, service));
             return None;
         }
@@ -231,6 +247,8 @@ impl Executor {
     fn shut_down(&mut self, grace: Duration) {
         let Some(watch) = self.watch.take() else { return };
         let until = Instant::now() + grace;
+        #[cfg(target_os = "linux")]
+        self.parked.move_to_threads(&self.runs);
         if let Some(programs) = &mut self.programs {
             programs.shut_down(until);
         }
@@ -249,9 +267,11 @@ impl Drop for Executor {
     }
 }
 
-fn submit_to_pool(runs: &Arc<RunTable>, running: Arc<ActiveRun>, service: Arc<dyn Service>) {
+/// Runs a method on a thread of the pool, and reports its outcome.
+pub(super) fn submit_to_pool(runs: &Arc<RunTable>, running: Arc<ActiveRun>, service: Arc<dyn Service>) {
     let shared = Arc::clone(runs);
     let id = running.run.run;
+    let unstarted = Arc::clone(&running);
     let job = move || {
         if !running.claim_thread() {
             return;
@@ -263,6 +283,8 @@ fn submit_to_pool(runs: &Arc<RunTable>, running: Arc<ActiveRun>, service: Arc<dy
         }
     };
     if let Err(reason) = runs.pool.run(Box::new(job)) {
+        // A process may have the job already.
+        unstarted.stop(RunStopReason::Stopped, Instant::now());
         runs.finish(id, Failure::broken(reason).into());
     }
 }

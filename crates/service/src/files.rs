@@ -78,6 +78,9 @@ pub struct Workspace {
     /// Access to the worker's setups, if the command has a setup.
     #[doc(hidden)]
     pub setups: Option<super::setup::SetupAccess>,
+    /// The number of the setup's lease, if the setup had succeeded before the job arrived. That lease outlives the run.
+    #[doc(hidden)]
+    pub ready_setup: Option<u64>,
     /// Asks the master whether the command may still start.
     pub(super) start_check: OnceLock<MasterCallback<Result<(), crate::Failure>>>,
     pub(super) variables: OnceLock<MasterCallback<io::Result<InheritedVariables>>>,
@@ -110,6 +113,7 @@ impl Workspace {
             command: None,
             is_guest: false,
             setups: None,
+            ready_setup: None,
             start_check: OnceLock::new(),
             variables: OnceLock::new(),
             grace: STOP_GRACE,

@@ -43,6 +43,18 @@ pub trait Services: Send {
         None
     }
 
+    /// Lets jobs run without a thread from now on. Returns a descriptor that lives as long as the executor. The caller
+    /// must call [`Services::collect_answers`] whenever it becomes readable. `None` if every job needs a thread.
+    #[doc(hidden)]
+    #[cfg(target_os = "linux")]
+    fn answer_source(&mut self) -> Option<std::os::fd::RawFd> {
+        None
+    }
+
+    /// Continues the jobs without a thread whose processes have written something or ended. Never blocks.
+    #[doc(hidden)]
+    fn collect_answers(&self) {}
+
     /// Records the resources granted to a run, before it starts. Never blocks.
     #[doc(hidden)]
     fn set_grant(&self, _run: RunId, _grant: &Arc<ResourceGrant>) {}
@@ -113,6 +125,16 @@ impl Services for Executor {
 
     fn run_inline(&self, run: Run) -> Option<Outcome> {
         Executor::run_inline(self, run)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn answer_source(&mut self) -> Option<std::os::fd::RawFd> {
+        self.parked.enable()
+    }
+
+    #[cfg(target_os = "linux")]
+    fn collect_answers(&self) {
+        self.parked.collect_answers(&self.runs);
     }
 
     fn set_grant(&self, run: RunId, grant: &Arc<ResourceGrant>) {

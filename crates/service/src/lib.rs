@@ -12,7 +12,8 @@
 //!
 //! ```text
 //!   core ── Run ──> Executor ──> thread pool ──> Service::call           built-ins, shell
-//!                      │   └───> one runner for each program ──> its process
+//!                      │   ├───> one runner for each program ──> its process
+//!                      │   └───> an idle resident process, without a thread (`parked`)
 //!                      └── watch thread: deadlines, and runs that do not stop when told to
 //!   core <── Report: finished (once for each run), printed, offers, calls of other services
 //! ```
@@ -32,6 +33,8 @@ mod inner_call;
 mod interface;
 pub mod locale;
 mod output;
+#[cfg(target_os = "linux")]
+mod parked;
 pub mod platform;
 mod pool;
 mod program;
@@ -108,6 +111,11 @@ pub trait Service: Send + Sync + 'static {
     fn is_shell(&self) -> bool {
         false
     }
+
+    /// Sends a job to a process that is waiting for one, if that needs no blocking. Called before
+    /// [`Service::call_json`], which is left out if the process simply answers.
+    #[doc(hidden)]
+    fn send_ahead(&self, _context: &Context) {}
 
     /// The capability names that a worker advertises because it has this service.
     #[doc(hidden)]

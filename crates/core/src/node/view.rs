@@ -391,6 +391,13 @@ impl<'a> CoreView<'a> {
         queue.shares().startable().map(|(class, _, since)| (classes.service(class), classes.is_local(class), since))
     }
 
+    /// How many jobs of the same class as this command are waiting. 0 for a job of another service.
+    pub fn commands_waiting_like(self, job: JobNumber) -> u64 {
+        let queue = &self.node().queue;
+        let class = queue.class_of(job).filter(|(_, service, method)| mutirao_wire::is_shell(service, method));
+        class.and_then(|(class, ..)| queue.ready().backlog(class)).map_or(0, |(count, _)| count)
+    }
+
     /// Whether a native worker has a slot that is neither in use nor offered to a borrower.
     pub fn has_free_slot(self, worker: &ServerId) -> bool {
         let farm = &self.node().farm;

@@ -35,9 +35,20 @@ use crate::{Settings, random};
 /// short command.
 const END_BATCH_DELAY: Duration = Duration::from_millis(10);
 
-fn is_end_of_command(write: &JobWrite) -> bool {
-    let JobWrite::State { state: StoredState::Ended(end), .. } = write else { return false };
-    end.result.as_ref().and_then(ResourceUsage::from_result).is_some()
+/// The end of a Python call is buffered only while this many similar jobs wait. A caller that keeps few calls open
+/// needs the result to submit the next one.
+const MIN_CALL_BACKLOG: u64 = 32;
+
+/// Whether a write may be buffered for [`END_BATCH_DELAY`].
+fn may_wait(write: &JobWrite, node: CoreView<'_>) -> bool {
+    let JobWrite::State { number, state: StoredState::Ended(end) } = write else { return false };
+    let Some(result) = &end.result else { return false };
+    // Only a command with a process of its own reports its usage.
+    if ResourceUsage::from_result(result).is_some() {
+        node.waiting_classes().next().is_some()
+    } else {
+        node.commands_waiting_like(*number) >= MIN_CALL_BACKLOG
+    }
 }
 
 /// A node's persistent stores. There are none with `--ephemeral`, and most exist only on masters.
@@ -145,7 +156,7 @@ impl NodeStores {
         core: &mut CoreDriver,
         scheduler: &mut LoopScheduler,
     ) {
-        let may_wait = is_end_of_command(&write) && core.view().waiting_classes().next().is_some();
+        let may_wait = may_wait(&write, core.view());
         match &mut self.jobs {
             Some(jobs) => {
                 jobs.push(ticket, write);

@@ -88,6 +88,8 @@ impl Reactor {
         let observers = Observers::start(&mut settings, protocols.reporting, disk.path(), &mut scheduler)?;
         let sockets = Sockets::new(listener, max_accepted, &mut settings, poller.registry(), &scheduler.mailbox)?;
         let mut work = Execution::start(settings.services.take(), launcher, &scheduler.mailbox)?;
+        #[cfg(target_os = "linux")]
+        work.watch_answers(poller.registry(), tokens::ANSWERS)?;
         work.enforcer = protocols
             .lending_policy
             .map(|policy| policy.enforce(&settings.identity.name, &scheduler.mailbox))
@@ -259,6 +261,7 @@ impl Reactor {
                 EventSource::Alarm => self.poller.alarm.rang(),
                 EventSource::Discovery => self.datagrams.discovery_is_ready = true,
                 EventSource::Gossip => self.datagrams.gossip_is_ready = true,
+                EventSource::Answers => self.work.services.iter().for_each(|services| services.collect_answers()),
                 // The mailbox is read in every iteration anyway.
                 EventSource::Waker => {}
                 EventSource::Signals => {

@@ -17,9 +17,12 @@ pub(crate) const ALARM: Token = Token(3);
 pub(crate) const DISCOVERY: Token = Token(4);
 /// The gossip socket.
 pub(crate) const GOSSIP: Token = Token(5);
+/// Answers of the processes that serve jobs without a thread.
+#[cfg(any(target_os = "linux", test))]
+pub(crate) const ANSWERS: Token = Token(6);
 
 /// The first token for slots. It is even, so that connections get even tokens and connection attempts odd ones.
-const FIRST_SLOT_TOKEN: usize = 6;
+const FIRST_SLOT_TOKEN: usize = 8;
 
 /// The source of a poll event. Slots are reused, so a stale event may reach a slot's new occupant. Events are therefore
 /// only hints to check the slot.
@@ -31,6 +34,7 @@ pub(crate) enum EventSource {
     Alarm,
     Discovery,
     Gossip,
+    Answers,
     /// The connection in this slot.
     Connection(usize),
     /// The connection attempt in this slot of the dialer.
@@ -56,6 +60,7 @@ pub(crate) const fn source(token: Token) -> EventSource {
         3 => EventSource::Alarm,
         4 => EventSource::Discovery,
         5 => EventSource::Gossip,
+        6 => EventSource::Answers,
         number if number % 2 == 0 => EventSource::Connection((number - FIRST_SLOT_TOKEN) / 2),
         number => EventSource::Dial((number - FIRST_SLOT_TOKEN) / 2),
     }
@@ -73,6 +78,7 @@ mod tests {
         assert_eq!(source(ALARM), EventSource::Alarm);
         assert_eq!(source(DISCOVERY), EventSource::Discovery);
         assert_eq!(source(GOSSIP), EventSource::Gossip);
+        assert_eq!(source(ANSWERS), EventSource::Answers);
         for slot in [0, 1, 2, 77, 1_000_000] {
             assert_eq!(source(connection(slot)), EventSource::Connection(slot));
             assert_eq!(source(dial(slot)), EventSource::Dial(slot));

@@ -50,6 +50,13 @@ impl Execution {
         })
     }
 
+    /// Lets the executor serve jobs without a thread. Each event with `token` needs a [`Services::collect_answers`].
+    #[cfg(target_os = "linux")]
+    pub(crate) fn watch_answers(&mut self, registry: &mio::Registry, token: mio::Token) -> io::Result<()> {
+        let Some(source) = self.services.as_mut().and_then(|services| services.answer_source()) else { return Ok(()) };
+        registry.register(&mut mio::unix::SourceFd(&source), token, mio::Interest::READABLE)
+    }
+
     /// Tells the executor which resources the core has reserved for a run.
     pub(crate) fn grant_resources(&self, run: RunId, node: CoreView<'_>) {
         if let Some((services, grant)) = self.services.as_ref().zip(node.resource_grant(run)) {

@@ -159,7 +159,8 @@ pub struct SetupLease {
     pub(crate) setups: Arc<SetupCache>,
     name: String,
     key: SetupKey,
-    pub(crate) number: u64,
+    /// A serial number that identifies this preparation of the directory on the worker.
+    pub number: u64,
     /// The setup's products. `None` means that the holder has to run the setup.
     pub(crate) products: Option<Arc<SetupProducts>>,
 }

@@ -35,6 +35,7 @@ use serde_json::Value;
 
 use self::outputs::OutputCollector;
 use self::residents::ResidentPool;
+pub(crate) use self::residents::SentJob;
 use self::sandbox_dirs::SandboxDirs;
 use self::start::{PreparedCommand, build_command, build_run_command};
 use self::stubs::ProgramStubs;
@@ -102,6 +103,11 @@ impl Service for ShellService {
 
     fn is_shell(&self) -> bool {
         true
+    }
+
+    #[cfg(target_os = "linux")]
+    fn send_ahead(&self, context: &Context) {
+        self.residents.send_ahead(context);
     }
 
     fn capabilities(&self) -> Vec<String> {

@@ -55,10 +55,15 @@ pub(super) struct OutputCollector<'a> {
 
 impl<'a> OutputCollector<'a> {
     pub(super) fn new(context: &'a Context) -> OutputCollector<'a> {
+        OutputCollector::since(Instant::now(), context)
+    }
+
+    /// A collector for a command that has started at this time.
+    pub(super) fn since(started_at: Instant, context: &'a Context) -> OutputCollector<'a> {
         let kept = if context.attempt().is_some() { MAX_KEPT_BYTES } else { MAX_JSON_BYTES };
         let stream = |stream| (CapturedStream::new(stream, kept, context.0.workspace.clone()), Utf8Joiner::default());
         let streams = [Stream::Out, Stream::Err].map(stream);
-        let next_report = Instant::now() + PROGRESS_INTERVAL;
+        let next_report = started_at + PROGRESS_INTERVAL;
         OutputCollector {
             context,
             is_setup: false,

@@ -5,6 +5,9 @@
 //! payload. `docs/protocol/setup.md` lists them. A process that exits, is stopped or writes anything else fails only
 //! its own job.
 
+#[cfg(target_os = "linux")]
+mod ahead;
+
 use std::fs;
 use std::io::{self, BufReader, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -20,8 +23,9 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, ResidentRequest};
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED};
-use mutirao_wire::{Stream, abridge};
-use serde_json::{Value, json};
+use mutirao_wire::{Attempt, Stream, abridge};
+use serde::Serialize;
+use serde_json::Value;
 use tempfile::TempDir;
 
 use super::denial::DenialScanner;
@@ -56,14 +60,15 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The idle processes of a worker.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct ResidentPool(Arc<Mutex<ResidentPoolState>>);
 
 #[derive(Default)]
 struct ResidentPoolState {
     /// The idle processes, with the most recently used last.
     idle: Vec<ResidentProcess>,
-    busy: usize,
+    /// Each job that is being served holds a clone.
+    busy: Arc<()>,
     /// The peak number of busy processes, which approximates the number of slots.
     peak_busy: usize,
     is_watched: bool,
@@ -94,6 +99,29 @@ struct ResidentProcess {
     /// The working directory of an unsandboxed process, or the directory in which a sandboxed one can read its job's
     /// inputs.
     scratch: TempDir,
+}
+
+/// The progress of one job in its process.
+struct ResidentExchange {
+    /// The process, until the job has been answered or stopped.
+    serving: Arc<Mutex<Option<Weak<ProcessTree>>>>,
+    /// The number of OOM kills before the job.
+    kills: Option<u64>,
+    started_at: Instant,
+    /// How many bytes of the request line have been written.
+    written: usize,
+}
+
+/// A job that was given to an idle process before any thread had it.
+pub(crate) struct SentJob {
+    process: ResidentProcess,
+    exchange: ResidentExchange,
+    #[cfg(target_os = "linux")]
+    pool: ResidentPool,
+    /// Whether the pipe has taken the whole request.
+    #[cfg(target_os = "linux")]
+    is_written: bool,
+    busy: Arc<()>,
 }
 
 /// How long a process waits for another job.
@@ -142,7 +170,52 @@ fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Encodes everything that two jobs must have in common to share a process. `setup` is the number of the setup's lease.
+fn process_key(setup: u64, resident: &ResidentRequest, spec: &CommandSpec, context: &Context) -> String {
+    let setups = (setup, super::conda::installed(context).map(|installed| installed.number));
+    let variables = (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited);
+    format!("{:?}", (setups, &resident.key, resident.has_outputs, variables, &context.0.grant))
+}
+
+/// The line that gives a job to a process.
+fn request_line(resident: &ResidentRequest, attempt: &Attempt, inputs: Option<&Path>) -> io::Result<Vec<u8>> {
+    #[derive(Serialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    struct RequestLine<'a> {
+        attempt: u32,
+        files: Option<&'a str>,
+        job_id: &'a str,
+        request: &'a str,
+    }
+    let files = inputs.map(Path::to_string_lossy);
+    let fields = RequestLine {
+        attempt: attempt.attempt,
+        files: files.as_deref(),
+        job_id: attempt.job_id.as_str(),
+        request: &resident.request,
+    };
+    let mut line = Vec::with_capacity(resident.request.len() + 256);
+    serde_json::to_writer(&mut line, &fields)?;
+    line.push(b'\n');
+    Ok(line)
+}
+
 impl ResidentPoolState {
+    /// The index of the most recently used idle process with this key.
+    fn find(&self, key: &str) -> Option<usize> {
+        self.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended())
+    }
+
+    /// Counts a job as being served until the result is dropped.
+    fn count_busy(&mut self) -> Arc<()> {
+        self.peak_busy = self.peak_busy.max(Arc::strong_count(&self.busy));
+        Arc::clone(&self.busy)
+    }
+
+    fn has_room(&self) -> bool {
+        self.idle.len() < 2 * self.peak_busy + 2
+    }
+
     /// Adds an idle process, and returns a process that the caller should end, if any. If the pool is full, it returns
     /// the previously idle process that is closest to its idle timeout.
     fn add_idle(&mut self, process: ResidentProcess) -> Option<ResidentProcess> {
@@ -153,8 +226,9 @@ impl ResidentPoolState {
             return Some(process);
         }
         let others = self.idle.len();
+        let has_room = self.has_room();
         self.idle.push(process);
-        if others < 2 * self.peak_busy + 2 {
+        if has_room {
             return None;
         }
         let first = (0..others).min_by_key(|&at| self.idle[at].time_left())?;
@@ -163,7 +237,7 @@ impl ResidentPoolState {
 }
 
 impl ResidentPool {
-    /// Runs a job in an idle process with a matching key, or in a new process.
+    /// Runs a job in an idle process with a matching key, or in a new process. A [`SentJob`] continues in its process.
     pub(super) fn serve(
         &self,
         resident: &ResidentRequest,
@@ -172,26 +246,30 @@ impl ResidentPool {
         context: &Context,
         start: impl FnOnce() -> Result<PreparedCommand, Failure>,
     ) -> Result<Value, Failure> {
-        let setups = (lease.number, super::conda::installed(context).map(|installed| installed.number));
-        let variables = (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited);
-        let key = format!("{:?}", (setups, &resident.key, resident.has_outputs, variables, &context.0.grant));
-        let mut pool = locked(&self.0);
-        let found = pool.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended());
-        let idle = found.map(|at| pool.idle.remove(at));
-        pool.busy += 1;
-        pool.peak_busy = pool.peak_busy.max(pool.busy);
-        drop(pool);
+        let key = process_key(lease.number, resident, spec, context);
+        let sent = context.0.sent().take();
+        let kills = sent.as_ref().map_or_else(oom_kills, |sent| sent.exchange.kills);
+        let (reused, busy) = match sent {
+            Some(sent) => (Some((sent.process, sent.exchange)), sent.busy),
+            None => {
+                let mut pool = locked(&self.0);
+                let idle = pool.find(&key).map(|at| pool.idle.remove(at));
+                let busy = pool.count_busy();
+                drop(pool);
+                (idle.map(|process| process.begin(kills, context)), busy)
+            }
+        };
         let caller_dir = spec.caller_dir.as_deref();
-        let kills = oom_kills();
+        let finish = |(process, exchange)| ResidentProcess::serve(process, exchange, resident, caller_dir, context);
         let serve_in_new_process = || match start().and_then(|start| ResidentProcess::start(key, start, lease, context))
         {
             Ok(mut process) => {
                 process.idle_policy = IdlePolicy::of(resident, process.prepared.sandbox_dirs.is_some());
-                process.serve(resident, caller_dir, kills, context)
+                finish(process.begin(kills, context))
             }
             Err(failure) => (Err(failure), ProcessOutcome::Ended),
         };
-        let (outcome, process_outcome) = match idle.map(|process| process.serve(resident, caller_dir, kills, context)) {
+        let (outcome, process_outcome) = match reused.map(finish) {
             // Retry in a new process, because earlier jobs may have leaked memory in the old one.
             Some((_, ProcessOutcome::OutOfMemory)) if resident.may_repeat && !context.is_stopped() => {
                 serve_in_new_process()
@@ -203,17 +281,22 @@ impl ResidentPool {
             // Idle processes may hold the memory that the next attempt needs.
             self.evict_where(|_| true);
         }
+        drop(busy);
         let mut pool = locked(&self.0);
-        pool.busy -= 1;
         let _displaced =
             if let ProcessOutcome::Ready(process) = process_outcome { pool.add_idle(process) } else { None };
+        self.watch(&mut pool);
+        drop(pool);
+        outcome
+    }
+
+    /// Starts the thread that ends idle processes, unless it is running.
+    fn watch(&self, pool: &mut ResidentPoolState) {
         if !pool.is_watched {
             let watched = Arc::downgrade(&self.0);
             pool.is_watched =
                 thread::Builder::new().name("residents".into()).spawn(move || reap_idle(&watched)).is_ok();
         }
-        drop(pool);
-        outcome
     }
 
     /// Stops the idle processes that use a setup directory, before it is prepared again.
@@ -330,15 +413,8 @@ impl ResidentProcess {
         })
     }
 
-    /// Runs one job in this process. Returns the job's outcome, and the process if it can serve another job. `kills` is
-    /// the number of OOM kills before the job.
-    fn serve(
-        mut self,
-        resident: &ResidentRequest,
-        caller_dir: Option<&str>,
-        kills: Option<u64>,
-        context: &Context,
-    ) -> (Result<Value, Failure>, ProcessOutcome) {
+    /// Assigns this process to a job, so that stopping the job stops it. `kills` is the number of OOM kills so far.
+    fn begin(mut self, kills: Option<u64>, context: &Context) -> (ResidentProcess, ResidentExchange) {
         if std::mem::take(&mut self.is_suspended) {
             self.tree.suspend(false);
         }
@@ -352,7 +428,18 @@ impl ResidentProcess {
                 tree.stop(running.upgrade().map_or(Duration::ZERO, |running| running.time_until_kill()));
             }
         });
-        let mut outputs = OutputCollector::new(context);
+        (self, ResidentExchange { serving, kills, started_at: Instant::now(), written: 0 })
+    }
+
+    /// Runs the job to its end. Returns its outcome, and the process if it can serve another job.
+    fn serve(
+        mut self,
+        ResidentExchange { serving, kills, started_at, written }: ResidentExchange,
+        resident: &ResidentRequest,
+        caller_dir: Option<&str>,
+        context: &Context,
+    ) -> (Result<Value, Failure>, ProcessOutcome) {
+        let mut outputs = OutputCollector::since(started_at, context);
         outputs.warn(&std::mem::take(&mut self.prepared.warnings));
         if let Some(sandbox) = self.prepared.sandbox()
             && let Some(dir) = caller_dir
@@ -365,8 +452,11 @@ impl ResidentProcess {
         // Decide whether to move the inputs into the process's scratch directory. For a job with outputs, never do so
         // on Windows, which cannot move a directory that has an open file.
         let is_moved = if resident.has_outputs { !is_sandboxed && cfg!(unix) } else { is_sandboxed };
-        let reply =
-            self.with_inputs(inputs, is_moved, |process, inputs| process.exchange(resident, inputs, &mut outputs));
+        let reply = self.with_inputs(inputs, is_moved, |process, inputs| {
+            let line = request_line(resident, context.attempt().ok_or(ErrorKind::InvalidInput)?, inputs)?;
+            process.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(&line[written..])?;
+            process.read_reply(&mut outputs)
+        });
         let was_stopped = locked(&serving).take().is_none();
         match reply {
             Ok(mut reply) => {
@@ -467,21 +557,9 @@ impl ResidentProcess {
         fs::rename(&visible_dir, inputs).and(outcome)
     }
 
-    fn exchange(
-        &mut self,
-        resident: &ResidentRequest,
-        inputs: Option<&Path>,
-        outputs: &mut OutputCollector<'_>,
-    ) -> io::Result<ResidentReply> {
+    /// Reads frames up to the answer.
+    fn read_reply(&mut self, outputs: &mut OutputCollector<'_>) -> io::Result<ResidentReply> {
         let context = outputs.context;
-        let attempt = context.attempt().ok_or(ErrorKind::InvalidInput)?;
-        let request = json!({
-            "REQUEST": resident.request,
-            "JOB_ID": attempt.job_id.as_str(),
-            "ATTEMPT": attempt.attempt,
-            "FILES": inputs.map(Path::to_string_lossy),
-        });
-        self.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(format!("{request}\n").as_bytes())?;
         let mut failure = None;
         let mut is_last = false;
         loop {

@@ -232,6 +232,7 @@ impl Transfers<'_> {
             environment,
         });
         let prepared = workspace.setups.as_ref().and_then(SetupAccess::lease_without_inputs);
+        workspace.ready_setup = prepared.as_ref().map(|lease| lease.number);
         let has_directory = instructions.has_directory() && prepared.is_none();
         let checkpoints = resuming::checkpoint_paths(&instructions, &spec);
         if let Some(asked) = instructions.stop_within_ms.map(Duration::from_millis) {
