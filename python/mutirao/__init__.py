@@ -13,7 +13,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from . import _joblib_hook, _sources
+from . import _hooks, _joblib_hook, _sources
 from ._errors import ClusterError, JobError, NoWorkerError, RemoteError, SetupError, UntrustedResultError
 from ._service import Error, Request, call, method, request, serve
 
@@ -38,8 +38,16 @@ __all__ = [
     "serve",
 ]
 
+
+def _follow_autoreload(extension: Any) -> None:
+    from ._autoreload import follow
+
+    follow(extension)
+
+
 _sources.install()
-_joblib_hook.install()
+_hooks.after_import("IPython.extensions.autoreload", _follow_autoreload)
+_hooks.after_import("joblib", _joblib_hook.register)
 
 
 def __getattr__(name: str) -> Any:

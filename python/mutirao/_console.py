@@ -14,7 +14,7 @@ _latest_cell: contextvars.Context | None = None
 def show(stream: str, text: str) -> None:
     """`stream` is "stdout" or "stderr". Errors are ignored: a closed stream must not keep a result from the caller."""
     with contextlib.suppress(Exception):
-        _context().run(getattr(sys, stream).write, text)
+        context().run(getattr(sys, stream).write, text)
         getattr(sys, stream).flush()
 
 
@@ -28,7 +28,7 @@ def note(text: str, level: int = logging.WARNING) -> None:
     with contextlib.suppress(Exception):
         record = logger.makeRecord(logger.name, level, __file__, 0, text, (), None)
         if logger.hasHandlers():
-            _context().run(logger.handle, record)
+            context().run(logger.handle, record)
         elif logger.filter(record):
             show("stderr", f"mutirao: {record.getMessage()}\n")
 
@@ -38,7 +38,8 @@ def inform(text: str) -> None:
     note(text, logging.INFO)
 
 
-def _context() -> contextvars.Context:
+def context() -> contextvars.Context:
+    """That in which output belongs to the latest cell."""
     # Only one thread at a time can enter a context, so each takes a copy.
     return contextvars.copy_context() if _latest_cell is None else _latest_cell.copy()
 

@@ -1,6 +1,6 @@
 """Decides which code stands for a loaded module, where `_sources` has not seen all that happened to it.
 
-That is so if the module was imported before this package, or if IPython has patched its functions.
+That is so if the module was imported before this package.
 """
 
 from __future__ import annotations
@@ -41,14 +41,11 @@ class Module(NamedTuple):
 
 def own_modules() -> dict[str, Module]:
     """Those that this program has loaded. One whose code is lost raises an error when a call imports it."""
-    loaded = _sources.loaded().items()
-    return {
-        name: _as_loaded(name, path, _after_patches(name, path, source)) for name, (path, source) in loaded if source
-    }
+    return {name: as_loaded(name, path, source) for name, (path, source) in _sources.loaded().items() if source}
 
 
 @functools.cache
-def _as_loaded(name: str, path: str, source: Source) -> Module:
+def as_loaded(name: str, path: str, source: Source) -> Module:
     if source.status.st_ctime < _start_of_program():
         return Module(os.path.abspath(path), source.text, b"")
     written = compiled(source.text, path)
@@ -65,25 +62,14 @@ def compiled(text: bytes, path: str) -> CodeType | None:
     return None
 
 
-def _after_patches(name: str, path: str, source: Source) -> Source:
-    """`%autoreload` may put the edited functions into a module without loading it again."""
-    if "IPython.extensions.autoreload" in sys.modules:
-        with contextlib.suppress(OSError):
-            present = Source(path)
-            before = present.text != source.text and compiled(source.text, path)
-            if before and not _has_functions(_sources.globals_of(name), before, name):
-                present.code = compiled(present.text, path)
-                _sources.remember(name, path, present)
-                return present
-    return source
-
-
 def _recover(name: str, path: str, source: Source, written: CodeType | None) -> CodeType | None:
     """The code of a module whose file was first read some time after its import."""
     names = _sources.globals_of(name)
     cached, is_current = _cached(path, source)
     # An import leaves its code in the cache, if it may. Another program may have replaced that since.
     has_cache = cached is not None and not sys.dont_write_bytecode and os.access(os.path.dirname(path), os.W_OK)
+    # A patch leaves the cache as it was.
+    has_cache &= is_current or not _sources.has_missed_patches
     for code in (cached, written) if has_cache else (written, cached):
         if code is None or not _has_functions(names, code, name):
             continue
@@ -91,7 +77,7 @@ def _recover(name: str, path: str, source: Source, written: CodeType | None) -> 
         if _start_of_program() == -math.inf or (has_cache and code is cached and not is_current):
             return code
         if _has_constants(names, code):
-            if not has_cache and code is written:
+            if not has_cache and (code is written or _sources.has_missed_patches):
                 note_once(f"{path} has changed since this program started; reload {name} if that was after its import")
             return code
     reason = (
@@ -132,12 +118,12 @@ def _has_functions(names: Mapping[str, Any], body: CodeType, module: str) -> boo
         if isinstance(value, type) and value.__module__ == module:
             if not any(_has_functions(vars(value), code, module) for code in codes):
                 return False
-        elif (code := _code_of(value, module)) and code.co_name == name and _meaning(code) not in map(_meaning, codes):
+        elif (code := code_of(value, module)) and code.co_name == name and meaning(code) not in map(meaning, codes):
             return False
     return True
 
 
-def _code_of(value: Any, module: str) -> CodeType | None:
+def code_of(value: Any, module: str) -> CodeType | None:
     """That of a function of this module, below its decorators."""
     with contextlib.suppress(Exception):
         function = inspect.unwrap(getattr(value, "fget" if isinstance(value, property) else "__func__", value))
@@ -146,9 +132,9 @@ def _code_of(value: Any, module: str) -> CodeType | None:
     return None
 
 
-def _meaning(code: CodeType) -> object:
+def meaning(code: CodeType) -> object:
     """It stays the same if the code only moves to other lines."""
-    constants = [_meaning(value) if isinstance(value, CodeType) else (type(value), value) for value in code.co_consts]
+    constants = [meaning(value) if isinstance(value, CodeType) else (type(value), value) for value in code.co_consts]
     return code.co_code, code.co_names, constants
 
 
@@ -165,22 +151,9 @@ def _has_constants(names: Mapping[str, Any], body: CodeType) -> bool:
     return True
 
 
-def note_old_imports(name: str, text: bytes) -> None:
-    """After a reload, `from helpers import score` has left the old value in other modules, but only in the caller."""
-    names = _sources.globals_of(name)
-    with contextlib.suppress(SyntaxError, ValueError, ImportError):
-        for statement in (node for node in ast.parse(text).body if isinstance(node, ast.ImportFrom)):
-            home = importlib.util.resolve_name("." * statement.level + (statement.module or ""), names["__package__"])
-            present = _sources.globals_of(home) if home in _sources.replaced else {}
-            aliases = {alias.name: alias.asname or alias.name for alias in statement.names}
-            if "*" in aliases:
-                aliases = {key: key for key in present if not key.startswith("_")}
-            for key in aliases.keys() & present.keys():
-                if _is_outdated(names.get(aliases[key], present[key]), present[key], home):
-                    note_once(f"{name} still has {home}.{key} from before a reload, unlike the calls; reload {name}")
-
-
-def _is_outdated(old: object, new: object, home: str) -> bool:
-    if (before := _code_of(old, home)) and (after := _code_of(new, home)):
-        return _meaning(before) != _meaning(after)
-    return old is not new and not (type(old) is type(new) in (int, float, str) and old == new)
+def assigned_by(node: ast.AST) -> set[str]:
+    """The names that a simple statement or a definition binds."""
+    if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
+        return {node.name}
+    targets = node.targets if isinstance(node, ast.Assign) else [getattr(node, "target", None)]
+    return {target.id for target in targets if isinstance(target, ast.Name)}

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
 
+from . import _logs
 from ._console import note, show
 
 if sys.platform != "win32":
@@ -62,7 +63,7 @@ class Processes:
             _wait(living, _exists, 2)
             for stream in _STREAMS.values():
                 if text := (self._directory / stream).read_text("utf-8", "replace"):
-                    show(stream, text)
+                    show(stream, _logs.show(text) if stream == "stderr" else text)
 
 
 def _wait(pids: list[int], is_alive: Callable[[int], bool], seconds: float) -> list[int]:

@@ -14,10 +14,10 @@ import os
 import site
 import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import CodeType
+from types import CodeType, ModuleType
 from typing import Any
 
-from . import _disks, _sandbox, _sources
+from . import _disks, _logs, _sandbox, _script, _sources
 from ._place import is_within
 
 
@@ -35,6 +35,16 @@ class _Loader(SourceFileLoader):
             source.text = self._text
             _sources.remember(self.name, self.path, source)
         return code
+
+
+class _KeepingLoader(_Loader):
+    """Adds the names that a reload has deleted, and left in the caller. See `_remains`."""
+
+    kept = b""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        exec(marshal.loads(self.kept), vars(module))
 
 
 class Caller:
@@ -65,6 +75,7 @@ class Caller:
         self.shared: set[str] = set()
         # The directories whose modules come from the caller.
         self.provided: set[str] = set()
+        _script.install(Heritage)
 
     def _is_of_conda(self, path: str) -> bool:
         return any(is_within(path, prefix) for prefix in self.conda)
@@ -72,8 +83,10 @@ class Caller:
     def _without_other_pythons(self, entries: list[str]) -> list[str]:
         return [entry for entry in entries if self._is_of_conda(entry) or not _sources.is_installed(entry)]
 
-    def follow(self, private: str) -> None:
+    def follow(self, present: tuple[str, bytes]) -> None:
         """Call it before each call, in the call's directory, with what `Private.present` has returned."""
+        private, logging = present
+        _logs.apply(logging)
         if private == self._private:
             return
         if self.is_here:
@@ -168,7 +181,10 @@ class Caller:
             inside, real, root = self._about["modules"][name]
             copy = os.path.join(self._setup, *inside.split("/"))
             code = _read(f"{copy}.code") if os.path.exists(f"{copy}.code") else b""
-            loader = _Loader(name, real if root in self.shared else copy, _read(copy), code)
+            kind = _KeepingLoader if os.path.exists(kept := f"{copy}.kept.py.code") else _Loader
+            loader = kind(name, real if root in self.shared else copy, _read(copy), code)
+            if isinstance(loader, _KeepingLoader):
+                loader.kept = _read(kept)
         elif name in self._unsent:
             loader = _Loader(name, *self._unsent[name])
         elif name in self._about["places"].values():
@@ -177,6 +193,20 @@ class Caller:
         else:
             return None
         return importlib.util.spec_from_file_location(name, loader.path, loader=loader)
+
+
+class Heritage:
+    """A new Python process that loads the pickle of this gets the modules and the logging of the present one."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _inherit, ([finder for finder in sys.meta_path if isinstance(finder, Caller)], _logs.applied)
+
+
+def _inherit(finders: list[Caller], logging: bytes) -> None:
+    at = sys.meta_path.index(PathFinder)
+    sys.meta_path[at:at] = finders
+    _logs.apply(logging)
+    _script.install(Heritage)
 
 
 def _shared_among(marks: dict[str, Any]) -> set[str]:

@@ -1,23 +1,11 @@
-"""Registers the backend when joblib is imported. Importing joblib here would slow down all other programs."""
+"""Registers the backend when joblib is imported."""
 
 from __future__ import annotations
 
-import importlib.util
-import sys
-from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 
-def install() -> None:
-    if "joblib" in sys.modules:
-        _register()
-    else:
-        sys.meta_path.insert(0, _Finder())
-
-
-def _register() -> None:
-    joblib = sys.modules["joblib"]
+def register(joblib: ModuleType) -> None:
     try:
         from ._joblib import Backend
     except ImportError as error:
@@ -30,28 +18,3 @@ def _register() -> None:
         joblib.register_parallel_backend("mutirao", refuse)
     else:
         joblib.register_parallel_backend("mutirao", Backend)
-
-
-class _Finder:
-    """Finds joblib with the other finders, and adds a step to its import."""
-
-    _is_searching = False
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name != "joblib" or self._is_searching:
-            return None
-        self._is_searching = True
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._is_searching = False
-        if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
-
-            def execute_and_register(module: ModuleType) -> None:
-                execute(module)
-                if module.__name__ == name:
-                    _register()
-
-            spec.loader.exec_module = execute_and_register  # type: ignore[method-assign]
-        return spec

@@ -25,9 +25,9 @@ import weakref
 from collections.abc import Collection, Iterator
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 
-from . import _disks, _edits, _installed, _sources, _surroundings, _wheels
+from . import _disks, _edits, _installed, _remains, _sources, _surroundings, _wheels
 from ._sources import LIBRARIES
 
 _STARTERS = {"run.py": "_runner", "prepare.py": "_unpack"}
@@ -54,12 +54,18 @@ class Kit:
         # For each module at the top, its files by their paths in the kit. It has none if workers have their own.
         self._modules: dict[str, dict[str, bytes]] = {}
         self._places: dict[str, list[Path]] = {}
+        self._stamps: dict[str, list[tuple[Path, int, int]]] = {}
         # For each own module: its path in the kit, its real one, and the directory of its top.
         self._origins: dict[str, tuple[str, str, str]] = {}
         self._loaded: dict[str, _edits.Module] = {}
         # The `__spec__` of the modules whose reloads show only in that.
         self._specs: dict[str, object] = {}
+        # The names that reloads have deleted and left in the caller, by module, and those of them that travel.
+        self._deleted: dict[str, set[str]] = {}
+        self._kept: dict[str, set[str]] = {}
         self._moment: object = None
+        self._reloads = 0
+        self._cell = _cell()
         self._settings: object = None
         # The arguments may hold a password, so they leave this machine only for code that reads them.
         self._sends_arguments = False
@@ -69,6 +75,8 @@ class Kit:
 
     def notice(self, value: object) -> None:
         """Call it for each object that is pickled."""
+        if self._deleted and isinstance(value, BuiltinFunctionType):
+            self._keep({value.__name__})
         subject = value if isinstance(value, (FunctionType, type, ModuleType)) else type(value)
         mark = subject.__code__ if isinstance(subject, FunctionType) else subject
         if id(mark) in self._seen:
@@ -78,6 +86,8 @@ class Kit:
         self._add(str(module).partition(".")[0])
         if isinstance(mark, CodeType):
             self._follow(mark)
+        if self._deleted:
+            self._keep({subject.__name__})
 
     def _follow(self, code: CodeType) -> None:
         """Adds what this code needs."""
@@ -85,6 +95,16 @@ class Kit:
             self._sends_arguments = self.has_changed = True
         for name in _imported(code):
             self._add(name.partition(".")[0])
+        if self._deleted:
+            self._keep(set(_words_in(code)))
+
+    def _keep(self, words: set[str]) -> None:
+        """Adds the deleted names that code with these words may use."""
+        for module, names in self._deleted.items():
+            if new := _remains.usable(names, words) - self._kept.setdefault(module, set()):
+                self._kept[module] |= new
+                if (top := module.partition(".")[0]) in self._modules:
+                    self._read(top)
 
     def follow_reloads(self) -> None:
         """Call it for each call, which may reach a reloaded module through others that are unchanged."""
@@ -97,12 +117,27 @@ class Kit:
         self._moment = (_sources.loads, _cell(), sys.argv[:], sys.path[:])
         # A reload also concerns a module that does not travel, because a call may have imported it by a computed name.
         own_path = {entry for entry in _surroundings.search_path() if not _sources.is_installed(entry)}
-        settings = (len(_sources.replaced), sys.argv[:], own_path)
+        settings = (_sources.reloads, sys.argv[:], own_path)
         self.has_changed |= settings != self._settings
         self._settings = settings
         tops = {name.partition(".")[0] for name, module in self._loaded.items() if before.get(name) is not module}
+        if self._cell != _cell():
+            # A module that only calls import may have been edited, and the notebook could not reload it.
+            self._cell = _cell()
+            tops |= {name for name in self._modules.keys() - LIBRARIES if self._has_other_code(name)}
+        if self._reloads != _sources.reloads:
+            self._reloads = _sources.reloads
+            tops |= {name.partition(".")[0] for name in self._kept}
+            self._deleted, self._kept = _remains.deleted_names(), {}
+            if self._deleted:
+                self._seen.clear()
+                self._keep({word for module in self._loaded.values() for word in _remains.words_in(module.text)})
         for top in tops & self._modules.keys():
             self._read(top)
+
+    def _has_other_code(self, name: str) -> bool:
+        """Whether the source files of a module at the top have changed since they were read."""
+        return self._stamps[name] != _stamps_of(_places_of(name))
 
     def _add(self, name: str) -> None:
         if name not in self._modules:
@@ -110,8 +145,10 @@ class Kit:
 
     def _read(self, name: str) -> None:
         self._places[name] = _places_of(name)
+        self._stamps[name] = [] if name in LIBRARIES else _stamps_of(self._places[name])
         top = "lib" if name in LIBRARIES else "modules"
         files: dict[str, bytes] = {}
+        needed: list[object] = []
         self._origins = {module: origin for module, origin in self._origins.items() if module.partition(".")[0] != name}
         # Of the directories that make up a package, the first one takes precedence.
         for place in reversed(self._places[name]):
@@ -129,6 +166,8 @@ class Kit:
                     self._origins[module] = (path, str(real), str(place.parent))
                     if module in self._loaded and self._loaded[module].code:
                         files[f"{path}.code"] = self._loaded[module].code
+                    if kept := self._kept.get(module):
+                        files[f"{path}.kept.py.code"] = _remains.code_for(module, kept, needed.append)
         if files == self._modules.get(name):
             return
         self._modules[name] = files
@@ -136,6 +175,8 @@ class Kit:
         for path, content in files.items():
             if top == "modules" and (code := _code_in(path, content)):
                 self._follow(code)
+        for value in needed:
+            self.notice(value)
 
     def _caller(self) -> bytes:
         path = _surroundings.search_path()
@@ -149,7 +190,7 @@ class Kit:
             "places": places,
             "modules": self._origins,
             "marks": _surroundings.marks_of(["", sys.prefix, *path, *map(os.path.dirname, places)]),
-            "reloads": len(_sources.replaced),
+            "reloads": _sources.reloads,
         }
         return json.dumps(about, sort_keys=True).encode()
 
@@ -165,8 +206,8 @@ class Kit:
         for name in self._origins.keys() & self._loaded.keys():
             if not _sources.is_watched(name):
                 self._specs[name] = _spec_of(name)
-            if _sources.replaced:
-                _edits.note_old_imports(name, self._loaded[name].text)
+        if _sources.reloads:
+            _remains.note_old_values(self._origins)
         if self.initializer is not None:
             files["initializer"] = self.initializer
         digest = hashlib.sha256()
@@ -190,10 +231,9 @@ def _spec_of(module: str) -> object:
 
 
 def _cell() -> object:
-    """The number of the notebook's cell, before which `%autoreload` may have patched modules."""
-    if "IPython.extensions.autoreload" not in sys.modules:
-        return None
-    return getattr(sys.modules["IPython"].get_ipython(), "execution_count", None)
+    """The number of the notebook's cell."""
+    get_shell = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    return get_shell and getattr(get_shell(), "execution_count", None)
 
 
 def _is_imported_from(path: Path, files: Collection[Path]) -> bool:
@@ -215,6 +255,15 @@ def _imported(code: CodeType) -> Iterator[str]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _imported(constant)
+
+
+def _words_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _words_in(constant)
+        elif isinstance(constant, str):
+            yield constant
 
 
 def _reads_arguments(code: CodeType) -> bool:
@@ -242,9 +291,18 @@ def _places_of(name: str) -> list[Path]:
     return [Path(place) for place in places if name in LIBRARIES or not _sources.is_installed(place)]
 
 
+def _stamps_of(places: list[Path]) -> list[tuple[Path, int, int]]:
+    found = ((path, path.stat()) for place in places for path in _paths_at(place) if path.suffix == ".py")
+    return sorted((path, status.st_size, status.st_mtime_ns) for path, status in found)
+
+
 def _files_at(place: Path) -> Iterator[tuple[Path, bytes]]:
+    return ((path, path.read_bytes()) for path in _paths_at(place))
+
+
+def _paths_at(place: Path) -> Iterator[Path]:
     if place.is_file():
-        yield place, place.read_bytes()
+        yield place
     # A directory without this file may be anything, and only its code is of interest.
     has_data = (place / "__init__.py").exists()
     skipped = ("__pycache__", "test") if place.name in LIBRARIES else ("__pycache__",)
@@ -254,7 +312,7 @@ def _files_at(place: Path) -> Iterator[tuple[Path, bytes]]:
         ]
         for path in (Path(directory, name) for name in names if name[0] != "."):
             if path.is_file() and (path.suffix in _CODE or has_data and path.stat().st_size <= _MAX_DATA):
-                yield path, path.read_bytes()
+                yield path
 
 
 def _belongs(directory: Path) -> bool:

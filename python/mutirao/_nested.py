@@ -7,7 +7,6 @@ Each child is served by a thread. It reads pickles, and answers with the frames 
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import io
 import json
 import multiprocessing
@@ -20,11 +19,12 @@ from typing import Any
 
 import cloudpickle
 
-from . import _imports, _initializer, _memmaps, _results, _runner
+from . import _imports, _initializer, _logs, _memmaps, _results, _runner
 from ._answers import Answer
 from ._errors import JobError
 from ._lifetime import Lifetime
 from ._shared import Shared
+from ._time_limit import TimeLimit
 
 _START = """
 import json, os, sys
@@ -59,8 +59,8 @@ class Children:
         # In the command, these would count as files that the call needs.
         self._variables["MUTIRAO_PARENT"] = json.dumps([[*paths, *sys.path], sys.argv], default=str)
         self._command = [sys.executable, "-c", _START]
-        finders = [finder for finder in sys.meta_path if isinstance(finder, _imports.Caller)]
-        self._greeting = (bytes(multiprocessing.current_process().authkey), finders, initializer and _dump(initializer))
+        key = bytes(multiprocessing.current_process().authkey)
+        self._greeting = (key, _imports.Heritage(), initializer and _dump(initializer))
         self._idle: list[subprocess.Popen[bytes]] = []
         self._open: dict[Future[Any], None] = {}
         self._is_closed = False
@@ -84,13 +84,13 @@ class Children:
         except Exception as error:
             future.set_exception(error)
             return future
-        future = self._threads.submit(self._run, pickled)
+        future = self._threads.submit(self._run, (pickled, _logs.settings()))
         self._open[future] = None
         future.add_done_callback(self._open.pop)
         future.add_done_callback(lambda _: self._end_unneeded())
         return future
 
-    def _run(self, call: bytes) -> Any:
+    def _run(self, call: tuple[bytes, bytes]) -> Any:
         try:
             child = self._idle.pop()
             request = pickle.dumps(call)
@@ -142,13 +142,16 @@ def _exchange(child: subprocess.Popen[bytes], request: bytes) -> dict[bytes, byt
     """Passes on what the call prints, and returns its frames by their letters."""
     assert child.stdin and child.stdout
     frames: dict[bytes, bytes] = {}
+    pending = ""
     with contextlib.suppress(OSError):
         child.stdin.write(request)
         child.stdin.flush()
     while b"A" not in frames and (kind := child.stdout.read(1)):
         frames[kind] = child.stdout.read(int.from_bytes(child.stdout.read(8), "little"))
-        if kind in b"OE":
-            print(frames[kind].decode(errors="replace"), end="", file=sys.stdout if kind == b"O" else sys.stderr)
+        if kind == b"O":
+            print(frames[kind].decode(errors="replace"), end="")
+        elif kind == b"E":
+            pending = _logs.show(pending + frames[kind].decode(errors="replace"))
     return frames
 
 
@@ -162,12 +165,12 @@ def serve() -> None:
     channel = _runner._Channel()
     channel.watch()
     lifetime = Lifetime()
-    time_limit = float(os.environ.pop("MUTIRAO_TIME_LIMIT", 0))
-    multiprocessing.current_process().authkey, finders, initializer = pickle.load(channel.requests)
-    sys.meta_path[:0] = finders
-    while channel.requests.peek(1) and (call := pickle.load(channel.requests)):
-        if time_limit:
-            faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)
+    time_limit = TimeLimit(channel.last_words, channel.flush)
+    multiprocessing.current_process().authkey, _, initializer = pickle.load(channel.requests)
+    while channel.requests.peek(1) and (request := pickle.load(channel.requests)):
+        call, logging = request
+        _logs.apply(logging)
+        time_limit.begin_call()
         try:
             lifetime.begin_call()
             if initializer:
@@ -179,7 +182,7 @@ def serve() -> None:
             reply = _runner._describe(error)
         if not channel.is_owner():
             os._exit(0)
-        faulthandler.cancel_dump_traceback_later()
+        time_limit.end_call()
         if lifetime.is_over(reply[1]):
             channel.send(_runner._frame(b"L", b""))
         channel.answer(*reply)

@@ -29,14 +29,22 @@ class Source:
         self.code = code
         # The `__spec__` of a module whose import was not seen. A reload replaces that.
         self.spec: object = None
+        # The value of `loads` before this load.
+        self.number = 0
+        # The numbers and texts of the module's earlier loads, oldest first.
+        self.earlier: list[tuple[int, bytes]] = []
 
 
 # By the name of the module and its `__file__`.
 _known: dict[tuple[str, str], Source] = {}
 
-# How often an own module was loaded, and the module of each load that has replaced other code.
+# How often an own module was loaded, and how often that was not its first time. Even with the same code, a module may
+# have read other files or imported other values.
 loads = 0
-replaced: list[str] = []
+reloads = 0
+
+# Whether IPython may have patched modules before `install`.
+has_missed_patches = "IPython.extensions.deduperreload.deduperreload" in sys.modules
 
 
 def install() -> None:
@@ -55,12 +63,13 @@ def install() -> None:
 
 
 def remember(name: str, path: str, source: Source) -> None:
-    global loads
-    before = _known.get((name, path), source)
+    global loads, reloads
+    source.number = loads
+    if before := _known.get((name, path)):
+        source.earlier = [*before.earlier, (before.number, before.text)]
+        reloads += 1
     _known[name, path] = source
     loads += 1
-    if before.text != source.text or before.code not in (None, source.code):
-        replaced.append(name)
 
 
 def loaded() -> dict[str, tuple[str, Source | None]]:

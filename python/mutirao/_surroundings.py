@@ -1,7 +1,7 @@
 """Describes the caller for `_imports`, in two parts.
 
-Every worker gets its paths, in the kit. Its variables, its arguments, the key of its `multiprocessing` and the modules
-that do not travel stay on this machine, in files that only its user can read.
+Every worker gets its paths, in the kit, and its logging levels. Its variables, its arguments, the key of its
+`multiprocessing` and the modules that do not travel stay on this machine, in files that only its user can read.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any
 
-from . import _disks, _edits, _sources
+from . import _disks, _edits, _logs, _sources
 from ._local import Cluster
 
 
@@ -52,8 +52,8 @@ class Private:
         changed = self._variables().items()
         return {name: value for name, value in changed if value and name.startswith(("PYTHON", "LD_", "DYLD_", "LC_"))}
 
-    def present(self) -> str:
-        """The file that describes this moment. Call it for each call."""
+    def present(self) -> tuple[str, bytes]:
+        """The file that describes this moment, and the settings of `logging`. Call it for each call."""
         # Reading `os.environ` itself would take longer than all the rest of a call.
         variables = getattr(os.environ, "_data", os.environ) if self._cluster else {}
         key = None
@@ -68,7 +68,7 @@ class Private:
                 )
             self._state = (dict(variables), key, self._loads, sys.argv[:])
             self._path = self._write((self._variables(), list(map(str, sys.argv)), bytes(key or b""), self._modules))
-        return self._path
+        return self._path, _logs.settings()
 
     def _variables(self) -> dict[str, str | None]:
         changed = self._cluster.changed_variables() if self._cluster else {}

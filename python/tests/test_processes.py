@@ -6,6 +6,7 @@ import time
 
 import mutirao
 import pytest
+from mutirao import _logs
 from mutirao._keywords import with_keywords
 from test_executor import printed_by, wheel_in
 
@@ -46,6 +47,53 @@ def test_an_initializer_passes_on_only_what_it_changes(cluster, tmp_path):
                 print(*pool.submit(lambda: fit()).result())
     """
     assert printed_by(tmp_path, text)[0] == "0 0 0 gpu gpu 2\n1 1 1 gpu gpu 3\n"
+
+
+def test_the_records_of_calls_reach_the_handlers_of_the_program(cluster, tmp_path):
+    module = "import logging\nlog = logging.getLogger(__name__)\nlog.{}"
+    (tmp_path / "chatty.py").write_text(module.format("setLevel('ERROR')"))
+    (tmp_path / "own.py").write_text(module.format("addHandler(logging.StreamHandler())"))
+    text = """
+        import logging, sys, chatty, mutirao, own
+        def fit(word):
+            logging.debug("hidden"), logging.info("%s", word), logging.getLogger("noisy").warning("noise")
+            chatty.log.debug("details"), own.log.info("once")
+        def fail():
+            try: 1 / 0
+            except Exception: logging.exception("é" * 9000, extra={"step": 3, "where": sys.stdin})
+        def nest():
+            with mutirao.Executor() as inner: inner.submit(fit, "nested").result()
+        def keep():
+            logging.basicConfig(filename="of-call.log"), logging.info("kept")
+        with mutirao.Executor(1) as pool:
+            pool.submit(fit, "hidden").result()
+            logging.basicConfig(filename="run.log", level="INFO", format="%(levelname)s %(funcName)s %(message)s")
+            logging.root.handlers[0].addFilter(lambda record: not hasattr(record, "step") or not print(record.step + 1))
+            logging.getLogger("noisy").setLevel("ERROR"), chatty.log.setLevel("DEBUG")
+            pool.submit(fit, "shown").result()
+        with mutirao.Executor(1, max_tasks_per_child=1) as pool:
+            for call in nest, keep, fail:
+                pool.submit(call).result()
+            logging.disable(logging.INFO)
+            pool.submit(fit, "hidden").result()
+    """
+    assert printed_by(tmp_path, text) == ("4\n", "WARNING:noisy:noise\nonce\nonce\n")
+    log = (tmp_path / "run.log").read_text("utf-8").splitlines()
+    others = ["DEBUG fit details", "INFO fit once"]
+    assert log[:6] == ["INFO fit shown", *others, "INFO fit nested", *others]
+    assert (log[6], log[-1]) == ("ERROR fail " + "é" * 9000, "ZeroDivisionError: division by zero")
+    assert (tmp_path / "of-call.log").read_text() == "INFO:root:kept\n"
+
+
+@pytest.mark.parametrize("size", [1, 7, 1000])
+def test_records_are_told_from_other_output_wherever_it_is_cut(size, capsys, caplog):
+    record = '\x1elog ["root", {"msg": "%d", "args": 1, "levelno": 30, "getMessage": 1}]\n'
+    others = ["50%\r", "\x1e \x1elog no record\n", "\x1elog []\nend"]
+    text = record.join(others)
+    pending = ""
+    for start in range(0, len(text), size):
+        pending = _logs.show(pending + text[start : start + size])
+    assert (capsys.readouterr().err, caplog.messages) == ("".join(others), ["%d"] * 2)
 
 
 def test_a_missed_variable_is_named_once(cluster, tmp_path):
