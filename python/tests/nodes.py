@@ -110,14 +110,15 @@ class Nodes:
     def master(self, name, *options, port=None):
         return self._start(name, ["master", *options], port or free_port(), None, "Listening on")
 
-    def worker(self, master, name, *options, env=None):
-        """It runs commands, unless the options have `--allow-exec=false`."""
+    def worker(self, master, name, *options, env=None, through=()):
+        """It runs commands, unless the options have `--allow-exec=false`. `through` is a command that starts it."""
         if not any(str(option).partition("=")[0] == "--allow-exec" for option in options):
             options = (*options, "--allow-exec")
-        return self._start(name, ["worker", f"--master={master.address}", *options], free_port(), env, "WORKER_JOINED")
+        words = ["worker", f"--master={master.address}", *options]
+        return self._start(name, words, free_port(), env, "WORKER_JOINED", through)
 
-    def _start(self, name, words, port, env, ready):
-        node = Node([self.program, *words, f"--name={name}"], port, self.directory / name, env, ready)
+    def _start(self, name, words, port, env, ready, through=()):
+        node = Node([*through, self.program, *words, f"--name={name}"], port, self.directory / name, env, ready)
         self.started.append(node)
         node.restart()
         return node

@@ -4,6 +4,9 @@ The calls of the group `plain` return plain data, and those of `objects` do not.
 executor. The others go through joblib.
 """
 
+import collections
+import dataclasses
+import enum
 import functools
 import json
 import sys
@@ -323,6 +326,42 @@ def whole_studies():
         return study
 
     return [study.best_params for study in parallel(search, range(2))]
+
+
+Kind = enum.Enum("Kind", "SMALL LARGE")
+Range = collections.namedtuple("Range", "low high")
+
+
+@dataclasses.dataclass(frozen=True)
+class Summary:
+    kind: Kind
+    range: Range
+
+
+class Empty(ValueError):
+    pass
+
+
+def summarize(column):
+    if not len(column):
+        raise Empty("no rows")
+    return Summary(Kind.LARGE if column.mean() > 3.5 else Kind.SMALL, Range(column.min(), column.max()))
+
+
+@objects
+def results_of_the_scripts_classes(pool):
+    found = [*pool.map(summarize, X.T), *parallel(summarize, X.T)]
+    # Dataclasses and enums are equal only if their classes are the same objects.
+    assert found == list(map(summarize, X.T)) * 2 and all(type(it.range) is Range for it in found)
+    return repr(found)
+
+
+@plain
+def error_of_the_scripts_class(pool):
+    try:
+        return pool.submit(summarize, []).result()
+    except Empty as error:
+        return str(error)
 
 
 def described(value):
