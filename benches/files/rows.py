@@ -261,6 +261,33 @@ def many(settings: Settings) -> Iterator[Figure]:
         yield Figure(f"{most:,} / {fewer:,} {kind}, both with mutirao", "us", growth, Target(1.5))
 
 
+def one_job_per_file(settings: Settings, files: int, *options: str) -> float:
+    """Milliseconds for each job of `each --input .` in a project of this many files, each of which has a job."""
+    lab = Lab(settings.node).start(1, 4)
+    project = Path(f"{lab.name}-project")
+    for number in range(1, files + 1):
+        write_random(project / f"{number}.in", 100)
+    settle(settings)
+    words = ["each", f"--to=127.0.0.1:{lab.port}", "--input=.", *options, "cp {}.in {}.out", ":::", f"1..{files}"]
+    begin = time.monotonic()
+    output_of(lab.launch(words, project))
+    seconds = time.monotonic() - begin
+    lab.stop()
+    copies = [filecmp.cmp(path, path.with_suffix(".out"), shallow=False) for path in project.glob("*.in")]
+    expect(copies == [True] * files, "each job copies its file")
+    return seconds * 1000 / files
+
+
+def untouched(settings: Settings) -> Iterator[Figure]:
+    """time for each job, with one job per file of a large project / the same in a small project"""
+    few, files = (5, 70) if settings.smoke else (300, 3000)
+    kinds = [["--output={}.out"], ["--output=."], ["--input={}.in", "--output={}.out"]]
+    for options in kinds[:1] if settings.smoke else kinds:
+        rounds = [[one_job_per_file(settings, it, *options) for it in (files, few)] for _ in range(settings.rounds)]
+        title = f"{files:,} / {few} files, {' '.join(options)}"
+        yield Figure(title, "ms", [(large, small) for large, small in rounds], Target(1.5))
+
+
 def replacing(settings: Settings, node: str, files: int, *options: str) -> float:
     """Seconds from the end of a job until its outputs have replaced those of an earlier run."""
     lab = Lab(node).start(1, 1)
@@ -320,5 +347,5 @@ def settle(settings: Settings) -> None:
 
 
 ROWS: dict[str, Callable[[Settings], Iterator[Figure]]] = {
-    row.__name__: row for row in [edit, start, neighbour, distance, tiny, memory, many, replace, dataset]
+    row.__name__: row for row in [edit, start, neighbour, distance, tiny, memory, many, untouched, replace, dataset]
 }

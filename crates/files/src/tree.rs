@@ -285,6 +285,11 @@ impl Tree {
         self.0.range((Bound::Excluded(dir), Bound::Unbounded)).take_while(move |(name, _)| name.is_below(dir))
     }
 
+    /// Iterates over an entry and its descendants.
+    pub fn subtree<'t>(&'t self, top: &TreePath) -> impl Iterator<Item = (&'t TreePath, &'t TreeNode)> {
+        self.0.get_key_value(top).into_iter().chain(self.descendants(top))
+    }
+
     pub fn has_links(&self) -> bool {
         self.0.values().any(|node| matches!(node, TreeNode::Link(_)))
     }

@@ -2,26 +2,30 @@
 //!
 //! Inputs are copied from the store, so a run cannot affect the next one. After a run, its new and modified files are
 //! removed, and the directory is kept as a *spare*. The next run gets the spare that best matches its inputs, and only
-//! the differences are copied.
+//! the differences are copied. Where the kernel reports changes, a run costs nothing for the inputs that it leaves alone.
 //!
 //! A *run* is one attempt of a job on this worker. A file's *stamp* is the metadata by which changes are detected.
 
+mod input_tree;
 mod outputs;
 #[cfg(all(test, unix))]
 mod tests;
+mod watch;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+pub use input_tree::InputTree;
 use mutirao_auth::nonce;
 use mutirao_os::{FileStamp, create_scratch_dir, nanoseconds_of, shows_changes};
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::files::{PARAMS_FILE, STDIN_FILE};
 pub use outputs::RunOutputs;
+use watch::{ChangeMonitor, ChangeWatch, Suspects};
 
 use crate::local::{self, remove_all, with_path};
 use crate::store::ObjectStore;
@@ -36,10 +40,16 @@ pub const FILES: &str = "files";
 /// Spare directories that have been unused for this long are deleted.
 const SPARE_TTL: Duration = Duration::from_secs(3600);
 
+/// A spare that has been unused for this long gives up its watch if another directory needs the room.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+
 const MAX_SPARES: usize = 256;
 
-/// How many files of a tree are sampled to estimate how similar a spare is to it.
-const SAMPLES: usize = 64;
+/// Scanning an entry takes about as long as copying this many bytes.
+const SCAN_COST: u64 = 4096;
+
+/// Creating and deleting an entry takes about as long as copying this many bytes.
+const CREATION_COST: u64 = 8 * SCAN_COST;
 
 /// The file that `$INPUT` points to: the input named `stdin`, or else the job's only input.
 pub fn main_input(tree: &Tree, datasets: &[TreePath]) -> Option<TreePath> {
@@ -75,7 +85,19 @@ pub struct Checkout {
     /// The directory that holds [`FILES`] and, beside it, output that is too long for the result.
     root: PathBuf,
     /// The placed inputs by path. The empty path stands for [`FILES`] itself.
-    placed: HashMap<TreePath, PlacedInput>,
+    placed: BTreeMap<TreePath, PlacedInput>,
+    /// The inputs of the latest run, and the outputs whose parent directories were created for it.
+    inputs: InputTree,
+    output_paths: Vec<TreePath>,
+    /// Watches all of `placed`. Without it, the whole directory is scanned before and after each run.
+    watch: Option<ChangeWatch>,
+    /// How many entries have been scanned before runs for lack of a watch.
+    scanned: u64,
+    /// The stamp that has changed last among the inputs.
+    newest: Option<FileStamp>,
+    /// Whether the read-only inputs lack write permission, apart from the `newly_read_only` ones.
+    is_protected: bool,
+    newly_read_only: Vec<TreePath>,
     /// Whether file stamps reveal every change on this file system.
     has_reliable_stamps: bool,
     /// The topmost paths that the run has created or changed. `None` until the outputs have been scanned.
@@ -89,6 +111,7 @@ pub struct Checkout {
 
 impl Drop for Checkout {
     fn drop(&mut self) {
+        self.watch = None;
         if let Err(error) = remove_all(&self.root) {
             log::warn!("cannot delete the directory of a job, {}: {error}", self.root.display());
         }
@@ -97,11 +120,14 @@ impl Drop for Checkout {
 
 /// The directories of finished runs that a worker keeps for reuse.
 #[derive(Default)]
-pub struct SpareCheckouts(Mutex<Vec<Checkout>>);
+pub struct SpareCheckouts {
+    spares: Mutex<Vec<Checkout>>,
+    monitor: ChangeMonitor,
+}
 
 impl SpareCheckouts {
     fn all(&self) -> MutexGuard<'_, Vec<Checkout>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates a run's directory at `root` and fills it with `tree`, whose objects must be in the store. Also creates
@@ -111,7 +137,7 @@ impl SpareCheckouts {
     /// store; fetch them and retry.
     pub fn check_out(
         &self,
-        tree: &Tree,
+        tree: &InputTree,
         outputs: &[TreePath],
         store: &ObjectStore,
         root: &Path,
@@ -121,16 +147,29 @@ impl SpareCheckouts {
         let mut checkout = spare.map_or_else(|| Checkout::create(root), Ok)?;
         let without_links;
         let tree = if tree.has_links() && !local::supports_symlinks(root) {
-            without_links = tree.without_links()?;
+            without_links = InputTree::from(tree.merged().without_links()?);
             &without_links
         } else {
             tree
         };
-        if checkout.remove_stale(tree, outputs).is_err() {
+        let mut suspects = checkout.suspects(true);
+        // Only a new directory can be watched, because files of a used one may still be open. Replace a used one once
+        // its scans have cost as much as that.
+        let mut watch = None;
+        if checkout.watch.is_none() && tree.is_large() {
+            checkout.scanned += tree.len() as u64;
+            if checkout.scanned * SCAN_COST >= checkout.bytes + checkout.placed.len() as u64 * CREATION_COST {
+                watch = self.new_watch(root, tree.len());
+            }
+        }
+        if watch.is_some() || checkout.remove_stale(tree, outputs, &mut suspects).is_err() {
             drop(checkout);
             checkout = Checkout::create(root)?;
+            checkout.watch = watch;
+            checkout.record_input(TreePath::default(), TreeNode::Directory, &checkout.dir())?;
+            suspects = full_scan();
         }
-        let missing = Vec::from_iter(tree.iter().filter(|(name, _)| !checkout.placed.contains_key(name)));
+        let missing = checkout.missing(tree, &suspects);
         let size = |(_, node): &(_, &TreeNode)| if let TreeNode::File(file) = node { file.content.size } else { 0 };
         let bytes = missing.iter().map(size).fold(0, u64::saturating_add);
         if bytes > 0 && bytes > store.free_bytes() {
@@ -142,25 +181,43 @@ impl SpareCheckouts {
             // If an input conflicts with this directory, the command will report the error itself.
             let _: io::Result<()> = checkout.add_directory(output.parent());
         }
+        checkout.inputs = tree.clone();
+        checkout.output_paths = outputs.to_vec();
         checkout.bytes = tree.bytes();
         checkout.checked_out_at = SystemTime::now();
         Ok(checkout)
     }
 
+    /// A watch for this many entries in `dir`. If there is no room, idle spares give up theirs, the oldest first.
+    fn new_watch(&self, dir: &Path, entries: usize) -> Option<ChangeWatch> {
+        while self.monitor.supports(dir, entries) {
+            if let Some(watch) = self.monitor.watch(dir, entries) {
+                return Some(watch);
+            }
+            let oldest = self
+                .all()
+                .iter_mut()
+                .filter(|it| it.last_used.elapsed() > IDLE_AFTER)
+                .find_map(|it| it.watch.take())?;
+            drop(oldest);
+        }
+        None
+    }
+
     /// Takes the spare directory (one kept from a finished run) that saves the most copying. A large spare that has
     /// little in common with `tree` is left for other runs.
-    fn take_best(&self, tree: &Tree) -> Option<Checkout> {
-        let step = tree.len().div_ceil(SAMPLES).max(1);
-        let samples = Vec::from_iter(tree.iter().step_by(step));
-        let cost = |node: &TreeNode| 4096 + if let TreeNode::File(file) = node { file.content.size } else { 0 };
-        let all: u64 = samples.iter().map(|(_, node)| cost(node)).sum();
+    fn take_best(&self, tree: &InputTree) -> Option<Checkout> {
+        let cost_of = |is_counted: &dyn Fn(&TreePath, &TreeNode) -> bool| {
+            let size = |node: &TreeNode| if let TreeNode::File(file) = node { file.content.size } else { 0 };
+            let counted = tree.samples().filter(|(name, node, _)| is_counted(name, node));
+            counted.map(|(_, node, count)| (4096 + size(node)).saturating_mul(*count)).fold(0, u64::saturating_add)
+        };
+        let all = cost_of(&|_, _| true);
         let mut spares = self.all();
         let mut best = None;
         for (at, spare) in spares.iter().enumerate().rev() {
-            let has =
-                |(name, node): &&(&TreePath, &TreeNode)| spare.placed.get(name).is_some_and(|it| it.node == **node);
-            let common: u64 = samples.iter().filter(has).map(|(_, node)| cost(node)).sum();
-            let is_worth_it = common.saturating_mul(8 * step as u64) >= spare.bytes || spare.bytes <= 4 * tree.bytes();
+            let common = cost_of(&|name, node| spare.placed.get(name).is_some_and(|it| it.node == *node));
+            let is_worth_it = common.saturating_mul(8) >= spare.bytes || spare.bytes <= 4 * tree.bytes();
             if is_worth_it && best.is_none_or(|(most, _)| common > most) {
                 best = Some((common, at));
                 if common == all {
@@ -201,10 +258,16 @@ impl SpareCheckouts {
 impl Checkout {
     /// Takes ownership of a directory that has no inputs and may not exist.
     pub fn adopt(root: &Path) -> Checkout {
-        let placed = HashMap::new();
         Checkout {
             root: root.to_owned(),
-            placed,
+            placed: BTreeMap::new(),
+            inputs: InputTree::default(),
+            output_paths: Vec::new(),
+            watch: None,
+            scanned: 0,
+            newest: None,
+            is_protected: false,
+            newly_read_only: Vec::new(),
             has_reliable_stamps: false,
             changed: None,
             bytes: 0,
@@ -218,7 +281,7 @@ impl Checkout {
         let dir = checkout.dir();
         create_scratch_dir(&dir).map_err(with_path(&dir))?;
         checkout.has_reliable_stamps = shows_changes(&dir);
-        checkout.record_input(TreePath::default(), TreeNode::Directory, &dir.symlink_metadata()?);
+        checkout.record_input(TreePath::default(), TreeNode::Directory, &dir)?;
         Ok(checkout)
     }
 
@@ -229,14 +292,21 @@ impl Checkout {
 
     /// Treats everything at or below this path as written by the run.
     pub fn count_as_output(&mut self, path: &TreePath) {
-        self.placed.retain(|name, _| name != path && !name.is_below(path));
+        for name in Vec::from_iter(self.placed_from(path).cloned()) {
+            self.forget_input(&name);
+        }
     }
 
     /// If `is_protected`, removes write permission from the inputs that are read-only on the client. Otherwise makes
     /// them writable again. The permissions persist when the directory is reused for another run.
     pub fn protect_read_only(&mut self, is_protected: bool) -> io::Result<()> {
         let dir = self.dir();
-        for (name, placed) in &mut self.placed {
+        let mut names = std::mem::take(&mut self.newly_read_only);
+        if std::mem::replace(&mut self.is_protected, is_protected) != is_protected {
+            names = self.placed.keys().cloned().collect();
+        }
+        for name in names {
+            let Some(placed) = self.placed.get_mut(&name) else { continue };
             let TreeNode::File(entry) = placed.node else { continue };
             let mode = entry.mode | if is_protected { 0o400 } else { 0o600 };
             if entry.mode & 0o200 == 0 && placed.stamp.mode != mode {
@@ -244,6 +314,7 @@ impl Checkout {
                 local::set_mode(&file, mode);
                 placed.stamp = FileStamp::of(&file.metadata()?);
                 placed.is_racy = true;
+                self.newest = Some(placed.stamp);
             }
         }
         Ok(())
@@ -255,9 +326,68 @@ impl Checkout {
         Ok(self)
     }
 
-    fn record_input(&mut self, name: TreePath, node: TreeNode, metadata: &Metadata) {
+    /// Records an input that was just created at `path`.
+    fn record_input(&mut self, name: TreePath, node: TreeNode, path: &Path) -> io::Result<()> {
+        if let Some(watch) = &mut self.watch {
+            watch.add(&name, path, node == TreeNode::Directory);
+        }
+        let stamp = FileStamp::of(&path.symlink_metadata()?);
+        self.newest = Some(stamp);
+        if matches!(node, TreeNode::File(file) if file.mode & 0o200 == 0) {
+            self.newly_read_only.push(name.clone());
+        }
         let is_racy = matches!(node, TreeNode::File(_));
-        self.placed.insert(name, PlacedInput { node, stamp: FileStamp::of(metadata), is_racy });
+        self.placed.insert(name, PlacedInput { node, stamp, is_racy });
+        Ok(())
+    }
+
+    fn forget_input(&mut self, name: &TreePath) {
+        self.placed.remove(name);
+        if let Some(watch) = &mut self.watch {
+            watch.remove(name);
+        }
+    }
+
+    /// The placed inputs at and below a path, except for the directory itself.
+    fn placed_from<'a>(&'a self, top: &'a TreePath) -> impl Iterator<Item = &'a TreePath> {
+        let following = self.placed.range(top..).map(|(name, _)| name);
+        following.take_while(move |name| *name == top || name.is_below(top)).filter(|name| !name.is_empty())
+    }
+
+    /// The entries that may have changed since the last call with `forget`. Drops a watch that cannot tell.
+    fn suspects(&mut self, forget: bool) -> Suspects {
+        let top = TreePath::default();
+        let is_same_dir =
+            || self.placed.get(&top).map(|it| it.stamp.id) == FileStamp::at(self.dir()).ok().map(|it| it.id);
+        match self.watch.as_ref().and_then(|watch| watch.suspects(forget)) {
+            Some(suspects) if suspects.get(&top) != Some(&true) && is_same_dir() => suspects,
+            _ => {
+                self.watch = None;
+                full_scan()
+            }
+        }
+    }
+
+    /// The suspects that are not below another one, in order. Each is in a directory that is still the placed one.
+    fn topmost<'a>(&self, suspects: &'a Suspects) -> Vec<&'a TreePath> {
+        let mut tops: Vec<&TreePath> = Vec::new();
+        for name in suspects.keys() {
+            // The worker's own removals leave suspects in directories that no longer exist.
+            let has_parent = self.placed.get(&name.parent()).is_some_and(|it| it.node == TreeNode::Directory);
+            if (has_parent || name.is_empty()) && tops.last().is_none_or(|above| !name.is_below(above)) {
+                tops.push(name);
+            }
+        }
+        tops
+    }
+
+    /// The entries of `tree` that are not placed, each directory before its contents. `suspects` must cover those that
+    /// are not the run's own.
+    fn missing<'t>(&self, tree: &'t InputTree, suspects: &Suspects) -> Vec<(&'t TreePath, &'t TreeNode)> {
+        let everything = full_scan();
+        let tops = self.topmost(if tree.shares_tree_with(&self.inputs) { suspects } else { &everything });
+        let wanted = tops.into_iter().flat_map(|top| tree.shared_from(top)).chain(tree.own().iter());
+        Vec::from_iter(BTreeMap::from_iter(wanted.filter(|(name, _)| !self.placed.contains_key(name))))
     }
 
     /// Whether the directory itself is unchanged. If it has become a symlink, the files behind it must not be touched.
@@ -266,28 +396,55 @@ impl Checkout {
         own.zip(self.dir().symlink_metadata().ok()).is_some_and(|(own, found)| own.is_unchanged(&found))
     }
 
-    /// Removes everything that differs from `tree`, except for the parent directories of `outputs`.
-    fn remove_stale(&mut self, tree: &Tree, outputs: &[TreePath]) -> io::Result<()> {
+    /// Removes everything that differs from `tree`, except for the parent directories of `outputs`. Adds the inputs
+    /// that are no longer wanted to `suspects`.
+    fn remove_stale(&mut self, tree: &InputTree, outputs: &[TreePath], suspects: &mut Suspects) -> io::Result<()> {
         if !self.is_intact() {
             return Err(ErrorKind::NotFound.into());
         }
-        let dir = self.dir();
-        let mut before = std::mem::take(&mut self.placed);
-        self.placed.reserve(before.len());
-        self.placed.extend(before.remove_entry(&TreePath::default()));
-        walk(&dir, &TreePath::default(), &mut |name, path, found| {
+        let is_wanted = |name: &TreePath, placed: &PlacedInput| {
             let above_output = || outputs.iter().any(|output| output.is_below(name)).then_some(&TreeNode::Directory);
-            let wanted = tree.get(name).or_else(above_output);
-            let is_right = |it: &PlacedInput| it.is_unchanged(found) && wanted == Some(&it.node);
-            match before.remove_entry(name).filter(|(_, it)| is_right(it)) {
-                Some((name, mut placed)) => {
-                    placed.is_racy = placed.is_racy && !placed.stamp.settles_in().is_zero();
-                    self.placed.insert(name, placed);
-                    Ok(found.is_dir())
-                }
-                None => remove_all(path).map(|()| false),
+            name.is_empty() || tree.get(name).or_else(above_output) == Some(&placed.node)
+        };
+        let mut check = |name: &TreePath| {
+            if self.placed.get(name).is_some_and(|placed| !is_wanted(name, placed)) {
+                suspects.entry(name.clone()).or_default();
             }
-        })
+        };
+        if tree.shares_tree_with(&self.inputs) {
+            self.inputs.own().iter().for_each(|(name, _)| check(name));
+            for output in &self.output_paths {
+                let above = |dir: &TreePath| (!dir.is_empty()).then(|| dir.parent());
+                std::iter::successors(above(output), above).for_each(|dir| check(&dir));
+            }
+        } else if self.watch.is_some() {
+            self.placed.keys().for_each(check);
+        }
+        let dir = self.dir();
+        for top in self.topmost(suspects) {
+            let mut kept = Vec::new();
+            walk_from(&dir, top, &mut |name, path, found| {
+                // A watched input is not rehashed unless the next run touches it, so replace it if its stamp cannot
+                // clear it. A directory that was replaced has lost its watch.
+                let may_hide_change = |it: &PlacedInput| {
+                    suspects.get(name) == Some(&true) && (!found.is_file() || it.is_racy || !self.has_reliable_stamps)
+                };
+                let is_right = |it: &PlacedInput| it.is_unchanged(found) && is_wanted(name, it) && !may_hide_change(it);
+                if !self.placed.get(name).is_some_and(is_right) {
+                    return remove_all(path).map(|()| false);
+                }
+                if let Some(placed) = self.placed.get_mut(name) {
+                    placed.is_racy = placed.is_racy && !placed.stamp.settles_in().is_zero();
+                }
+                kept.push(name.clone());
+                Ok(found.is_dir())
+            })?;
+            // Both lists are sorted.
+            let mut kept = kept.iter().peekable();
+            let gone = Vec::from_iter(self.placed_from(top).filter(|name| kept.next_if_eq(name).is_none()).cloned());
+            gone.iter().for_each(|name| self.forget_input(name));
+        }
+        Ok(())
     }
 
     /// Creates a directory and its ancestors. They count as inputs, so they stay in a spare and are not outputs.
@@ -295,7 +452,7 @@ impl Checkout {
         if !self.placed.contains_key(&name) {
             self.add_directory(name.parent())?;
             let path = local::prepare_path(&self.dir(), &name, true)?;
-            self.record_input(name, TreeNode::Directory, &path.symlink_metadata()?);
+            self.record_input(name, TreeNode::Directory, &path)?;
         }
         Ok(())
     }
@@ -328,7 +485,8 @@ impl Checkout {
                     written => written,
                 },
             };
-            let made = made.and_then(|()| path.symlink_metadata()).map_err(|error| match error.kind() {
+            let recorded = made.and_then(|()| self.record_input((*name).clone(), (*node).clone(), &path));
+            recorded.map_err(|error| match error.kind() {
                 ErrorKind::AlreadyExists => io::Error::other(format!(
                     "the input {name:?} collides with another input on the worker, whose file system may ignore the \
                      case of names"
@@ -338,11 +496,10 @@ impl Checkout {
                     io::Error::other(format!("the input {name:?}: {error}"))
                 }
                 kind => io::Error::new(kind, format!("the worker cannot write the input {name:?}: {error}")),
-            });
-            self.record_input((*name).clone(), (*node).clone(), &made?);
+            })?;
         }
         if self.has_reliable_stamps && !entries.is_empty() {
-            self.await_stamps()?;
+            self.await_stamps(entries)?;
         }
         damage
     }
@@ -350,8 +507,8 @@ impl Checkout {
     /// Waits until the file system's clock has passed the timestamps of the newly written inputs, so that any change by
     /// the run will alter them. Otherwise those inputs must be rehashed after the run. Does not wait if they are small
     /// enough to rehash quickly.
-    fn await_stamps(&mut self) -> io::Result<()> {
-        let racy = || self.placed.values().filter(|it| it.is_racy);
+    fn await_stamps(&mut self, written: &[(&TreePath, &TreeNode)]) -> io::Result<()> {
+        let racy = || written.iter().filter_map(|(name, _)| self.placed.get(name)).filter(|it| it.is_racy);
         if racy().map(|it| it.stamp.size + 4096).sum::<u64>() < 4 * LARGE_BYTES {
             return Ok(());
         }
@@ -362,7 +519,9 @@ impl Checkout {
         while Instant::now() < until {
             fs::write(&probe, "x")?;
             if Some(FileStamp::at(&probe)?.changed) > newest {
-                self.placed.values_mut().for_each(|it| it.is_racy = false);
+                for (name, _) in written {
+                    self.placed.get_mut(name).into_iter().for_each(|it| it.is_racy = false);
+                }
                 break;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -412,6 +571,23 @@ pub(crate) fn write_file(
 
 /// A callback that receives an entry's name, path and metadata, and returns whether to descend into it.
 type VisitFn<'a> = &'a mut dyn FnMut(&TreePath, &Path, &Metadata) -> io::Result<bool>;
+
+fn full_scan() -> Suspects {
+    Suspects::from([(TreePath::default(), false)])
+}
+
+/// Visits the entry `top` of the run's directory `dir`, if it exists, and then its descendants as [`walk`] does.
+fn walk_from(dir: &Path, top: &TreePath, visit: VisitFn<'_>) -> io::Result<()> {
+    if top.is_empty() {
+        return walk(dir, top, visit);
+    }
+    let path = dir.join(top.to_path()?);
+    match path.symlink_metadata() {
+        Ok(found) if visit(top, &path, &found)? => walk(&path, top, visit),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(with_path(&path)(error)),
+        _ => Ok(()),
+    }
+}
 
 /// Recursively visits the entries of `dir`, whose tree path is `name`, in sorted order. Symlinks are not followed.
 fn walk(dir: &Path, name: &TreePath, visit: VisitFn<'_>) -> io::Result<()> {

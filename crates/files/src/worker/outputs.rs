@@ -10,7 +10,7 @@ use std::time::Duration;
 use mutirao_auth::nonce;
 use mutirao_os::FileStamp;
 
-use super::{Checkout, PlacedInput, walk};
+use super::{Checkout, PlacedInput, walk, walk_from};
 use crate::attached::{DELETED_FILE, INTERNAL_OUTPUTS, hidden_name};
 use crate::local::{LocalObjects, ObjectOrigin, hash_file, prepare_path};
 use crate::project::{PARENT, is_environment, outermost};
@@ -41,7 +41,7 @@ pub struct RunOutputs {
 }
 
 impl Checkout {
-    /// Scans the whole directory for outputs.
+    /// Finds the outputs in the whole directory.
     pub fn outputs(&mut self, max_bytes: u64) -> io::Result<RunOutputs> {
         self.scan_outputs(max_bytes, false)
     }
@@ -59,10 +59,14 @@ impl Checkout {
             return Ok(outputs);
         }
         let mut changed: Vec<PathBuf> = Vec::new();
-        let mut unseen = if is_merged { self.placed.keys().collect() } else { BTreeSet::new() };
-        unseen.remove(&TreePath::default());
         self.collect_parent_writes(&mut outputs)?;
-        walk(&dir, &TreePath::default(), &mut |name, path, found| {
+        let suspects = self.suspects(false);
+        let tops = self.topmost(&suspects);
+        let mut unseen = BTreeSet::new();
+        if is_merged {
+            unseen.extend(tops.iter().flat_map(|top| self.placed_from(top)));
+        }
+        let mut visit = |name: &TreePath, path: &Path, found: &Metadata| {
             unseen.remove(name);
             let placed = self.placed.get(name);
             if is_merged
@@ -82,7 +86,8 @@ impl Checkout {
             }
             let is_entered = found.is_dir() && (!is_output || outputs.tree.get(name).is_some());
             Ok(is_entered)
-        })?;
+        };
+        tops.iter().try_for_each(|top| walk_from(&dir, top, &mut visit))?;
         outputs.deleted = unseen.iter().copied().filter(|name| !unseen.contains(&name.parent())).cloned().collect();
         if is_merged {
             // The client never merges package environments such as `.venv` back, so do not report their symlinks to an
@@ -157,8 +162,7 @@ impl Checkout {
 
     /// Waits until any further write to an input is certain to change its stamp.
     pub fn wait_for_stable_stamps(&self) {
-        let newest = self.placed.values().map(|it| it.stamp).max_by_key(|stamp| stamp.changed);
-        std::thread::sleep(newest.map(|stamp| stamp.settles_in()).unwrap_or_default());
+        std::thread::sleep(self.newest.map(|stamp| stamp.settles_in()).unwrap_or_default());
     }
 
     /// Whether the run has written at or below this path, even without changing the content. Requires

@@ -36,7 +36,7 @@ impl CheckoutFixture {
     }
 
     fn provide(&self, inputs: &Tree) -> io::Result<Checkout> {
-        self.spares.check_out(inputs, &[], &self.store, &self.dir.path().join(nonce()), &|| Ok(()))
+        self.spares.check_out(&inputs.clone().into(), &[], &self.store, &self.dir.path().join(nonce()), &|| Ok(()))
     }
 
     /// Checks that a run gets exactly its inputs, calls `work`, and returns the outputs.
@@ -152,8 +152,10 @@ fn an_outputs_parent_is_not_an_output_and_exists_only_for_runs_that_need_it() {
     let inputs = tree("a=1");
     for written in ["", "out/deep/1", "out/deep/2"] {
         let root = fixture.dir.path().join(nonce());
-        let mut checkout =
-            fixture.spares.check_out(&inputs, &[name("out/deep/x")], &fixture.store, &root, &|| Ok(())).unwrap();
+        let mut checkout = fixture
+            .spares
+            .check_out(&inputs.clone().into(), &[name("out/deep/x")], &fixture.store, &root, &|| Ok(()))
+            .unwrap();
         assert_eq!(fs::read_dir(checkout.dir().join("out/deep")).unwrap().count(), 0);
         if !written.is_empty() {
             fs::write(checkout.dir().join(written), "x").unwrap();
@@ -162,4 +164,150 @@ fn an_outputs_parent_is_not_an_output_and_exists_only_for_runs_that_need_it() {
         fixture.spares.recycle(checkout, u64::MAX);
     }
     assert!(!fixture.provide(&inputs).unwrap().dir().join("out").exists());
+}
+
+#[cfg(target_os = "linux")]
+mod watched {
+    use std::os::unix::fs::FileExt;
+    use std::process::Command;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// [`INPUTS`], and enough other files for the directory to be watched.
+    fn large_tree() -> Tree {
+        tree(&format!("{INPUTS} other/c=2 {}", String::from_iter((0..70).map(|n| format!("many/{n}=1 ")))))
+    }
+
+    impl CheckoutFixture {
+        /// Checks that a run gets exactly its inputs, calls `work`, and returns the changes and the suspects.
+        fn changes(&self, inputs: &InputTree, work: impl FnOnce(&Path)) -> (String, Vec<String>) {
+            let root = self.dir.path().join(nonce());
+            let mut checkout = self.spares.check_out(inputs, &[], &self.store, &root, &|| Ok(())).unwrap();
+            let mut scan = crate::scan::InputScan::default();
+            scan.add(TreePath::default(), &checkout.dir(), Path::new("."), &Default::default()).unwrap();
+            assert_eq!(scan.tree.digest(), inputs.merged().digest());
+            work(&checkout.dir());
+            let suspects = checkout.suspects(false);
+            let suspects = checkout.topmost(&suspects).iter().map(|name| name.to_string()).collect();
+            let summary = |checkout: &mut Checkout| {
+                let RunOutputs { tree, deleted, directory_with_mode, .. } = checkout.changes(100).unwrap();
+                format!("{} {deleted:?} {directory_with_mode:?}", describe(&tree))
+            };
+            let changes = summary(&mut checkout);
+            let watch = checkout.watch.take();
+            assert_eq!(changes, summary(&mut checkout), "a full scan finds other changes");
+            checkout.watch = watch;
+            self.spares.recycle(checkout, u64::MAX);
+            (changes, suspects)
+        }
+    }
+
+    fn shell(dir: &Path, line: &str) {
+        Command::new("sh").args(["-c", line]).current_dir(dir).output().unwrap();
+    }
+
+    #[test]
+    fn only_what_a_run_has_written_is_examined() {
+        let fixture = CheckoutFixture::new();
+        let shared = InputTree::from(large_tree());
+        for own in ["", "many/own=1", "new/own=2", ""] {
+            let inputs = shared.with(&tree(own));
+            let (changes, suspects) = fixture.changes(&inputs, |dir| shell(dir, "cat many/* >/dev/null; printf x >b"));
+            assert_eq!(changes, "b=x [] None");
+            assert_suspected(&suspects, "b");
+        }
+    }
+
+    /// Allows for a few more suspects: a process that another test spawns briefly inherits the inputs being written.
+    fn assert_suspected(suspects: &[String], name: &str) {
+        assert!(suspects.iter().any(|it| it == name) && suspects.len() < 35, "{suspects:?}");
+    }
+
+    #[test]
+    fn a_write_through_a_hard_link_elsewhere_is_found_even_after_the_run() {
+        let fixture = CheckoutFixture::new();
+        let inputs = InputTree::from(large_tree());
+        let outside = fixture.dir.path().join("outside");
+        let edit = |dir: &Path| shell(dir, "ln a ../../outside; printf x >../../outside; rm ../../outside");
+        assert_eq!(fixture.changes(&inputs, edit).0, "a=x [] None");
+        fixture.changes(&inputs, |dir| fs::hard_link(dir.join("b"), &outside).unwrap());
+        fs::write(outside, "y").unwrap();
+        assert_eq!(fixture.changes(&inputs, |_| {}).0, " [] None");
+    }
+
+    /// Writes through a memory map have no events, so it is the open file that must raise the suspicion.
+    #[test]
+    fn a_file_is_a_suspect_while_a_leftover_process_has_it_open() {
+        let fixture = CheckoutFixture::new();
+        let inputs = InputTree::from(large_tree());
+        let open = |dir: &Path| File::options().read(true).write(true).open(dir.join("a")).unwrap();
+        assert_suspected(&fixture.changes(&inputs, |dir| drop(open(dir))).1, "a");
+        let mut left = None;
+        let (_, suspects) = fixture.changes(&inputs, |dir| {
+            fixture.spares.monitor.while_stalled(|_| {
+                left = Some(open(dir));
+                File::open(dir.join("a")).unwrap();
+            });
+        });
+        assert_suspected(&suspects, "a");
+        left.unwrap().write_at(b"x", 0).unwrap();
+        assert_eq!(fixture.changes(&inputs, |_| {}).0, " [] None");
+    }
+
+    #[test]
+    fn after_an_overflow_the_directory_is_scanned_until_a_new_one_pays_off() {
+        let fixture = CheckoutFixture::new();
+        let inputs = InputTree::from(large_tree());
+        let flood = |dir: &Path| {
+            fixture.spares.monitor.while_stalled(|capacity| {
+                (0..capacity).step_by(2).for_each(|_| drop(File::open(dir.join("a"))));
+                fs::write(dir.join("b"), "x").unwrap();
+            });
+        };
+        assert_eq!(fixture.changes(&inputs, flood), ("b=x [] None".to_owned(), vec![String::new()]));
+        let scans = (0..20).take_while(|_| fixture.changes(&inputs, |_| {}).1 == [""]).count();
+        assert!((1..20).contains(&scans), "{scans}");
+    }
+
+    const EDITS: [&str; 18] = [
+        "printf x >a",
+        "printf y >>sub/c",
+        "rm b",
+        "rm -r sub",
+        "rm -r sub; mkdir sub",
+        "mv sub moved",
+        "mv sub t; mv other sub; mv t other",
+        "mv sub t; printf z >t/c; mv t sub",
+        "rm -r sub; ln -s other sub",
+        "rm a; mkdir a; printf n >a/n",
+        "ln b t; printf h >t; rm t",
+        "ln -sf b link",
+        "chmod 700 other",
+        "chmod +x many/7",
+        "touch .",
+        "touch -d 2001-01-01 other/c",
+        "mkdir -p other/deep/er; printf d >other/deep/er/d",
+        "cd ..; mv files old; cp -a old files; rm -r old",
+    ];
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), ..ProptestConfig::with_cases(16) })]
+        #[test]
+        fn events_lead_to_the_same_changes_as_a_scan_and_none_reaches_the_next_run(
+            runs in prop::collection::vec((0..5_usize, prop::collection::vec(0..EDITS.len(), 0..4)), 6),
+        ) {
+            let fixture = CheckoutFixture::new();
+            let shared = InputTree::from(large_tree());
+            let mut different = large_tree();
+            different.remove(&name("sub"));
+            different.merge_missing(&tree("sub>other"));
+            let own = ["", "", "sub/own=1 moved/c=2", "moved=1"].map(|own| shared.with(&tree(own)));
+            let all = Vec::from_iter(own.into_iter().chain([different.into()]));
+            for (inputs, edits) in runs {
+                fixture.changes(&all[inputs], |dir| edits.iter().for_each(|edit| shell(dir, EDITS[*edit])));
+            }
+        }
+    }
 }

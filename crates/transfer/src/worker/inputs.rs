@@ -1,11 +1,12 @@
 //! Downloads a run's inputs into the worker's object store, and checks them out into the run's directory. All functions
 //! block.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
@@ -15,10 +16,12 @@ use mutirao_files::link::{LinkAnswer, LinkRequest, TransferPeer, parts_size};
 use mutirao_files::sets::{FolderKind, RemoteFolder, bundle};
 use mutirao_files::store::{AccessScope, Folder, ObjectPin};
 use mutirao_files::unread::OpenWatch;
-use mutirao_files::worker::{Checkout, main_input};
+use mutirao_files::worker::{Checkout, InputTree, main_input};
 use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, refused};
 use mutirao_service::Workspace;
-use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, FolderListing, PARAMS_FILE, PARAMS_MARK, is_optional};
+use mutirao_wire::files::{
+    AFTER_FILE, AFTER_VERSION_FILE, FolderListing, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_optional,
+};
 use mutirao_wire::{Json, MAX_LINE_BYTES};
 
 use super::outputs::ExpectedOutput;
@@ -33,13 +36,23 @@ const MAX_PARAMS_BYTES: u64 = 16 << 20;
 /// jobs.
 const PREFETCH_DELAY: Duration = Duration::from_millis(50);
 
+/// For this long after a large tree was fetched, runs do not check that the store still has all of it. The next check
+/// also marks its objects as used.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The files that a run finds in its directory.
 #[derive(Default)]
 pub(crate) struct RunInputs {
-    tree: Tree,
+    tree: InputTree,
+    /// The large tree that the run shares with its batch, if it is kept apart.
+    common: Option<Arc<RunInputs>>,
+    /// If these are the `common` inputs of runs, the few top-level entries on which [`RunInputs::new`] depends.
+    outline: OnceLock<Tree>,
+    /// When the store last had all `objects`.
+    fetched_at: Mutex<Option<Instant>>,
     /// The datasets, which are not part of `tree`.
     datasets: Vec<Arc<DatasetSpec>>,
-    /// The contents of the files in `tree`.
+    /// The contents of the files in `tree`, apart from those in `common`.
     objects: Vec<Object>,
     /// The objects that are not shared by the whole batch. With forwarding, they are fetched after the shared ones.
     job_specific: HashSet<Object>,
@@ -49,11 +62,20 @@ pub(crate) struct RunInputs {
     has_params_file: bool,
 }
 
+fn name(text: &str) -> TreePath {
+    TreePath::parse(text).expect("our names are valid")
+}
+
 impl RunInputs {
+    /// Inputs that are exactly this tree.
+    fn plain(tree: Tree) -> RunInputs {
+        let objects = tree.files().map(|(_, file)| file.content).collect();
+        RunInputs { tree: tree.into(), objects, ..RunInputs::default() }
+    }
+
     /// Builds a run's inputs from `tree`. Merges in `after`, the files from the job's dependencies, and moves the paths
     /// in `datasets` out of the tree.
     fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[TreePath]) -> io::Result<RunInputs> {
-        let name = |text| TreePath::parse(text).expect("our names are valid");
         let has_params_file = tree.remove(&name(PARAMS_MARK)).is_some();
         let input = main_input(&tree, datasets);
         if let Some(after) = after {
@@ -69,8 +91,48 @@ impl RunInputs {
         let present = Vec::from_iter(datasets.iter().filter(|name| tree.get(name).is_some()));
         let datasets =
             present.iter().map(|name| DatasetSpec::take(name, &mut tree).map(Arc::new)).collect::<io::Result<_>>()?;
-        let objects = tree.files().map(|(_, file)| file.content).collect();
-        Ok(RunInputs { tree, datasets, objects, job_specific: HashSet::new(), input, has_params_file })
+        Ok(RunInputs { datasets, input, has_params_file, ..RunInputs::plain(tree) })
+    }
+
+    /// Like [`RunInputs::new`] for the merged trees of `common` and `own`, but without a pass over `common`. That must
+    /// be [plain](RunInputs::plain), and have no datasets and no parameter file.
+    fn on_top_of(common: Arc<RunInputs>, own: &Tree, after: Option<&Tree>) -> io::Result<RunInputs> {
+        let outline = common.outline.get_or_init(|| {
+            let all = common.tree.merged();
+            // Three entries show whether there is only one besides the parameter file.
+            let first = all.iter().map(|(name, _)| name.clone()).filter(|name| name.depth() == 1).take(3);
+            let mut outline = Tree::default();
+            for name in first.chain([STDIN_FILE, DIRECTORY].map(name)) {
+                let _: Option<io::Result<()>> = all.get(&name).map(|node| outline.insert(name, node.clone()));
+            }
+            outline
+        });
+        let mut tree = outline.clone();
+        tree.merge_missing(own);
+        let own = RunInputs::new(tree, after, &[])?;
+        Ok(RunInputs { tree: common.tree.with(&own.tree.merged()), common: Some(common), ..own })
+    }
+
+    /// The parts whose objects must be fetched, shared ones first. If `may_skip`, this omits a large part that was
+    /// just fetched; a checkout that then misses an object fails with `InvalidData`.
+    fn parts_to_fetch(&self, may_skip: bool) -> impl Iterator<Item = &RunInputs> {
+        let is_skipped = move |part: &RunInputs| {
+            let fetched_at = *part.fetched_at.lock().unwrap_or_else(PoisonError::into_inner);
+            may_skip && part.tree.is_large() && fetched_at.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL)
+        };
+        self.common.as_deref().into_iter().chain([self]).filter(move |part| !is_skipped(part))
+    }
+
+    fn fetch_objects(&self, run_files: &RunFiles, peer: &TransferPeer<'_>, pin: &ObjectPin) -> io::Result<()> {
+        if !self.job_specific.is_empty() {
+            // Fetch the batch's shared inputs first. Other workers may be fetching them from this one, and should not
+            // wait behind this job's own files.
+            let common = Vec::from_iter(self.objects.iter().copied().filter(|it| !self.job_specific.contains(it)));
+            peer.fetch(&run_files.shared.store, run_files.scope, &common, pin)?;
+        }
+        peer.fetch(&run_files.shared.store, run_files.scope, &self.objects, pin)?;
+        *self.fetched_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        Ok(())
     }
 
     /// Fetches a checkpoint's files, and returns these inputs with the checkpoint's paths replaced by them.
@@ -81,22 +143,20 @@ impl RunInputs {
         saved: &Tree,
         pin: &ObjectPin,
     ) -> io::Result<Arc<RunInputs>> {
-        let mut tree = self.tree.clone();
+        let mut tree = self.tree.merged().into_owned();
         for path in checkpoints {
             tree.remove(path);
         }
         for (name, node) in saved.iter() {
             tree.insert(name.clone(), node.clone())?;
         }
-        let objects = Vec::from_iter(tree.files().map(|(_, file)| file.content));
-        peer.fetch(&shared.store, *scope, &objects, pin)?;
+        let inputs = RunInputs::plain(tree);
+        peer.fetch(&shared.store, *scope, &inputs.objects, pin)?;
         Ok(Arc::new(RunInputs {
-            tree,
             datasets: self.datasets.clone(),
-            objects,
-            job_specific: HashSet::new(),
             input: self.input.clone(),
             has_params_file: self.has_params_file,
+            ..inputs
         }))
     }
 }
@@ -141,20 +201,22 @@ pub(super) fn prepare(
                 let after = if setup.take.is_some() { None } else { roots.after };
                 let common = LinkAnswer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
                 let pin = run_files.shared.store.pin()?;
-                for_setup =
-                    Some((fetch(run_files, &peer, &roots, &pin)?, fetch(run_files, &peer, &common, &pin)?, pin));
+                let fetch = |roots| fetch(run_files, &peer, roots, false, &pin);
+                for_setup = Some((fetch(&roots)?, fetch(&common)?, pin));
             }
             let saved = roots
                 .checkpoint
                 .map(|saved| resuming::read_checkpoint(run_files, &peer, saved, outputs))
                 .transpose()?;
             let Some((saved, unsaved)) = saved.flatten() else {
+                let is_first_try = Cell::new(true);
                 return check_out(&run_files.shared, root, outputs, peer.keepalive, |pin| {
-                    fetch(run_files, &peer, &roots, pin)
+                    fetch(run_files, &peer, &roots, is_first_try.replace(false), pin)
                 });
             };
-            let resume =
-                |pin: &ObjectPin| fetch(run_files, &peer, &roots, pin)?.with_checkpoint(run_files, &peer, &saved, pin);
+            let resume = |pin: &ObjectPin| {
+                fetch(run_files, &peer, &roots, false, pin)?.with_checkpoint(run_files, &peer, &saved, pin)
+            };
             let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.keepalive, resume)?;
             // Restored files count as outputs, so that a job's outputs do not depend on which attempt wrote them.
             run_files.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
@@ -185,7 +247,8 @@ pub(super) fn prepare(
         checkout.wait_for_stable_stamps();
     }
     let mut params = None;
-    if inputs.has_params_file && inputs.tree.file(PARAMS_FILE).is_some_and(|file| file.content.size <= MAX_PARAMS_BYTES)
+    if inputs.has_params_file
+        && matches!(inputs.tree.get(&name(PARAMS_FILE)), Some(TreeNode::File(it)) if it.content.size <= MAX_PARAMS_BYTES)
     {
         let text = fs::read(dir.join(PARAMS_FILE))?;
         let json = serde_json::from_slice::<&serde_json::value::RawValue>(&text);
@@ -194,7 +257,8 @@ pub(super) fn prepare(
     }
     if let Some((access, setup)) = workspace.setups.as_ref().zip(setup) {
         let (all, common) = for_setup.as_ref().map_or((&inputs, &inputs), |(all, common, _)| (all, common));
-        let mut setup_files = setups::setup_inputs(run_files, workspace, setup, &all.tree, &common.tree)?;
+        let mut setup_files =
+            setups::setup_inputs(run_files, workspace, setup, &all.tree.merged(), &common.tree.merged())?;
         super::datasets::add_to_setup(setup, &inputs.datasets, workspace, &mut setup_files);
         setup_files.outputs = setups::to_paths(outputs);
         setup_files.stdin = inputs.input.as_ref().map(TreePath::to_path).transpose()?;
@@ -212,7 +276,8 @@ pub(super) fn prepare(
     Ok(PreparedInputs { checkout, params, waited, watch })
 }
 
-/// Creates a run's directory at `root`. `fetch` must download all objects into the store and pin them.
+/// Creates a run's directory at `root`. `fetch` must download all objects into the store and pin them, at the latest
+/// when it is called again.
 fn check_out(
     shared: &SharedFiles,
     root: &Path,
@@ -245,21 +310,17 @@ fn check_out(
     })
 }
 
+/// Fetches a run's listings and objects. For `may_skip`, see [`RunInputs::parts_to_fetch`].
 fn fetch(
     run_files: &RunFiles,
     peer: &TransferPeer<'_>,
     roots: &LinkAnswer,
+    may_skip: bool,
     pin: &ObjectPin,
 ) -> io::Result<Arc<RunInputs>> {
     let inputs = fetch_listings(run_files, peer, roots, &run_files.datasets, pin)?;
-    if !inputs.job_specific.is_empty() {
-        // Fetch the batch's shared inputs first. Other workers may be fetching them from this one, and should not wait
-        // behind this job's own files.
-        let common =
-            Vec::from_iter(inputs.objects.iter().copied().filter(|object| !inputs.job_specific.contains(object)));
-        peer.fetch(&run_files.shared.store, run_files.scope, &common, pin)?;
-    }
-    peer.fetch(&run_files.shared.store, run_files.scope, &inputs.objects, pin).map(|()| inputs)
+    inputs.parts_to_fetch(may_skip).try_for_each(|part| part.fetch_objects(run_files, peer, pin))?;
+    Ok(inputs)
 }
 
 fn fetch_listings(
@@ -276,37 +337,35 @@ fn fetch_listings(
         writer.flush()?;
     }
     let tree_of = |root: Object, limit| {
-        let read = || {
-            let tree = peer.fetch_tree(&shared.store, *scope, root, limit)?;
-            Ok(RunInputs { tree, ..RunInputs::default() })
-        };
+        let read = || peer.fetch_tree(&shared.store, *scope, root, limit).map(RunInputs::plain);
         shared.trees.get(&format!("{scope:?} {root}"), peer.keepalive, read)
     };
     shared.trees.get(&format!("{scope:?} {roots:?} {after:?} {datasets:?}"), peer.keepalive, || {
         // The jobs of a batch usually share the first root, so its tree is cached.
-        let mut tree = match &roots[..] {
-            [] => Tree::default(),
-            [only] if after.is_none() => peer.fetch_tree(&shared.store, *scope, *only, MAX_ENTRIES)?,
-            [first, ..] => tree_of(*first, MAX_ENTRIES)?.tree.clone(),
-        };
-        let mut job_specific = HashSet::new();
-        let mut record_job_specific = |tree: &Tree| {
-            if shared.forwarder.is_some() {
-                job_specific.extend(tree.files().map(|(_, file)| file.content));
+        let common = match &roots[..] {
+            [] => Arc::default(),
+            [only] if after.is_none() && !datasets.is_empty() => {
+                return RunInputs::new(peer.fetch_tree(&shared.store, *scope, *only, MAX_ENTRIES)?, None, datasets);
             }
+            [first, ..] => tree_of(*first, MAX_ENTRIES)?,
         };
+        let mut own = Tree::default();
         for root in roots.iter().skip(1) {
-            let extra_tree = peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?;
-            record_job_specific(&extra_tree);
-            tree.merge_missing(&extra_tree);
+            own.merge_missing(&peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?);
         }
         let after = after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?;
-        let inputs = RunInputs::new(
-            tree,
-            after.as_ref().map(|it| &it.tree).inspect(|tree| record_job_specific(tree)),
-            datasets,
-        )?;
-        Ok(RunInputs { job_specific, ..inputs })
+        let after = after.as_ref().map(|it| it.tree.merged());
+        if common.tree.is_large() && datasets.is_empty() && common.tree.get(&name(PARAMS_MARK)).is_none() {
+            return RunInputs::on_top_of(common, &own, after.as_deref());
+        }
+        let mut job_specific = HashSet::new();
+        if shared.forwarder.is_some() {
+            let files = own.files().chain(after.iter().flat_map(|after| after.files()));
+            job_specific.extend(files.map(|(_, file)| file.content));
+        }
+        let mut tree = common.tree.merged().into_owned();
+        tree.merge_missing(&own);
+        Ok(RunInputs { job_specific, ..RunInputs::new(tree, after.as_deref(), datasets)? })
     })
 }
 
@@ -347,12 +406,14 @@ fn fetch_next(run_files: &RunFiles, peer: &TransferPeer<'_>, roots: &LinkAnswer)
     let pin = store.pin()?;
     let inputs = fetch_listings(run_files, peer, roots, &datasets, &pin)?;
     let own = || inputs.datasets.iter().filter(|wanted| !run_files.datasets.contains(&wanted.name));
-    let missing = parts_size(&store.missing(run_files.scope, &inputs.objects)?);
+    let parts = Vec::from_iter(inputs.parts_to_fetch(true));
+    let objects = Vec::from_iter(parts.iter().flat_map(|part| &part.objects).copied());
+    let missing = parts_size(&store.missing(run_files.scope, &objects)?);
     // Leave enough disk space for the outputs of running jobs.
     if own().map(|wanted| wanted.tree.bytes()).fold(missing, u64::saturating_add) > store.free_bytes() / 4 {
         return Ok(());
     }
-    peer.fetch(store, run_files.scope, &inputs.objects, &pin)?;
+    parts.iter().try_for_each(|part| part.fetch_objects(run_files, peer, &pin))?;
     own().try_for_each(|wanted| super::datasets::fetch(run_files, peer, wanted).map(drop))
 }
 

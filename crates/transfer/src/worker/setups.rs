@@ -35,7 +35,7 @@ pub(super) fn setup_inputs(
         if run_files.checkpoints.iter().any(|path| tree.get(path).is_some()) {
             let shared = &run_files.shared;
             let checkout =
-                shared.spares.check_out(&tree, &[], &shared.store, &workspace.root.join("unpacked"), &|| {
+                shared.spares.check_out(&tree.into(), &[], &shared.store, &workspace.root.join("unpacked"), &|| {
                     run_files.check_running()
                 })?;
             fs::rename(checkout.dir(), setup_files.source.insert(workspace.root.join("setup-inputs")))?;
