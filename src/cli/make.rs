@@ -3,35 +3,53 @@
 //!
 //! Setting `SHELL` on the command line would override the Makefile's own setting. Instead, the hook prepends a script
 //! to the final `.SHELLFLAGS`, so the Makefile's shell runs that script with the original command as its arguments.
+//!
+//! Make itself decides whether to delete a target. It does so if a signal kills the command, so the process that stands
+//! in for a job dies of the job's signal.
 
 use std::error::Error;
 use std::ffi::OsString;
 use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread::sleep;
 use std::time::SystemTime;
 use std::{env, io};
 
 use clap::Args;
 use mutirao_client::engine::terminal::exported;
 use mutirao_client::user_files::{OldVersionPolicy, UserFiles, canonical_parent};
-use mutirao_conventions::variables::{is_inherited, is_listed};
+use mutirao_conventions::variables::{exported_function_name, is_inherited, is_listed};
 use mutirao_os::{CommitMode, FileStamp, replace_private};
-use mutirao_wire::shell;
 use mutirao_wire::terminal::checksum;
+use mutirao_wire::{Json, shell};
+
+use super::submit::interruption::STOP_TIMEOUT;
 
 /// The Makefile code that prepends our submit script to `.SHELLFLAGS`. It is injected through `GPATH`, because make
 /// expands that variable once, after reading all makefiles, and sub-makes inherit it. Jobs do not inherit `MUTIRAO_*`
 /// variables, so a make inside a job is not hooked.
-const HOOK: &str = "$(if $(filter $(MUTIRAO_MAKE_SCRIPT),$(.SHELLFLAGS)),,\
+const HOOK: &str = "$(if $(findstring $(MUTIRAO_MAKE_SCRIPT),$(value .SHELLFLAGS)),,\
     $(eval export MUTIRAO_MAKE_TARGET = $$@)\
     $(eval override .SHELLFLAGS = $$(if $$(filter sh bash dash ksh zsh,$$(notdir $$(SHELL))),\
     $(MUTIRAO_MAKE_SCRIPT) $$(SHELL) )$(value .SHELLFLAGS)))";
 
-/// The script that submits a recipe line. A line is never retried, because it may have changed the shared directory.
-const SCRIPT: &str = r#"exec "$MUTIRAO_MAKE_PROGRAM" submit --for-make --wait --cancel-on-interrupt --inherit-env \
+/// A second way to [`HOOK`], for a Makefile that sets `GPATH`. Make expands `MAKEFILES` before it reads the makefiles,
+/// and `GNUMAKEFLAGS` afterwards.
+const PRELUDE: &str = "$(eval GNUMAKEFLAGS = $$(MUTIRAO_MAKE_HOOK))";
+
+/// The command that submits a recipe line. A line is never retried, because it may have changed the shared directory.
+const SUBMIT: &str = r#""$MUTIRAO_MAKE_PROGRAM" submit --for-make --wait --cancel-on-interrupt --inherit-env \
     --attempts 1 --job-timeout none --workdir "$PWD" -- "$@"
 "#;
+
+/// The first words for which make starts a shell even if the line has no special character.
+const SHELL_COMMANDS: &str = ". : alias bg break case cd command continue eval exec exit export fc fg for getopts hash \
+    if jobs login logout read readonly return set shift test times trap type ulimit umask unalias unset wait while";
+
+/// The signal that make is shown if a job has ended without a status of its command.
+const SIGTERM: i32 = 15;
 
 const TARGET_VARIABLE: &str = "MUTIRAO_MAKE_TARGET";
 
@@ -73,9 +91,22 @@ pub(crate) fn run(args: &MakeArgs) -> Result<u8, Box<dyn Error>> {
     // there, because its path contains a space.
     let dir = mutirao_os::local_directory().or(cfg!(target_os = "macos").then(env::temp_dir));
     let dir = dir.ok_or("cannot create a private directory in /var/tmp or /tmp")?;
-    let name = format!("mutirao-make-{:08x}", checksum(SCRIPT));
-    replace_private(&dir, &name, SCRIPT.as_bytes(), CommitMode::UNSYNCED)?;
-    make.args(&args.words)
+    // Some shells drop the variables of exported bash functions, so the script restores them from copies.
+    let mut restored = String::new();
+    for (index, (name, body)) in functions().enumerate() {
+        make.env(format!("MUTIRAO_MAKE_FUNCTION_{index}"), OsString::from_iter([format!("{name}=").into(), body]));
+        restored += &format!("${{MUTIRAO_MAKE_FUNCTION_{index}+\"$MUTIRAO_MAKE_FUNCTION_{index}\"}} ");
+    }
+    let script =
+        if restored.is_empty() { format!("exec {SUBMIT}") } else { format!("exec /usr/bin/env {restored}{SUBMIT}") };
+    let name = format!("mutirao-make-{:08x}", checksum(&script));
+    replace_private(&dir, &name, script.as_bytes(), CommitMode::UNSYNCED)?;
+    // Make 4.4 offers its jobserver to every line, unless it uses a pipe. See `has_jobserver`.
+    let help = Command::new("make").arg("--help").output()?;
+    make.args(String::from_utf8_lossy(&help.stdout).contains("--jobserver-style").then_some("--jobserver-style=pipe"))
+        .args(&args.words)
+        .env("MAKEFILES", env::var("MAKEFILES").unwrap_or_default() + "$(MUTIRAO_MAKE_PRELUDE)")
+        .env("MUTIRAO_MAKE_PRELUDE", PRELUDE)
         .env("GPATH", env::var("GPATH").unwrap_or_default() + "$(MUTIRAO_MAKE_HOOK)")
         .env("MUTIRAO_MAKE_HOOK", HOOK)
         .env("MUTIRAO_MAKE_SCRIPT", dir.join(name))
@@ -91,6 +122,11 @@ fn exec_command(command: &mut Command) -> io::Error {
     return std::os::unix::process::CommandExt::exec(command);
     #[cfg(not(unix))]
     io::Error::other(format!("this system does not support exec, which is needed to run {:?}", command.get_program()))
+}
+
+/// The variables that define exported bash functions.
+fn functions() -> impl Iterator<Item = (String, OsString)> {
+    exported().0.into_iter().filter(|(name, _)| exported_function_name(name).is_some())
 }
 
 fn omitted() -> impl Iterator<Item = (String, String)> {
@@ -129,6 +165,47 @@ fn must_run_locally(line: &str, projects: &[PathBuf]) -> bool {
         || line.len() > mutirao_wire::MAX_JSON_BYTES / 2
 }
 
+/// Whether make has passed its jobserver to this line, which it does if the line has `+` or `$(MAKE)`.
+fn has_jobserver() -> bool {
+    let flags = env::var("MAKEFLAGS").unwrap_or_default();
+    let value = |word| ["--jobserver-auth=", "--jobserver-fds="].into_iter().find_map(|it| str::strip_prefix(word, it));
+    let descriptors = flags.rsplit(' ').find_map(value).and_then(|both| both.split_once(','));
+    descriptors.is_some_and(|(read, write)| [read, write].iter().all(|it| pipe_at(&format!("/dev/fd/{it}")).is_some()))
+}
+
+/// Whether make reads this command's output, as for `$(shell ...)`. Only Linux shows that.
+#[cfg(unix)]
+fn is_captured() -> bool {
+    let of_make = format!("/proc/{}/fd/1", std::os::unix::process::parent_id());
+    pipe_at("/proc/self/fd/1").is_some_and(|own| FileStamp::at(of_make).is_ok_and(|other| other.id != own.id))
+}
+
+#[cfg(not(unix))]
+fn is_captured() -> bool {
+    false
+}
+
+#[cfg(unix)]
+fn pipe_at(path: &str) -> Option<FileStamp> {
+    FileStamp::at(path).ok().filter(|it| std::os::unix::fs::FileTypeExt::is_fifo(&it.kind))
+}
+
+#[cfg(not(unix))]
+fn pipe_at(_: &str) -> Option<FileStamp> {
+    None
+}
+
+/// Whether plain make would execute this line itself, without a shell. A shell in between would turn a fatal signal
+/// into an exit code, prefer its built-in commands, and perhaps drop exported functions.
+fn bypasses_shell(program: &str, flags: &[String], line: &str) -> bool {
+    let line = line.replace("\\\n", "");
+    let is_program = |word: &str| !word.contains('=') && !is_listed(SHELL_COMMANDS, word);
+    program == "/bin/sh"
+        && matches!(flags, [only] if only == "-c" || only == "-ec")
+        && shell::is_simple(&line)
+        && line.split_whitespace().next().is_some_and(is_program)
+}
+
 /// The target file of the recipe being run.
 #[derive(Clone)]
 pub(crate) struct MakeTarget {
@@ -137,27 +214,51 @@ pub(crate) struct MakeTarget {
 }
 
 impl MakeTarget {
-    /// Returns the target if the command should run as a job. Otherwise executes the command locally, replacing this
-    /// process.
-    pub(crate) fn target_or_exec(command: &[String]) -> io::Result<MakeTarget> {
+    /// Returns the target if the command should run as a job, and adapts the command to that. Otherwise executes the
+    /// command locally, replacing this process.
+    pub(crate) fn target_or_exec(command: &mut [String]) -> io::Result<MakeTarget> {
         let [program, flags @ .., line] = command else {
             return Err(io::Error::other("expected a shell and a recipe line from make"));
         };
         let projects =
             Vec::from_iter(env::var_os(TOP_DIR_VARIABLE).map(PathBuf::from).into_iter().chain(env::current_dir()));
-        // Make normally bypasses its default shell for simple commands. Mimic that for `echo`, whose shell builtin
-        // treats backslashes differently.
-        let is_plain_echo =
-            program == "/bin/sh" && flags.len() == 1 && line.starts_with("echo ") && shell::is_simple(line);
-        // A command from `$(shell ...)` has no target, and runs locally.
-        if let Some(path) = env::var_os(TARGET_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
-            && !is_plain_echo
-            && !must_run_locally(line, &projects)
-        {
-            return Ok(MakeTarget { before: FileStamp::at(&path).ok(), path });
+        let is_direct = bypasses_shell(program, flags, line);
+        let is_local = is_direct && line.starts_with("echo ")
+            || must_run_locally(line, &projects)
+            || has_jobserver()
+            || is_captured();
+        if is_direct {
+            line.insert_str(0, "exec ");
+            if functions().next().is_some() {
+                "bash".clone_into(program);
+            }
         }
-        let line = if is_plain_echo { format!("exec {line}") } else { line.clone() };
-        Err(exec_command(Command::new(program).args(flags).arg(line).env_remove(TARGET_VARIABLE)))
+        // A command from `$(shell ...)` outside a recipe has no target.
+        match env::var_os(TARGET_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from) {
+            Some(path) if !is_local => {
+                // After `;`, an older bash would no longer replace itself with a single command.
+                line.insert_str(
+                    0,
+                    &format!("umask {:03o}{}", mutirao_os::umask(), if is_direct { "; " } else { "\n" }),
+                );
+                Ok(MakeTarget { before: FileStamp::at(&path).ok(), path })
+            }
+            _ => Err(exec_command(Command::new(program).args(flags).arg(line).env_remove(TARGET_VARIABLE))),
+        }
+    }
+
+    /// Prepares the target for make's inspection, after the job has ended with this result. Returns the signal to
+    /// [die of](die_of), unless the command has exited.
+    pub(crate) fn finish(&self, result: Option<&Json>) -> Option<i32> {
+        let number = |name| result?.member(name)?.as_str().parse::<i32>().ok();
+        if number("EXIT").or(number("SIGNAL")).is_some() {
+            self.written();
+            return number("SIGNAL");
+        }
+        // The command was stopped or lost, and may still be writing.
+        sleep(STOP_TIMEOUT);
+        self.move_aside();
+        Some(SIGTERM)
     }
 
     /// The target's creation time and inode, if the recipe line has written it. This also refreshes the NFS attribute
@@ -189,6 +290,13 @@ impl MakeTarget {
     }
 }
 
+/// Ends this process with a signal, but without a core dump, which could overwrite that of the job. Returns only if
+/// there is no shell.
+pub(crate) fn die_of(signal: i32) {
+    let _: io::Result<()> = io::stdout().flush();
+    exec_command(Command::new("/bin/sh").args(["-c", &format!("ulimit -c 0; kill -{signal} $$; kill -KILL $$")]));
+}
+
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
@@ -200,5 +308,13 @@ mod tests {
         assert_eq!(local.map(stays), [true; 4]);
         let remote = ["/usr/bin/env cc -I/usr/include /tmp/project/a.c", "cat /data/a >/dev/null", "./remake.sh"];
         assert_eq!(remote.map(stays), [false; 3]);
+    }
+
+    #[test]
+    fn the_shell_is_bypassed_where_make_would_bypass_it() {
+        let is_direct = |line| bypasses_shell("/bin/sh", &["-c".to_owned()], line);
+        assert_eq!(["./solve a=1 'b;c'", "cc -o a \\\n\tb.c"].map(is_direct), [true; 2]);
+        assert_eq!(["./solve >a", "A=1 ./solve", "cd a", "a\nb", " "].map(is_direct), [false; 5]);
+        assert!(!bypasses_shell("/bin/bash", &["-c".to_owned()], "./solve"));
     }
 }

@@ -43,6 +43,35 @@ fn a_stopped_line_leaves_no_target_even_if_it_writes_while_it_stops() {
     alpha.until("test -e began");
     alpha.ok("kill $(cat pid)");
     alpha.until("test -e .table.incomplete");
-    alpha.fails("node make killed", "killed may be incomplete");
+    alpha.fails("node make killed", "Deleting file 'killed'");
     alpha.ok("test ! -e table && test ! -e killed");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_crash_leaves_the_same_targets_as_in_plain_make() {
+    let alpha = lab("alpha");
+    let makefile = "all: one two both.a kept precious local exits\n.PRECIOUS: precious\n\
+        one precious:\n\t./solve \\\n\t$@\n\
+        two: SHELL = /bin/bash\ntwo:\n\techo start > $@\n\t./solve\n\
+        %.a %.b:\n\t./solve $*.a $*.b\n\
+        kept:\n\t-./solve $@\n\
+        local:\n\t./solve $@ /tmp/..\n\
+        exits:\n\ttouch $@; exit 139\n";
+    alpha.ok("mkdir plain; printf '#!/bin/sh\\ntouch $1 ${2#/*}; kill -SEGV $$' >plain/solve; chmod +x plain/solve");
+    fs::write(alpha.path("plain/Makefile"), makefile).unwrap();
+    alpha.ok("cp -r plain ours; ulimit -c 0; ! make -k -C plain && ! node make -k -j 4 -C ours && diff -r plain ours");
+    assert_eq!(alpha.ok("echo $(LC_ALL=C ls ours)"), "Makefile exits kept precious solve");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn lines_keep_functions_the_umask_and_the_jobserver_despite_a_gpath() {
+    let alpha = lab("alpha");
+    let makefile = "GPATH = .\nall:\n\tbash script\n\t+echo $${JOB_ID:-here} >> out\n\tsleep 2.5\n\
+        \techo $(shell echo $${JOB_ID:-here}) >> out\n";
+    fs::write(alpha.path("Makefile"), makefile).unwrap();
+    fs::write(alpha.path("script"), "echo $(greet) $(umask) ${JOB_ID:+job} > out").unwrap();
+    alpha.ok("bash -c 'greet() { echo hello; }; export -f greet; umask 027; node make -s -j 2' >log 2>&1");
+    assert_eq!(alpha.ok("cat log out"), "hello 0027 job\nhere\nhere");
 }

@@ -306,7 +306,8 @@ impl Client {
         print: &mut dyn FnMut(&JobOutput),
     ) -> Result<JobView, Error> {
         let notify = |text: &str| log::info!("{text}");
-        let mut waiting = JobWaiter { until, output, print, on_accepted: None, pause: &mut sleep, notify };
+        let mut waiting =
+            JobWaiter { until, output, print, on_accepted: None, pause: &mut sleep, notify, reports_running: true };
         let reply = waiting.run(self.node.allow_failover(), waiting.query(JobRef::Id(job.clone())))?;
         self.parse_job(reply)
     }

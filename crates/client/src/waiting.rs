@@ -84,6 +84,8 @@ pub struct JobWaiter<'a> {
     pub pause: &'a mut dyn FnMut(Duration),
     /// Tells the user why the job has not started yet.
     pub notify: fn(&str),
+    /// Whether to also tell the user that a job that takes a while is running.
+    pub reports_running: bool,
 }
 
 impl JobWaiter<'_> {
@@ -288,7 +290,8 @@ impl JobWaiter<'_> {
                     // For a job that waits for dependencies, report the first reason, and then each failure among them.
                     let is_failure = cause == Cause::AwaitsRetry;
                     let before = last_reason.replace(reason.clone());
-                    if before.is_none_or(|before| is_failure && before != *reason) {
+                    let is_wanted = self.reports_running || cause != Cause::Running;
+                    if is_wanted && before.is_none_or(|before| is_failure && before != *reason) {
                         channel.mark_reported(reason);
                         // For a running job, show the attempt instead of the reason, whose worker id would mean nothing
                         // to the user.
@@ -439,6 +442,7 @@ mod tests {
             on_accepted: Some(&mut on_accepted),
             pause: &mut |_| {},
             notify: |_| {},
+            reports_running: true,
         };
         let mut script = ScriptedNode::new("a:1", [answer(JobStatus::Ok)]);
         waiting.run(&mut script, Body::Submit(Box::new(submit(Some("k"))))).unwrap();
@@ -473,6 +477,7 @@ mod tests {
             on_accepted: None,
             pause: &mut pause,
             notify: |_| {},
+            reports_running: true,
         };
         let first = Submit { wait: Some(waiting.wait()), ..submit(key) };
         let outcome = waiting.run(script, Body::Submit(Box::new(first))).map(|reply| match reply.message.body {
@@ -523,8 +528,15 @@ mod tests {
             let mut on_accepted = |id: &JobId, _: &Address| *transcript.borrow_mut() += &format!("told {id}, ");
             let on_accepted = Some(&mut on_accepted as &mut OnAccepted<'_>);
             let pause = &mut |_| ();
-            let mut waiting =
-                JobWaiter { until: None, output: Watch::Bytes, print: &mut print, on_accepted, pause, notify: |_| {} };
+            let mut waiting = JobWaiter {
+                until: None,
+                output: Watch::Bytes,
+                print: &mut print,
+                on_accepted,
+                pause,
+                notify: |_| {},
+                reports_running: true,
+            };
             let first = Submit { wait: Some(MAX_WAIT), ..submit(Some("k")) };
             let reply = waiting.run(&mut script, Body::Submit(Box::new(first))).unwrap();
             assert!(matches!(&reply.message.body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Ok));

@@ -207,7 +207,15 @@ fn fetch_job(
     let Some(wait) = wait else { return ask_about(connection, &job, &status_query(job.clone(), None)) };
     let until = wait.0.map(|wait| Instant::now() + wait);
     let output = if args.output { Watch::Bytes } else { Watch::No };
-    let mut waiting = JobWaiter { until, output, print, on_accepted: None, pause, notify: |text| eprintln!("{text}") };
+    let mut waiting = JobWaiter {
+        until,
+        output,
+        print,
+        on_accepted: None,
+        pause,
+        notify: |text| eprintln!("{text}"),
+        reports_running: true,
+    };
     waiting.run(connection, waiting.query(job))
 }
 

@@ -20,7 +20,7 @@ use crate::cli::make::MakeTarget;
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a worker may take to stop a command, including its two seconds of grace.
-pub(super) const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// How long an interrupted command may take to exit. It could otherwise block on a full standard error pipe or an
 /// unavailable master.
@@ -61,7 +61,7 @@ pub(super) fn cancel_on_interrupt(mut master: Connection, key: String, target: O
         let Ok(()) = signals.recv() else { return };
         let written = target.as_ref().and_then(MakeTarget::written);
         let outcome = cancel(&mut master, &JobRef::Key(key.clone()));
-        if let Some(target) = target {
+        if let Some(target) = &target {
             thread::sleep(STOP_TIMEOUT);
             // Make deletes an interrupted target unless it is `.PRECIOUS`, but the job may have written the file again
             // since.
@@ -71,6 +71,10 @@ pub(super) fn cancel_on_interrupt(mut master: Connection, key: String, target: O
         }
         if let Err(why) = outcome {
             eprintln!("warning: the job may still run ({why}); type `{PROGRAM} job cancel --key {key}`");
+        }
+        if target.is_some() {
+            // If make has not got the signal itself, it must see it here in order to delete the target.
+            reraise_signal();
         }
         process::exit(exit::INTERRUPTED.into());
     };

@@ -164,7 +164,7 @@ missing, standard error says so and the exit code is not 0.";
 
 /// Submits the job or the file, and returns the exit code.
 pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, SubmitCommandError> {
-    let target = args.for_make.then(|| make::MakeTarget::target_or_exec(&args.command)).transpose();
+    let target = args.for_make.then(|| make::MakeTarget::target_or_exec(&mut args.command)).transpose();
     let target =
         target.map_err(|error| SubmitCommandError::Other(format!("cannot run the Makefile recipe: {error}")))?;
     if args.for_make {
@@ -242,16 +242,7 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
     }
     let outcome = send(args, &draft, &mut master, &mut printed);
     interruption::yield_to_signal_thread();
-    if let Some(target) = target {
-        if outcome.as_ref().is_ok_and(has_exited) {
-            target.written();
-        } else {
-            // Rename the target, which may be half written. Make would delete it if a signal had killed the command,
-            // but make only sees this process's exit code.
-            sleep(interruption::STOP_TIMEOUT);
-            target.move_aside();
-        }
-    }
+    let signal = target.and_then(|target| target.finish(outcome.as_ref().ok().and_then(result_of)));
     if let (Ok(_), Some(batch)) = (&outcome, &draft.options.batch) {
         mutirao_client::batches::BatchSummary::await_propagation(&master, batch);
     }
@@ -266,12 +257,16 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
         Some(_) => saving.finish(&master, outcome, args.json, printed.has_output(), rest),
         None => rest(outcome, false),
     };
-    Ok(shown.with_errors(errors).print())
+    let code = shown.with_errors(errors).print();
+    if let Some(signal) = signal {
+        make::die_of(signal);
+    }
+    Ok(code)
 }
 
-fn has_exited(reply: &NodeReply) -> bool {
-    let Body::JobAnswer(answer) = &reply.message.body else { return false };
-    answer.job.result.as_ref().is_some_and(|result| result.member("EXIT").is_some())
+fn result_of(reply: &NodeReply) -> Option<&Json> {
+    let Body::JobAnswer(answer) = &reply.message.body else { return None };
+    answer.job.result.as_ref()
 }
 
 fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
@@ -361,7 +356,8 @@ impl SubmitArgs {
         // Don't stream output that may be saved to a file. It is fetched afterwards.
         let output = if self.is_shell() && !self.files.has_outputs() { Watch::Bytes } else { Watch::No };
         let until = self.time_limit().flatten().map(|wait| Instant::now() + wait);
-        JobWaiter { until, output, print, on_accepted: None, pause, notify: |text| eprintln!("{text}") }
+        let notify = |text: &str| eprintln!("{text}");
+        JobWaiter { until, output, print, on_accepted: None, pause, notify, reports_running: !self.for_make }
     }
 
     /// Builds the job from the arguments. The error names the invalid argument.
