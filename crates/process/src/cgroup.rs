@@ -9,10 +9,21 @@ use std::sync::{LazyLock, Mutex};
 
 const LIMIT_FILES: [&str; 2] = ["memory.limit_in_bytes", "memory.max"];
 const EVENT_FILES: [&str; 2] = ["memory.oom_control", "memory.events"];
+/// Only version 2 has this file.
+const GROUP_KILL_FILES: [&str; 2] = ["memory.oom.group"; 2];
 
 /// The lowest memory limit of this process's cgroup and its ancestors, in bytes.
 pub fn memory_limit() -> Option<u64> {
     lowest_limit(own_cgroup_files(LIMIT_FILES))
+}
+
+/// Whether one OOM kill ends all processes of this process's cgroup, as in containers of Kubernetes 1.28 and later.
+pub fn is_killed_as_group() -> bool {
+    has_group_kill(own_cgroup_files(GROUP_KILL_FILES))
+}
+
+fn has_group_kill(files: Vec<PathBuf>) -> bool {
+    files.iter().any(|file| fs::read_to_string(file).is_ok_and(|text| text.trim() == "1"))
 }
 
 /// The number of OOM kills in this process's cgroup, or on the whole machine if there is no cgroup. The cgroup's count
@@ -60,6 +71,15 @@ fn read_counter(mut file: &File) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_group_kill_is_found_in_a_container_that_sees_its_cgroup_as_the_root() {
+        let root = tempfile::tempdir().unwrap();
+        for (setting, expected) in [("0\n", false), ("1\n", true)] {
+            fs::write(root.path().join("memory.oom.group"), setting).unwrap();
+            assert_eq!(has_group_kill(cgroup_files("0::/\n", root.path(), GROUP_KILL_FILES)), expected);
+        }
+    }
 
     #[test]
     fn the_lowest_limit_and_the_innermost_counter_apply_in_both_versions() {

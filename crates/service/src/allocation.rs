@@ -1,4 +1,5 @@
-//! The Slurm allocation in which this process runs, and the Slurm variables that its jobs may inherit.
+//! The Slurm allocation in which this process runs, the Slurm variables that its jobs may inherit, and the memory
+//! limit of an allocation or container.
 
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
@@ -6,6 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{env, io, thread};
 
 use mutirao_conventions::variables::is_listed;
+#[cfg(unix)]
+use mutirao_process::tree::budget::{MemoryAccounting, enforce};
 
 use crate::resources::DEVICES;
 
@@ -124,23 +127,6 @@ impl SlurmAllocation {
         }
     }
 
-    /// Starts a thread that keeps the jobs' total memory within the allocation. It acts only if Slurm is configured to
-    /// kill the whole step when the limit is exceeded. Fails if the thread cannot be started.
-    #[cfg(unix)]
-    pub fn enforce_memory_limit(&self) -> io::Result<()> {
-        use mutirao_process::tree::budget::{MemoryAccounting, enforce};
-
-        enforce(self.memory, || {
-            let config = slurm_config()?;
-            let has = |word: &str| config.split([' ', ',', '\n']).any(|found| found == word);
-            if has("overmemorykill") && !has("usepss") && !has("noshared") {
-                return Some(MemoryAccounting::Resident);
-            }
-            let kills_step = env::var("SLURM_OOMKILLSTEP").map_or(has("oomkillstep"), |value| value != "0");
-            (kills_step || has("overmemorykill")).then_some(MemoryAccounting::Proportional)
-        })
-    }
-
     /// Whether the cluster can bind tasks to cores. If not, `srun` complains about any binding option.
     pub(crate) fn may_bind_tasks(&self) -> bool {
         let plugins = slurm_config().and_then(|config| config.lines().find(|line| line.starts_with("taskplugin ")));
@@ -157,6 +143,42 @@ impl SlurmAllocation {
         if !self.gpus.is_empty() {
             command.env(DEVICES, self.gpus.join(","));
         }
+    }
+}
+
+/// Starts a thread that keeps the jobs' total memory within the worker's Slurm allocation or container. It acts only if
+/// exceeding the limit would kill the worker too. Fails if the thread cannot be started.
+#[cfg(unix)]
+pub fn enforce_memory_limit() -> io::Result<()> {
+    use mutirao_process::cgroup::is_killed_as_group;
+
+    match SlurmAllocation::current() {
+        Some(allocation) => enforce(allocation.memory, || {
+            let accounting = fatal_accounting(slurm_config().unwrap_or_default(), &|name| env::var(name).ok());
+            accounting.or(is_killed_as_group().then_some(MemoryAccounting::Proportional))
+        }),
+        None if is_killed_as_group() => enforce(crate::usable_memory(), || Some(MemoryAccounting::Proportional)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(not(unix))]
+pub fn enforce_memory_limit() -> io::Result<()> {
+    Ok(())
+}
+
+/// How Slurm counts memory, if it kills a whole step that exceeds its limit. `config` is from [`slurm_config`].
+#[cfg(unix)]
+fn fatal_accounting(config: &str, variable: &dyn Fn(&str) -> Option<String>) -> Option<MemoryAccounting> {
+    let has = |word: &str| config.split([' ', ',', '\n']).any(|found| found == word);
+    // Slurm sets the first name, although its manual has the second.
+    let setting = variable("SLURM_OOM_KILL_STEP").or_else(|| variable("SLURM_OOMKILLSTEP"));
+    let kills_step = setting.map_or(has("oomkillstep"), |value| value != "0");
+    match has("overmemorykill") {
+        true if has("usepss") => Some(MemoryAccounting::ProportionalWithFiles),
+        true if has("noshared") => Some(MemoryAccounting::Anonymous),
+        true => Some(MemoryAccounting::Resident),
+        false => kills_step.then_some(MemoryAccounting::Proportional),
     }
 }
 
@@ -237,6 +259,24 @@ mod tests {
             assert_eq!(detected_resources(variables).as_deref(), Some(share), "{variables}");
         }
         assert_eq!(detected_resources("JOB_CPUS_PER_NODE=4"), None, "the shell of salloc is on the login node");
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn memory_is_counted_as_slurm_counts_it_where_an_excess_is_fatal() {
+        use MemoryAccounting::{Anonymous, Proportional, ProportionalWithFiles, Resident};
+        for (config, kill_step, expected) in [
+            ("jobacctgatherparams = usepss", None, None),
+            ("", Some("1"), Some(Proportional)),
+            ("taskpluginparam = oomkillstep", None, Some(Proportional)),
+            ("taskpluginparam = oomkillstep", Some("0"), None),
+            ("jobacctgatherparams = overmemorykill", Some("0"), Some(Resident)),
+            ("jobacctgatherparams = usepss,overmemorykill", None, Some(ProportionalWithFiles)),
+            ("jobacctgatherparams = noshared,overmemorykill", None, Some(Anonymous)),
+        ] {
+            let variable = |name: &str| if name == "SLURM_OOM_KILL_STEP" { kill_step.map(str::to_owned) } else { None };
+            assert_eq!(fatal_accounting(config, &variable), expected, "{config}");
+        }
     }
 
     #[test]

@@ -51,7 +51,7 @@ use std::process::Command;
 use std::time::Duration;
 
 pub use active_run::READER_TIMEOUT;
-pub use allocation::SlurmAllocation;
+pub use allocation::{SlurmAllocation, enforce_memory_limit};
 pub use builtin::{Primes, Query, Sleep, SlowQuery, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;

@@ -57,10 +57,9 @@ pub(super) fn prepare(lifetime: Option<LifetimeLimits>) {
     }
 }
 
-/// Enforces the allocation's memory limit, and notifies the worker of the SIGCONT that Slurm sends before SIGTERM.
+/// Notifies the worker of the SIGCONT that Slurm sends before SIGTERM.
 #[cfg(unix)]
 pub(super) fn watch_slurm(controls: NodeControls) -> io::Result<()> {
-    SlurmAllocation::current().map(SlurmAllocation::enforce_memory_limit).transpose()?;
     let mut signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCONT])?;
     let watch = move || signals.forever().for_each(|_| controls.expect_signal());
     std::thread::Builder::new().name("allocation".into()).spawn(watch).map(drop)

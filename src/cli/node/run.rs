@@ -119,6 +119,9 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
         log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
     }
     super::lifetime::prepare(lifetime);
+    if is_worker && let Err(error) = mutirao_service::enforce_memory_limit() {
+        log::warn!("cannot watch the memory of jobs, so one that uses too much may end this worker: {error}");
+    }
     let has_stable_name = setup.name.is_some() || setup.state != StatePlace::Memory;
     let outcome = open_state(setup, open, is_first_sprint, listener, &console).and_then(|launch| {
         let launch = if is_worker { launch.launcher(mutirao_locks::launch) } else { launch };

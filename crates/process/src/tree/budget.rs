@@ -1,11 +1,11 @@
 //! Keeps the combined memory of all measured process trees below a limit, by killing the largest tree.
 //!
-//! This is needed under batch systems that kill the worker and all its jobs if they exceed their memory limit together.
+//! This is needed under batch systems and in containers that kill the worker and all its jobs if they exceed their memory limit together.
 //! The killed tree reports [`TreeExit::is_over_budget`](super::TreeExit::is_over_budget). Linux only.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{fs, io, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -21,8 +21,30 @@ static TREES: OnceLock<Mutex<Vec<Weak<SharedTree>>>> = OnceLock::new();
 pub enum MemoryAccounting {
     /// A shared page is counted in full for every process that maps it.
     Resident,
-    /// A shared page counts once.
+    /// Like `Resident`, but without mapped files and shared memory.
+    Anonymous,
+    /// A shared page counts once. Mapped files do not count, because the kernel can drop their pages.
     Proportional,
+    /// A shared page counts once, and so do mapped files.
+    ProportionalWithFiles,
+}
+
+impl MemoryAccounting {
+    /// The bytes that count for a process.
+    fn bytes_of(self, id: i32) -> u64 {
+        let field = |file: &str, name: &str| {
+            let text = fs::read_to_string(format!("/proc/{id}/{file}")).ok()?;
+            let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+            Some(value.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+        };
+        let counted = match self {
+            MemoryAccounting::Resident => None,
+            MemoryAccounting::Anonymous => field("status", "RssAnon:"),
+            MemoryAccounting::Proportional => Some(memory_of(id, true)),
+            MemoryAccounting::ProportionalWithFiles => field("smaps_rollup", "Pss:"),
+        };
+        counted.unwrap_or_else(|| memory_of(id, false))
+    }
 }
 
 /// Starts a thread that keeps the combined memory of the process trees below `limit` bytes. Fails if the thread cannot
@@ -66,7 +88,7 @@ pub(super) fn register(tree: &Arc<SharedTree>) {
 /// Returns the bytes in use, including this process and the watchdogs. If they exceed `allowed`, kills the largest
 /// tree.
 fn measure(trees: &[Arc<SharedTree>], accounting: MemoryAccounting, allowed: u64) -> u64 {
-    let memory = |id: &i32| memory_of(*id, accounting == MemoryAccounting::Proportional);
+    let memory = |id: &i32| accounting.bytes_of(*id);
     let mut total = memory(&std::process::id().cast_signed());
     let mut sizes = Vec::new();
     for tree in trees {

@@ -9,7 +9,7 @@ use mutirao_wire::text::bytes_text;
 use mutirao_wire::usage::busy_cores_report;
 
 use super::signal_of;
-use crate::{Context, Failure, usable_memory};
+use crate::{Context, Failure, SlurmAllocation, usable_memory};
 
 /// The OOM killer picks the largest process. A process that is smaller than both this size and a sixteenth of the
 /// usable memory is therefore assumed not to be its victim.
@@ -20,7 +20,8 @@ pub(super) fn oom_reason(end: &TreeExit, sandbox: Option<&SandboxSpec>) -> Optio
     let largest = end.oom_suspect?;
     if end.is_over_budget {
         let peak = bytes_text(largest);
-        return Some(format!("out of memory: the command was killed at {peak}, because its Slurm allocation was full"));
+        let place = if SlurmAllocation::current().is_some() { "Slurm allocation" } else { "container" };
+        return Some(format!("out of memory: the command was killed at {peak}, because its {place} was full"));
     }
     let memory = usable_memory();
     // A shell exits with 128 plus the number of the signal that killed its child.
