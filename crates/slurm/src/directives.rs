@@ -13,6 +13,13 @@ pub const JOB_NAME: &str = "SLURM_JOB_NAME";
 const ALLOCATION_OPTIONS: [(&str, &str); 5] =
     [("partition", "-p"), ("account", "-A"), ("qos", "-q"), ("constraint", "-C"), ("reservation", "")];
 
+/// The options that become options of the suggested command, or that the advice explains.
+const JOB_OPTIONS: &str = "job-name -J cpus-per-task -c ntasks -n ntasks-per-node mem mem-per-cpu time -t gres gpus -G \
+    gpus-per-node gpus-per-task export nodes -N dependency -d";
+
+/// The options that are translated only if the command line is known.
+const LINE_OPTIONS: &str = "array -a chdir -D input -i output -o error -e open-mode";
+
 /// A script with its parsed `#SBATCH` directives.
 pub struct SbatchDirectives {
     pub file: String,
@@ -37,15 +44,14 @@ impl SbatchDirectives {
         let mut advice = match (line, self.options.value("array", "-a")) {
             (None, _) => format!("The equivalent command is:\n  mutirao each {options} COMMAND ::: INPUTS"),
             (Some(line), None) => {
-                let line = shell_word(&self.with_redirections(line, "0"));
+                let line = shell_word(&self.full_line(line, "0"));
                 format!(
                     "The equivalent command is:\n  mutirao submit --workdir \"$PWD\" {options} --shell sh -- {line}"
                 )
             }
             (Some(line), Some(array)) => {
                 let (ranges, max_parallel) = array.split_once('%').unwrap_or((array, ""));
-                let line =
-                    shell_word(&format!("export SLURM_ARRAY_TASK_ID={{}}; {}", self.with_redirections(line, "{}")));
+                let line = shell_word(&format!("export SLURM_ARRAY_TASK_ID={{}}; {}", self.full_line(line, "{}")));
                 let (more, inputs) =
                     self.translate_array(ranges, max_parallel).unwrap_or((String::new(), "INDICES".to_owned()));
                 format!("The equivalent command is:\n  mutirao each {options}{more} {line} ::: {inputs}")
@@ -61,6 +67,16 @@ impl SbatchDirectives {
         }
         if self.options.value("dependency", "-d").is_some() {
             advice += "\nUse --after in place of --dependency.";
+        }
+        let is_translated = |name: &str| {
+            let is_in = |list: &str| list.split(' ').any(|it| it == name.strip_prefix("--").unwrap_or(name));
+            is_in(JOB_OPTIONS)
+                || line.is_some() && is_in(LINE_OPTIONS)
+                || ALLOCATION_OPTIONS.iter().any(|(long, short)| is_in(long) || is_in(short))
+        };
+        let left_out = Vec::from_iter(self.options.names().filter(|name| !is_translated(name)));
+        if !left_out.is_empty() {
+            advice += &format!("\nThis command leaves out {}.", left_out.join(", "));
         }
         advice
     }
@@ -124,32 +140,62 @@ impl SbatchDirectives {
         Some((more, inputs.join(" ")))
     }
 
-    /// Appends the redirections for `--output` and `--error` to a shell line. `index` is substituted for the array
-    /// index.
-    fn with_redirections(&self, line: &str, index: &str) -> String {
-        let literal = |text: &str| if text.is_empty() { String::new() } else { shell_word(text) };
-        let path = |pattern: &str| {
-            let mut parts = pattern.split('%');
-            let mut path = literal(parts.next().unwrap_or_default());
-            for part in parts {
-                let mut chars = part.trim_start_matches(|letter: char| letter.is_ascii_digit()).chars();
-                path += &match chars.next() {
-                    Some('a') => index.to_owned(),
-                    Some('x') => literal(self.name()),
-                    Some('u') => "\"$USER\"".to_owned(),
-                    Some('N') => "$(hostname -s)".to_owned(),
-                    _ => "\"$JOB_ID\"".to_owned(),
-                };
-                path += &literal(chars.as_str());
+    /// Adds the directory of `--chdir` and the redirections to a shell line. `index` is substituted for the array index.
+    fn full_line(&self, line: &str, index: &str) -> String {
+        let mut line = line.to_owned();
+        if let Some(dir) = self.options.value("chdir", "-D") {
+            // Only the script is relative to the old directory. Its arguments and output files follow the new one.
+            let is_whole = |at: &usize| *at == 0 || line[..*at].ends_with([' ', '\'', '"']);
+            if !self.file.starts_with('/')
+                && let Some(at) = line.match_indices(&self.file).map(|(at, _)| at).find(is_whole)
+            {
+                let is_quoted = line[..at].ends_with(['\'', '"']);
+                line.insert_str(at - usize::from(is_quoted), "\"$OLDPWD\"/");
             }
-            path
-        };
-        match (self.options.value("output", "-o").map(path), self.options.value("error", "-e").map(path)) {
-            (None, None) => line.to_owned(),
-            (None, Some(errors)) => format!("{line} 2> {errors}"),
-            (Some(output), Some(errors)) if output != errors => format!("{line} > {output} 2> {errors}"),
-            (Some(output), _) => format!("{line} > {output} 2>&1"),
+            line = format!("cd {} && {line}", shell_word(dir));
         }
+        let path = |long, short| self.options.value(long, short).map(|pattern| self.file_name(pattern, index));
+        if let Some(input) = path("input", "-i") {
+            line += &format!(" < {input}");
+        }
+        let write =
+            if self.options.value("open-mode", "").is_some_and(|it| it.starts_with(['a', 'A'])) { ">>" } else { ">" };
+        match (path("output", "-o"), path("error", "-e")) {
+            (None, None) => line,
+            (None, Some(errors)) => format!("{line} 2{write} {errors}"),
+            (Some(output), Some(errors)) if output != errors => format!("{line} {write} {output} 2{write} {errors}"),
+            (Some(output), _) => format!("{line} {write} {output} 2>&1"),
+        }
+    }
+
+    /// Translates a file name pattern of `sbatch` into a shell word.
+    fn file_name(&self, mut pattern: &str, index: &str) -> String {
+        let literal = |text: &str| if text.is_empty() { String::new() } else { shell_word(text) };
+        let mut word = String::new();
+        while let Some((before, rest)) = pattern.split_once('%') {
+            let (width, rest) = rest.split_at(rest.find(|it: char| !it.is_ascii_digit()).unwrap_or(rest.len()));
+            // Slurm pads a number with zeros, to at most ten digits.
+            let number = |value: &str| match width.parse::<u32>() {
+                Ok(width) => format!("$(printf %0{}d {value})", width.min(10)),
+                Err(_) => value.to_owned(),
+            };
+            let mut chars = rest.chars();
+            word += &literal(before);
+            word += &match chars.next() {
+                Some('a') => number(index),
+                Some('b') => number(&format!("$(({index} % 10))")),
+                Some('n' | 't') => number("0"),
+                Some('A' | 'j' | 'J') => "\"$JOB_ID\"".to_owned(),
+                Some('s') => "batch".to_owned(),
+                Some('x') => literal(self.name()),
+                Some('u') => "\"$USER\"".to_owned(),
+                Some('N') => "$(hostname -s)".to_owned(),
+                Some('%') | None => "%".to_owned(),
+                Some(other) => literal(&format!("%{width}{other}")),
+            };
+            pattern = chars.as_str();
+        }
+        word + &literal(pattern)
     }
 }
 
@@ -172,10 +218,20 @@ mod tests {
             ("-a 1-3,7,10-15:2%4", "={}; sh a.sh' ::: 1..3 7 $(seq 10 2 15)"),
             ("-a 3-1:0", "::: INDICES"),
             ("-J fit -a 1 -o log/%x_%A_%a.out", r#"> log/fit_"$JOB_ID"_{}.out 2>&1"#),
+            ("-a 1 -o %03a%%.out", "> $(printf %03d {})%.out 2>&1"),
+            ("--open-mode=append -i in -o out -e err", "'sh a.sh < in >> out 2>> err'"),
+            ("--mail-type END -c2 -Hk --mem=1G", "This command leaves out --mail-type, -H."),
             ("-p short -N 2", "Add --partition=short to `mutirao up --sbatch`.\nA job runs on one machine"),
         ] {
             let advice = advice(&format!("#SBATCH {header}")).unwrap();
             assert!(advice.contains(part), "{advice}");
         }
+    }
+
+    #[test]
+    fn a_script_is_still_found_after_the_change_of_directory() {
+        let directives = SbatchDirectives::parse("a b", "#SBATCH --chdir=run -o log").unwrap();
+        assert_eq!(directives.full_line("sh 'a b' c", "0"), r#"cd run && sh "$OLDPWD"/'a b' c > log 2>&1"#);
+        assert!(directives.advice(None).ends_with("leaves out --chdir, -o."));
     }
 }

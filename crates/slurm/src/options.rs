@@ -72,6 +72,12 @@ impl SbatchOptions {
         })
     }
 
+    /// The options as they are spelt, without their values.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        let options = self.0.iter().filter(|word| word.starts_with('-'));
+        options.filter_map(|word| if word.starts_with("--") { word.split('=').next() } else { word.get(..2) })
+    }
+
     /// The cluster selected by the options. `None` means the login node's own.
     pub fn cluster(&self) -> Option<&str> {
         self.value("clusters", "-M").or(self.value("cluster", ""))
