@@ -29,6 +29,23 @@ pub fn is_inherited(name: &str) -> bool {
     !is_listed(NOT_INHERITED, name)
 }
 
+/// The checksums of the names of the variables that this worker passes on to commands, for `WorkerResources::variables`.
+/// Those of the session and the locale are left out, because a guest gets its own. At most 128 are listed, because the
+/// list is part of every heartbeat.
+pub fn variable_checksums() -> Vec<u32> {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names.filter(|name| is_lab_setting(name)).take(128).map(checksum).collect()
+}
+
+/// Whether a variable of this name may be a setting that a lab's workers have, and that its guests lack. Lower-case
+/// names are taken to be a script's own.
+pub fn is_lab_setting(name: &str) -> bool {
+    name.starts_with(|letter: char| letter.is_ascii_uppercase())
+        && !name.contains(|letter: char| letter.is_ascii_lowercase())
+        && is_inherited(name)
+        && !is_listed("PATH SHELL INPUT OUTPUT ATTEMPT TZ LANG LANGUAGE LC_*", name)
+}
+
 /// If `variable` is a function exported by bash, returns the function's name.
 pub fn exported_function_name(variable: &str) -> Option<&str> {
     let name = variable.strip_prefix("BASH_FUNC_")?;

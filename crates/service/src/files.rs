@@ -64,6 +64,9 @@ pub struct Workspace {
     #[doc(hidden)]
     pub datasets: OnceLock<Vec<Arc<dyn LocalDataset>>>,
     has_spilled: AtomicBool,
+    /// Whether the sandbox has denied the command something of which the master did not know when it stopped the job.
+    #[doc(hidden)]
+    pub has_unreported_denial: AtomicBool,
     #[doc(hidden)]
     pub checkpoint: Option<Arc<Checkpoint>>,
     /// For a run that resumes from a checkpoint, the output that earlier attempts wrote outside it.
@@ -108,6 +111,7 @@ impl Workspace {
             files: OnceLock::new(),
             datasets: OnceLock::new(),
             has_spilled: AtomicBool::new(false),
+            has_unreported_denial: AtomicBool::new(false),
             checkpoint: None,
             unsaved_outputs: OnceLock::new(),
             command: None,

@@ -1,6 +1,7 @@
 //! The message texts with which a worker refuses a job. Masters of earlier releases match on them, so they must not
 //! change.
 
+use mutirao_wire::slots::denial_in;
 use mutirao_wire::{Json, abridge};
 
 /// `DRAINING`, `MOVING` and `NO_GUESTS` are the complete messages of a worker that is not accepting new jobs.
@@ -20,13 +21,16 @@ pub const DISK_IS_FULL: &str = "the worker has no room for the inputs";
 /// The number of trailing lines of standard error that are searched for an error message.
 const SEARCHED_LINES: usize = 20;
 
-/// Summarises a failure in one short line: its `DETAIL`, followed by an excerpt from the end of standard error.
+/// Summarises a failure in one short line: its `DETAIL`, followed by an excerpt from the end of standard error, and
+/// by what the sandbox has denied.
 ///
 /// R, Node.js, Java and make keep printing after the actual error. The excerpt therefore starts at the last line that
 /// mentions an error and is not indented like a stack frame, or else at the last line.
 pub fn last_error(detail: &str, result: Option<&Json>) -> String {
     let printed = result.and_then(|result| result.member("STDERR")).map(|text| text.value()).unwrap_or_default();
-    let lines = printed.as_str().unwrap_or_default().lines().rev().filter(|line| !line.trim().is_empty());
+    let denial = result.and_then(denial_in);
+    let is_shown = |line: &&str| !line.trim().is_empty() && denial.as_ref().is_none_or(|denial| !line.contains(denial));
+    let lines = printed.as_str().unwrap_or_default().lines().rev().filter(is_shown);
     let reversed = Vec::from_iter(lines.take(SEARCHED_LINES));
     let mentions_error = |line: &&str| {
         let line = line.to_lowercase();
@@ -37,7 +41,11 @@ pub fn last_error(detail: &str, result: Option<&Json>) -> String {
     };
     let count = reversed.iter().position(mentions_error).map_or(1, |at| at + 1);
     let end = Vec::from_iter(reversed.iter().take(count).rev().take(3).map(|line| line.trim())).join(" | ");
-    abridge(&if end.is_empty() { detail.to_owned() } else { format!("{detail}: {end}") }, 300)
+    let error = abridge(&if end.is_empty() { detail.to_owned() } else { format!("{detail}: {end}") }, 300);
+    match denial {
+        Some(denial) if !detail.contains(&denial) => format!("{error}; {}", abridge(&denial, 300)),
+        _ => error,
+    }
 }
 
 #[cfg(test)]
@@ -50,5 +58,12 @@ mod tests {
         assert_eq!(shown("loading\nError in f() :\n  no zebra\nHalted\n"), "1: Error in f() : | no zebra | Halted");
         assert_eq!(shown("Traceback\n  import zebra\nImportError: zebra\n"), "1: ImportError: zebra");
         assert_eq!(shown("working\nbye\n\n"), "1: bye");
+    }
+
+    #[test]
+    fn a_denial_is_named_once_beside_the_error() {
+        let result = Json::of(&serde_json::json!({"STDERR": "bye\nwarning: denied x\n", "SANDBOX_DENIAL": "denied x"}));
+        assert_eq!(last_error("1", Some(&result)), "1: bye; denied x");
+        assert_eq!(last_error("denied x", Some(&result)), "denied x: bye");
     }
 }

@@ -324,10 +324,9 @@ impl WorkerMachine {
         let mut slots = if self.refuses_jobs() { 0 } else { capacity.slots() };
         if let Some((services, mut resources)) = services.as_mut().zip(capacity.free_resources().clone()) {
             let is_native = self.is_native_owner() || self.native_link().is_some();
-            let is_too_long = !is_native && resources.as_offer().name.as_str().len() > FIRST_RESOURCES_BYTES;
-            if let Some(session) = self.session_mut().filter(|_| is_too_long) {
+            let is_partial = !is_native && resources.shorten(FIRST_RESOURCES_BYTES);
+            if is_partial && let Some(session) = self.session_mut() {
                 session.needs_refresh = true;
-                resources.named = Default::default();
             }
             if resources.owners.is_some() && resources.not_lent.is_some() {
                 resources.owner_slots = Some(std::mem::take(&mut slots));

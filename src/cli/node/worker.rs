@@ -326,6 +326,9 @@ impl WorkerArgs {
         let memory = options.setup.protocols.resources.memory;
         options.setup.protocols.resources.lend_slots = self.lend_slots;
         options.setup.protocols.resources.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
+        if self.confine != Some(true) {
+            options.setup.protocols.resources.variables = mutirao_conventions::variables::variable_checksums();
+        }
         let sandbox_policy = SandboxPolicy {
             applies_to_all: self.confine == Some(true),
             shared: self.share.unwrap_or_default(),

@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::support::farm::{TestMaster, worker};
+use crate::support::farm::{TestMaster, worker, worker_command};
 use crate::support::process::{NodeProcess, TestProcess, command, exits, fails, succeeds};
 use crate::support::slots::{wait_why, why};
 use crate::support::wait::{GUEST_DEADLINE, wait_within};
@@ -387,5 +387,118 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [14]); os.listdir()'"
         let errors = String::from_utf8_lossy(&end.stderr);
         // On older kernels an interrupted system call may go undetected, in which case there is only the warning.
         assert!(errors.contains("SIGALRM") && end.status.success() != errors.contains("SA_RESTART"), "{errors}");
+    }
+}
+
+/// Gives the borrower a worker with these variables, which stays busy until the file `gate` exists.
+fn busy_home_worker(fixture: &SandboxFixture, variables: &[(&str, &str)]) -> TestProcess {
+    let mut own = worker_command(&fixture.borrower.address(), "own", &["--allow-exec", "--slots", "1"]);
+    let worker = TestProcess::spawn(own.envs(variables.iter().copied()));
+    let gate = format!("until test -e {}; do sleep 0.02; done", fixture.path("gate"));
+    succeeds(fixture.borrower.node.command("submit --local shell.run").args(["--", "sh", "-c", &gate]));
+    fixture.borrower.wait_worker("own", "BUSY");
+    worker
+}
+
+fn wait_for_reason(master: &TestMaster, job: &str, parts: &[&str]) {
+    wait_within(GUEST_DEADLINE, &parts.join(", "), || {
+        let reason = why(master, job);
+        parts.iter().all(|part| reason.contains(part)).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn a_denied_guest_goes_home_without_running_to_its_end() {
+    let fixture = SandboxFixture::start("namespaces", "newest", "");
+    let home = &fixture.borrower;
+    let _worker = busy_home_worker(&fixture, &[]);
+    // A connection to a port on which the command listens later is no reason.
+    let waits = "python3 -c 'import socket, time; socket.socket().connect_ex((\"127.0.0.1\", 5432)); time.sleep(0.6); \
+        socket.create_server((\"127.0.0.1\", 5432))'; echo $JOB_CONFINED";
+    assert_eq!(fixture.guest("", waits), "1\n");
+    let diary = fixture.path("private/diary");
+    let jobs = [("/proc/cmdline", "sleep 1000"), (&diary, "sleep 1000"), (&diary, "exit 1")].map(|(path, rest)| {
+        let line = format!("cat {path} >/dev/null 2>&-; if [ $JOB_CONFINED = 1 ]; then {rest}; fi; echo home");
+        let batch = format!("b{}", line.len());
+        let job = home.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": line}, "BATCH": batch}));
+        let job = job["JOB_ID"].as_str().unwrap().to_owned();
+        wait_for_reason(home, &job, &["attempt 1 has ended", "denied", path]);
+        job
+    });
+    fs::write(fixture.path("gate"), "").unwrap();
+    for job in jobs {
+        assert_eq!(home.result(&job)["RESULT"]["STDOUT"], "home\n");
+        assert!(why(home, &job).contains("denied"));
+    }
+}
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn a_denial_is_named_whatever_becomes_of_a_guest_that_cannot_be_rerun() {
+    let fixture = SandboxFixture::start("namespaces", "newest", "");
+    let home = &fixture.borrower;
+    let submit = |line: String| home.submit("shell", json!({ "line": line }));
+    let read = format!("cat {} 2>&-", fixture.path("private/diary"));
+    let job = submit(format!("{read}; exit 1"));
+    wait_for_reason(home, &job, &["exit status 1", "was denied"]);
+
+    let job = submit(format!("{read}; sleep 1000"));
+    wait_for_reason(home, &job, &["runs on worker", "was denied"]);
+    home.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}));
+    wait_for_reason(home, &job, &["cancelled", "was denied"]);
+    assert!(home.result(&job)["RESULT"]["STDERR"].as_str().unwrap().contains("warning: the command was denied"));
+
+    fixture.guest("", "cat /proc/cmdline 2>&-; true");
+    let mut listing = command(["job", "ls", "--to", &fixture.lender.address(), "--secret-file", "secret"]);
+    let listed = succeeds(listing.current_dir(&fixture.home));
+    assert!(listed.lines().any(|row| row.contains("/proc/cmdline") && row.contains(" NOK ")), "{listed}");
+}
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn a_guest_is_warned_only_about_settings_that_its_own_lab_has() {
+    for mode in MODES {
+        let fixture = SandboxFixture::start(mode, "newest", "");
+        let _worker = busy_home_worker(&fixture, &[("GENOME", "hg38")]);
+        for file in [".config/tool.conf", ".cache/tool", ".unread"] {
+            let path = fixture.home.path().join("user").join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "a").unwrap();
+        }
+        let errors_of = |line: &str| {
+            exits(0, fixture.submit(&fixture.borrower, "", &format!("{line}; true")).env("HOME", fixture.path("user")))
+                .1
+        };
+        assert!(errors_of("test -f ~/.config/tool.conf").contains("~/.config/tool.conf"), "{mode}");
+        assert!(errors_of("echo ${GENOME:-hg19}").contains("$GENOME"), "{mode}");
+        let errors = errors_of("cat ~/.cache/tool ~/.other 2>&-; mkdir -p ~/.config/new; echo $UNKNOWN; python3 -c 0");
+        assert!(!errors.contains("warning"), "{mode}: {errors}");
+    }
+}
+
+#[test]
+#[ignore = "needs Landlock and python3"]
+fn private_namespaces_and_mounts_do_not_change_what_a_guest_computes() {
+    let fixture = SandboxFixture::start("namespaces", "1", "--guest-limit disk=100M");
+    // Its memory use makes the worker replace the watchdog, and thus the PID namespace.
+    let print_pid = || fixture.guest("", "echo $$; exec python3 -c 'b\"x\" * (40 << 20)'");
+    assert_ne!(print_pid(), print_pid());
+
+    fs::write(fixture.path("line"), "").unwrap();
+    let outcome = |line: &str| exits(0, &mut fixture.submit(&fixture.borrower, "--input line", line));
+    let moves = "echo a >/tmp/a; ln /tmp/a b; ln -L b /tmp/c; mkdir /tmp/d; \
+        python3 -c 'import os; os.rename(\"/tmp/d\", \"d\"); os.replace(\"b\", os.environ[\"HOME\"] + \"/b\")'; \
+        stat -c %h ~/b; ls -d d; fallocate -l 1M f; du -k f | cut -c1-2";
+    let (printed, errors) = outcome(moves);
+    assert!(printed == "3\nd\n10\n" && !errors.contains(WARNING), "{printed} {errors}");
+    let link_out = format!("ln -s {} /tmp/link; ln -L /tmp/link stolen; cat stolen; true", fixture.path("shared/data"));
+    assert_eq!(outcome(&link_out).0, "");
+    for (line, named) in [
+        ("fallocate -l 101M f; rm f", "fallocate"),
+        ("python3 -c 'import os; [os.openpty() for _ in range(65)]' 2>&-; true", "pseudo-terminal"),
+    ] {
+        let errors = outcome(line).1;
+        assert!(errors.contains(WARNING) && errors.contains(named), "{line}: {errors}");
     }
 }

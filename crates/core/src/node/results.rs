@@ -9,12 +9,14 @@ use mutirao_state_machine::Outcome;
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::cause::Cause;
+use mutirao_wire::command::may_want_origin;
 use mutirao_wire::files::{PREPARING, is_fetching};
 use mutirao_wire::setup::{NeighbourOrigin, has_answer, with_origin};
-use mutirao_wire::slots::SANDBOX_VIOLATION;
+use mutirao_wire::slots::{RAN_SANDBOXED, rerun_reason_in};
+use mutirao_wire::terminal::with_lab_variables;
 use mutirao_wire::time::Time;
 use mutirao_wire::traffic::TransferProgress;
-use mutirao_wire::{Attempt, AttemptProgress, Body, Json, ServerId, StatusAck, WorkerStatus, is_shell, quote};
+use mutirao_wire::{Attempt, AttemptProgress, Body, ServerId, StatusAck, WorkerStatus, is_shell, quote};
 
 use super::slots::has_lender_for;
 use super::subjects::JobHandler;
@@ -104,10 +106,16 @@ impl JobHandler<'_> {
         cause: Cause,
         now: Time,
     ) -> FinishResult {
+        if neighbour.is_some()
+            && let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
+            && let Some(marked) = with_lab_variables(result, |name| self.lab_has_variable(name))
+        {
+            *result = marked;
+        }
         if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
-            && has_answer(result)
             && let Some(number) = self.queue.number(&attempt.job_id)
             && self.queue.class_of(number).is_some_and(|(_, service, method)| is_shell(service, method))
+            && (has_answer(result) || self.queue.params_of(number).is_some_and(|params| may_want_origin(&params)))
             && let Some(marked) = self.queue.key_of(number).and_then(|key| with_origin(result, key, neighbour))
         {
             *result = marked;
@@ -116,7 +124,8 @@ impl JobHandler<'_> {
             return finish;
         }
         if let Outcome::Ok(result) = &outcome
-            && let Some(finish) = self.rerun_after_violation(attempt, worker, result, now)
+            && let Some(why) = rerun_reason_in(result)
+            && let Some(finish) = self.rerun_locally(attempt, worker, &why, now)
         {
             return finish;
         }
@@ -128,21 +137,16 @@ impl JobHandler<'_> {
         self.scheduler.on_attempt_failed(self.queue, attempt, &site, (outcome, cause), &others, now)
     }
 
-    fn rerun_after_violation(
-        &mut self,
-        attempt: &Attempt,
-        worker: &ServerId,
-        result: &Json,
-        now: Time,
-    ) -> Option<FinishResult> {
-        // Do a substring search first, which is much faster than parsing the JSON.
-        if !result.as_str().contains(SANDBOX_VIOLATION) {
-            return None;
-        }
-        let why = result.member(SANDBOX_VIOLATION)?.value();
+    /// Whether one of this master's own workers gives its commands the variable whose name has this checksum.
+    fn lab_has_variable(&self, name: u32) -> bool {
+        let own = self.farm.workers().filter(|worker| !worker.is_borrowed());
+        own.filter_map(|worker| worker.resources()).any(|resources| resources.variables.contains(&name))
+    }
+
+    fn rerun_locally(&mut self, attempt: &Attempt, worker: &ServerId, why: &str, now: Time) -> Option<FinishResult> {
         let site = self.failure_site(worker);
         let others = self.alternatives_for(attempt);
-        self.scheduler.rerun_locally(self.queue, attempt, &site, why.as_str()?, &others, now)
+        self.scheduler.rerun_locally(self.queue, attempt, &site, why, &others, now)
     }
 
     /// Records that a worker could not run an attempt because it does not meet the job's requirements.
@@ -171,6 +175,16 @@ impl JobHandler<'_> {
             }
             Some(false) => {}
             None => self.queue.on_progress(progress, now),
+        }
+    }
+
+    /// Handles a lender's report that the result of a running guest will be discarded. The guest continues if its job
+    /// cannot be rerun.
+    pub(super) fn on_guest_denied(&mut self, attempt: &Attempt, why: &str, now: Time) {
+        let Some(worker) = self.slots.as_deref().and_then(|it| it.borrowed_worker(attempt)).cloned() else { return };
+        let finish = self.rerun_locally(attempt, &worker, &format!("{why}{RAN_SANDBOXED}"), now);
+        if let (Some(FinishResult::Recorded(_)), Some(slots)) = (finish, self.slots.as_deref_mut()) {
+            slots.cancel_attempt(attempt, "the job is rerun in its own lab, because of a sandbox denial", now);
         }
     }
 

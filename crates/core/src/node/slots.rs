@@ -12,7 +12,7 @@ use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::guests::is_starvation_report;
-use mutirao_wire::slots::{QualifiedMethod, SlotMessage};
+use mutirao_wire::slots::{QualifiedMethod, SlotMessage, rerun_reason_in};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, Needs, NodeEntry, Role, ServerId, ServiceName, Status, quote,
@@ -80,7 +80,12 @@ impl JobHandler<'_> {
             SlotNotice::Progress(progress) if is_starvation_report(&progress) => {
                 self.on_starved(&progress.attempt, now)
             }
-            SlotNotice::Progress(progress) => return self.record_progress(progress, true, now),
+            SlotNotice::Progress(progress) => {
+                let denied = rerun_reason_in(&progress.result).map(|why| (progress.attempt.clone(), why));
+                self.record_progress(progress, true, now);
+                let Some((attempt, why)) = denied else { return };
+                self.on_guest_denied(&attempt, &why, now);
+            }
             SlotNotice::GuestEnded(guest) => return self.history.add_guest(guest, now),
             SlotNotice::InboundNeighbour { id, name, gone } => {
                 self.history.record_name(&id, &name, |id| self.farm.is_borrowed(id).is_some() || slots.has_loan(id));

@@ -146,7 +146,8 @@ impl StatusReporter<'_> {
     pub(super) fn workers(&mut self, reply: &Reply, after: Option<&ServerId>, now: Time) {
         let not_offered = |worker: &ServerId| why_not_offered(self.slots.as_ref()?, self.farm, worker, now);
         let (workers, facts, more) = self.farm.view_with_facts(after, &not_offered, now);
-        let resources = workers.iter().map(|view| self.farm.resources_of(&view.worker).cloned()).collect();
+        let resources =
+            workers.iter().map(|view| self.farm.resources_of(&view.worker).map(|it| it.without_variables())).collect();
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
         let body = Body::WorkersAnswer(Box::new(answer)).with(ExtraKeys::Resources(resources));
         self.outbox.reply(reply, body.with_facts(facts));

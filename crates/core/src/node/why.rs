@@ -7,6 +7,7 @@ use std::time::Duration;
 use mutirao_state_machine::Identity;
 use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::facts::Facts;
+use mutirao_wire::slots::denial_in;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, WHY_PAGE, WhyAnswer,
@@ -210,6 +211,10 @@ impl Explainer<'_> {
             }
             JobStatus::Ok => format!("succeeded at attempt {attempt}{worker}{past}"),
             status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status_words::word(status)),
+        };
+        let why = match view.result.as_ref().or(self.queue.partial_output(number)).and_then(denial_in) {
+            Some(denial) if !why.contains(&denial) => format!("{why}; {denial}"),
+            _ => why,
         };
         // The reason of a waiting job already names the failing workers.
         let failing =

@@ -132,6 +132,7 @@ impl Farm {
             self.changed |= std::mem::replace(&mut old.lend_slots, new.lend_slots) != new.lend_slots;
             self.changed |= old.trusted_circles != new.trusted_circles;
             old.trusted_circles.clone_from(&new.trusted_circles);
+            old.variables.clone_from(&new.variables);
             self.changed |= std::mem::replace(&mut old.free_cores, new.free_cores) != new.free_cores;
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
             self.changed |= std::mem::replace(&mut old.time, new.time) != new.time;

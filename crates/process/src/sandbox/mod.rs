@@ -18,6 +18,8 @@ pub use probe::{NAMESPACES_HINT, SandboxSupport, missing_namespaces};
 pub use spec::SandboxSpec;
 #[cfg(unix)]
 pub(crate) use system::{ActiveSandbox, namespaces};
+#[cfg(unix)]
+pub(crate) use violation::SandboxFindings;
 pub use violation::SandboxViolation;
 
 /// The directories with the system's programs and libraries.

@@ -49,7 +49,14 @@ impl SandboxSpec {
 
     /// The violations recorded so far, apart from the denied path.
     pub fn violations(&self) -> Vec<super::SandboxViolation> {
-        super::system::violations(self)
+        super::system::violations(self).concat()
+    }
+
+    /// The denied path and the violations so far, without those that the command can still undo, for example by
+    /// starting the server that it has tried to reach.
+    pub fn lasting_denials(&self) -> (Option<String>, Vec<super::SandboxViolation>) {
+        let [lasting, _] = super::system::violations(self);
+        (super::system::lasting_denied_path(self).map(|path| path.display().to_string()), lasting)
     }
 
     /// Whether a violation should make the job rerun in its own lab. With network access, a rerun could repeat side

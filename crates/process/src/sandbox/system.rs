@@ -16,8 +16,12 @@ pub(super) fn try_namespaces() -> io::Result<()> {
 
 pub(super) fn ignore_path(_: &super::SandboxSpec, _: &std::path::Path) {}
 
-pub(super) fn violations(_: &super::SandboxSpec) -> Vec<super::SandboxViolation> {
-    Vec::new()
+pub(super) fn violations(_: &super::SandboxSpec) -> [Vec<super::SandboxViolation>; 2] {
+    Default::default()
+}
+
+pub(super) fn lasting_denied_path(_: &super::SandboxSpec) -> Option<std::path::PathBuf> {
+    None
 }
 
 pub(super) fn denied_path(_: &super::SandboxSpec) -> Option<std::path::PathBuf> {
@@ -41,7 +45,11 @@ pub(crate) enum ActiveSandbox {}
 
 #[cfg(unix)]
 impl ActiveSandbox {
-    pub(crate) fn start<T>(_: super::SandboxSpec, _: impl FnOnce() -> io::Result<T>) -> io::Result<(T, ActiveSandbox)> {
+    pub(crate) fn start<T>(
+        _: super::SandboxSpec,
+        _: u32,
+        _: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<(T, ActiveSandbox)> {
         Err(unsupported())
     }
 
@@ -49,7 +57,7 @@ impl ActiveSandbox {
         match *self {}
     }
 
-    pub(crate) fn finish(self) -> (Option<String>, Vec<super::SandboxViolation>) {
+    pub(crate) fn finish(self) -> super::SandboxFindings {
         match self {}
     }
 

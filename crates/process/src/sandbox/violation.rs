@@ -22,6 +22,15 @@ pub enum SandboxViolation {
     Interrupted(String),
 }
 
+/// What the sandbox has observed of a command that has ended. The fields are those of [`crate::tree::TreeExit`].
+#[cfg(unix)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SandboxFindings {
+    pub(crate) denied: Option<String>,
+    pub(crate) violations: Vec<SandboxViolation>,
+    pub(crate) missed_in_home: Vec<String>,
+}
+
 impl fmt::Display for SandboxViolation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

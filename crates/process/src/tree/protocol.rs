@@ -10,7 +10,8 @@ use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use mutirao_primitives::time::Time;
 use rustix::io::retry_on_intr;
@@ -54,6 +55,8 @@ pub(super) struct StartRequest {
     pub(super) options: TreeOptions,
     #[serde(rename = "cell")]
     pub(super) sandbox: Option<SandboxSpec>,
+    /// Where the process ids of a sandbox with namespaces start, as a fraction of 2^32.
+    pub(super) pid_seed: u32,
     /// The soft limit of open files for the tree, if the owner has raised its own.
     pub(super) open_files: Option<u64>,
 }
@@ -94,8 +97,17 @@ impl StartRequest {
         let variables = command.get_envs().map(|(name, value)| (OsText::of(name), value.map(OsText::of))).collect();
         let dir = command.get_current_dir().map(|dir| OsText::of(dir.as_os_str()));
         let mark = uuid::Uuid::new_v4().simple().to_string();
-        Ok(StartRequest { argv, variables, dir, mark, options, sandbox, open_files: children::original_limit() })
+        let pid_seed = if sandbox.is_some() { next_pid_seed() } else { 0 };
+        let open_files = children::original_limit();
+        Ok(StartRequest { argv, variables, dir, mark, options, sandbox, pid_seed, open_files })
     }
+}
+
+/// Starts at a random number, so that workers differ. Steps of the golden ratio then keep any number of successive
+/// seeds about evenly spaced.
+fn next_pid_seed() -> u32 {
+    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| AtomicU32::new(uuid::Uuid::new_v4().as_fields().0));
+    NEXT.fetch_add(0x9e37_79b9, Ordering::Relaxed)
 }
 
 /// A message from the watchdog to the owner.
@@ -121,8 +133,7 @@ pub(super) enum WatchdogReport {
         oom_suspect: Option<u64>,
         busy_threads: u32,
         breach: Option<String>,
-        denied: Option<String>,
-        doubts: Vec<crate::sandbox::SandboxViolation>,
+        findings: crate::sandbox::SandboxFindings,
     },
 }
 

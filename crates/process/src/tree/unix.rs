@@ -26,7 +26,7 @@ use super::members::TreeMembers;
 use super::protocol::{StartRequest, WatchdogLink, WatchdogReport, WatchdogRequest, encode_line};
 use super::watchdog_main::{mode_for, self_command};
 use super::{KillSchedule, StdioHandles, TreeExit, TreeOptions, children, meter, watchdog};
-use crate::sandbox::SandboxSpec;
+use crate::sandbox::{SandboxFindings, SandboxSpec};
 
 /// How long `drop` waits for a tree to exit.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -328,8 +328,8 @@ impl TreeWaiter {
     }
 
     /// Like [`TreeWaiter::wait`], but meanwhile writes `input`, and passes data from both `outputs` to `on_output`.
-    /// That callback may return a time, at which it is called with `None` if no data has arrived. The watchdog is kept
-    /// for the next tree.
+    /// That callback may return a time, at which it is called with `None` if no data has arrived, as it is at the
+    /// start. The watchdog is kept for the next tree.
     pub fn communicate(
         mut self,
         mut input: Option<(PipeWriter, &[u8])>,
@@ -341,7 +341,7 @@ impl TreeWaiter {
         }
         let mut outputs = Vec::from_iter([Stream::Out, Stream::Err].into_iter().zip(outputs));
         let mut bytes = [0; 8 * 1024];
-        let mut wake_at: Option<Instant> = None;
+        let mut wake_at = on_output(None);
         let mut trailing_bytes = 0;
         while self.end.is_none() || (!outputs.is_empty() && trailing_bytes < MAX_TRAILING_BYTES) {
             let has_ended = self.end.is_some();
@@ -407,8 +407,7 @@ impl TreeWaiter {
                     oom_suspect,
                     busy_threads,
                     breach: exceeded_limit,
-                    denied,
-                    doubts: violations,
+                    findings: SandboxFindings { denied, violations, missed_in_home },
                 } => {
                     if !survivors.is_empty() {
                         log::warn!("these processes cannot be stopped and are still running: {}", survivors.join(", "));
@@ -428,6 +427,7 @@ impl TreeWaiter {
                         exceeded_limit,
                         denied,
                         violations,
+                        missed_in_home,
                     }));
                 }
             }

@@ -134,7 +134,7 @@ impl TreeWatchdog {
         }
         let WatchedTree { status, stopped, left_behind, killed_at, meter, sandbox: sandboxed, exceeded_limit, .. } =
             tree;
-        let (denied, violations) = sandboxed.map(ActiveSandbox::finish).unwrap_or_default();
+        let findings = sandboxed.map(ActiveSandbox::finish).unwrap_or_default();
         let usage = meter.as_ref().and_then(UsageMeter::usage);
         let excess = meter.as_ref().and_then(UsageMeter::excess);
         self.report(&WatchdogReport::Ended {
@@ -148,8 +148,7 @@ impl TreeWatchdog {
             oom_suspect: meter.as_ref().and_then(UsageMeter::oom_suspect),
             busy_threads: meter.as_ref().map_or(0, UsageMeter::busy_threads),
             breach: exceeded_limit,
-            denied,
-            doubts: violations,
+            findings,
         });
     }
 
@@ -187,7 +186,8 @@ impl TreeWatchdog {
         let meter = options.is_measured.then(|| UsageMeter::new(options.memory, is_process));
         let mut spawn = move || children::start(&mut command).map(|child| Pid::from_child(&child));
         let (first, sandboxed) = match start.sandbox {
-            Some(sandbox) => ActiveSandbox::start(sandbox, spawn).map(|(first, sandboxed)| (first, Some(sandboxed)))?,
+            Some(sandbox) => ActiveSandbox::start(sandbox, start.pid_seed, spawn)
+                .map(|(first, sandboxed)| (first, Some(sandboxed)))?,
             None => (spawn()?, None),
         };
         #[cfg(target_os = "linux")]

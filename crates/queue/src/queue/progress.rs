@@ -39,6 +39,11 @@ impl Queue {
         }
     }
 
+    /// The provisional result of a job's running attempt.
+    pub fn partial_output(&self, number: JobNumber) -> Option<&Json> {
+        self.table.get(number)?.partial_output()
+    }
+
     /// Keeps the output of an attempt that did not finish the job, if there is any.
     pub(super) fn set_partial_output(&mut self, number: JobNumber, result: Option<Json>) {
         if let Some(result) = result {

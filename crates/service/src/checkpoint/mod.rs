@@ -187,10 +187,12 @@ impl Checkpoint {
     /// rerun must then not resume from this checkpoint.
     pub fn has_violations(&self) -> bool {
         let state = self.state();
-        let violations = |sandbox: &SandboxSpec| {
-            state.end.as_ref().map_or_else(|| sandbox.violations(), |end| end.violations.clone())
+        let Some(sandbox) = state.sandbox.as_ref().filter(|sandbox| sandbox.may_run_unsandboxed) else { return false };
+        let (denied, violations) = match &state.end {
+            Some(end) => (end.denied.clone(), end.violations.clone()),
+            None => (sandbox.denied_path(), sandbox.violations()),
         };
-        state.sandbox.as_ref().is_some_and(|sandbox| sandbox.reruns_on_violation() && !violations(sandbox).is_empty())
+        denied.is_some() || (sandbox.reruns_on_violation() && !violations.is_empty())
     }
 
     pub(super) fn on_ended(&self, end: &TreeExit, is_denied: bool) {

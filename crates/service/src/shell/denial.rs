@@ -3,6 +3,10 @@
 //! The job fails if the command was denied access to the machine owner's data, or if a signal made a file operation
 //! fail. Any other [`SandboxViolation`] is a warning, and a guest's result asks its master for a rerun. A guest that
 //! also prints a permission error fails, so that even an older master reruns it.
+//!
+//! A [`DenialWatch`] finds the same out while the command runs, so that its master need not wait for a useless result.
+
+use std::time::{Duration, Instant};
 
 use memchr::memmem;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
@@ -23,6 +27,78 @@ const NO_SERVER: &str = "onnection refused";
 
 /// The bytes kept between chunks, which is at least the length of the longest phrase.
 const OVERLAP: usize = 32;
+
+/// How often the sandbox's records are read while a command runs.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a denial is reported again, because a report may be lost, or a rerun may have become possible.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time after which the job's master is assumed to have received a report.
+const DELIVERY_TIME: Duration = Duration::from_secs(1);
+
+/// What the sandbox has denied to a command.
+#[derive(Default, PartialEq)]
+pub(super) struct Denial {
+    /// The message for the user. `None` if nothing was denied.
+    pub(super) message: Option<String>,
+    /// Why the master should rerun the job in its own lab.
+    pub(super) rerun_reason: Option<String>,
+}
+
+/// Follows the denials of a running command.
+pub(super) struct DenialWatch {
+    sandbox: SandboxSpec,
+    /// The violations of the command's setup.
+    inherited: Vec<SandboxViolation>,
+    pub(super) next_check: Instant,
+    /// When the current denial was first and last reported.
+    reported_at: Option<(Instant, Instant)>,
+    /// Whether the master knew of a denial before it stopped the job. It ignores later reports of a guest.
+    pub(super) is_known_to_master: bool,
+}
+
+impl DenialWatch {
+    pub(super) fn new(sandbox: &SandboxSpec, inherited: &[SandboxViolation]) -> DenialWatch {
+        DenialWatch {
+            sandbox: sandbox.clone(),
+            inherited: inherited.to_vec(),
+            next_check: Instant::now() + CHECK_INTERVAL,
+            reported_at: None,
+            is_known_to_master: false,
+        }
+    }
+
+    /// Updates `denial`, and returns whether to report it now. `is_strict` is as in [`explain`].
+    pub(super) fn check(&mut self, denial: &mut Denial, is_strict: bool, is_stopped: bool, now: Instant) -> bool {
+        self.next_check = now + CHECK_INTERVAL;
+        let sandbox = &self.sandbox;
+        let violations = [self.inherited.clone(), sandbox.violations()].concat();
+        let mut found =
+            Denial { message: summarise(sandbox.denied_path().as_deref(), &violations), rerun_reason: None };
+        if found.message.is_some() && sandbox.is_guest {
+            let (path, lasting) = sandbox.lasting_denials();
+            let lasting = [self.inherited.clone(), lasting].concat();
+            found.rerun_reason = explain(path.as_deref(), &lasting, is_strict || sandbox.reruns_on_violation());
+        }
+        // The watchdog deletes the home directory, and then its records, when the command has ended.
+        if found != *denial && !sandbox.home.exists() {
+            return false;
+        }
+        let is_due =
+            found != *denial || self.reported_at.is_some_and(|(_, last)| now.duration_since(last) >= REPEAT_INTERVAL);
+        *denial = found;
+        if is_due {
+            let first = self.reported_at.map_or(now, |(first, _)| first);
+            self.reported_at = denial.message.is_some().then_some((first, now));
+        }
+        if !is_stopped {
+            self.is_known_to_master =
+                self.reported_at.is_some_and(|(first, _)| now.duration_since(first) >= DELIVERY_TIME);
+        }
+        is_due
+    }
+}
 
 /// Scans a stream for error messages that indicate a denial. The default scanner matches nothing.
 #[derive(Default)]
@@ -94,12 +170,17 @@ impl HeldOutput {
 }
 
 /// A message that explains why the result may be wrong. `None` if there are no violations.
-pub(super) fn describe(violations: &[SandboxViolation]) -> Option<String> {
+fn describe(violations: &[SandboxViolation]) -> Option<String> {
     let is_confirmed = |violation: &SandboxViolation| matches!(violation, SandboxViolation::Signal(name) if violations.contains(&SandboxViolation::Interrupted(name.clone())));
     let named = Vec::from_iter(
         violations.iter().filter(|violation| !is_confirmed(violation)).take(MAX_NAMED).map(SandboxViolation::to_string),
     );
     (!named.is_empty()).then(|| format!("the sandbox {}, so the result may be wrong", named.join(" and ")))
+}
+
+/// A message that names the denied `path`, or else the violations. `None` if nothing was denied.
+pub(super) fn summarise(path: Option<&str>, violations: &[SandboxViolation]) -> Option<String> {
+    if path.is_some() { explain(path, &[], false) } else { describe(violations) }
 }
 
 /// The reason why a job must fail regardless of its exit code, if any. With `is_strict`, any violation is enough.

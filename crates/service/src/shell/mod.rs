@@ -207,11 +207,17 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         outputs.held = denial::HeldOutput::new(sandbox, !prepared.violations.is_empty());
     }
     outputs.differences.clone_from(&prepared.differences);
+    outputs.watch_denials(sandbox, &prepared.violations);
     let end = execute(command, file, input, sandbox, &mut outputs);
     let end =
         end.map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some()))?;
     let denial =
         outputs.apply_violations(sandbox, end.denied.as_deref(), &[&prepared.violations[..], &end.violations].concat());
+    // After a success, the job's failure names the denied path.
+    if end.denied.is_some() && (end.stopped || !end.status.is_some_and(|status| status.success())) {
+        outputs.warn(&outputs.denial_warning());
+    }
+    outputs.differences.home_files.clone_from(&end.missed_in_home);
     outputs.finish(&end.left_behind);
     let started = prepared.stubs.as_ref().map(ProgramStubs::started).unwrap_or_default();
     outputs.differences.versions = started.other_versions;
@@ -329,6 +335,9 @@ fn execute(
     let (stdout, stdout_writer) = tree::pipe()?;
     let (stderr, stderr_writer) = tree::pipe()?;
     outputs.denial_scanner = denial::DenialScanner::for_stderr(sandbox);
+    if outputs.is_setup {
+        outputs.watch_denials(sandbox, &[]);
+    }
     let options = tree_options(sandbox, outputs.context);
     let workspace = outputs.context.0.workspace.as_ref();
     let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_setup);

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::io;
 use std::process::ExitStatus;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -10,13 +11,13 @@ use base64::prelude::BASE64_STANDARD;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_process::tree::TreeExit;
 use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, UnsavedOutput};
-use mutirao_wire::slots::{ISOLATED_METHOD, SANDBOX_VIOLATION};
+use mutirao_wire::slots::{ISOLATED_METHOD, SANDBOX_DENIAL, SANDBOX_VIOLATION};
 use mutirao_wire::terminal::{DIFFERENCES, TerminalDifferences};
 use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
-use super::denial::{self, DenialScanner, HeldOutput};
+use super::denial::{self, Denial, DenialScanner, DenialWatch, HeldOutput};
 use super::signal_of;
 use crate::Context;
 use crate::output::Utf8Joiner;
@@ -43,8 +44,9 @@ pub(super) struct OutputCollector<'a> {
     pub(super) held: HeldOutput,
     /// How the command's environment differs from the submitter's terminal.
     pub(super) differences: TerminalDifferences,
-    /// Why the master should rerun the job in its own lab.
-    rerun_reason: Option<String>,
+    denial: Denial,
+    /// Keeps `denial` up to date while a sandboxed command runs.
+    watch: Option<DenialWatch>,
     max_kept: usize,
     streams: [(CapturedStream, Utf8Joiner); 2],
     /// Whether there is output that has not been reported to the master.
@@ -71,7 +73,8 @@ impl<'a> OutputCollector<'a> {
             denial_scanner: DenialScanner::default(),
             held: HeldOutput::default(),
             differences: TerminalDifferences::default(),
-            rerun_reason: None,
+            denial: Denial::default(),
+            watch: None,
             max_kept: kept,
             streams,
             has_unreported: false,
@@ -85,6 +88,27 @@ impl<'a> OutputCollector<'a> {
         OutputCollector { is_setup: true, streams, ..OutputCollector::new(context) }
     }
 
+    /// Makes [`OutputCollector::on_output`] report denials as they occur. `inherited` are the violations of the setup.
+    pub(super) fn watch_denials(&mut self, sandbox: Option<&SandboxSpec>, inherited: &[SandboxViolation]) {
+        if self.context.attempt().is_some() {
+            self.watch = sandbox.map(|sandbox| DenialWatch::new(sandbox, inherited));
+        }
+    }
+
+    /// Waits until `pipe` is readable, and meanwhile reports denials. Returns at once if none are watched for.
+    #[cfg(target_os = "linux")]
+    pub(super) fn watch_until_readable(&mut self, pipe: &impl std::os::fd::AsFd) {
+        use rustix::event::{PollFd, PollFlags, poll};
+        while self.watch.is_some()
+            && let Some(wake_at) = self.on_output(None)
+            && let Ok(timeout) = wake_at.saturating_duration_since(Instant::now()).try_into()
+            && matches!(
+                poll(&mut [PollFd::new(pipe, PollFlags::IN)], Some(&timeout)),
+                Ok(0) | Err(rustix::io::Errno::INTR)
+            )
+        {}
+    }
+
     /// Handles new output, if any, and sends the master a progress report when one is due. Returns when to call this
     /// again.
     pub(super) fn on_output(&mut self, printed: Option<(Stream, &[u8])>) -> Option<Instant> {
@@ -96,8 +120,15 @@ impl<'a> OutputCollector<'a> {
             self.has_unreported = self.context.attempt().is_some() && !self.is_setup;
         }
         let now = Instant::now();
-        if self.has_unreported && now >= self.next_report {
-            self.context.0.report_progress(&self.result(None, &TreeExit::default()));
+        let mut is_due = self.has_unreported && now >= self.next_report;
+        // Check before every report, so that output which follows a denial is never reported without it.
+        if let Some(watch) = &mut self.watch
+            && (is_due || now >= watch.next_check)
+        {
+            is_due |= watch.check(&mut self.denial, self.denial_scanner.has_found, self.context.is_stopped(), now);
+        }
+        if is_due {
+            self.context.0.report_progress(&self.provisional_result());
             let bytes: u32 = self.streams.iter().map(|(printed, _)| printed.in_memory()).sum();
             let next = now + PROGRESS_INTERVAL + PROGRESS_DELAY_PER_BYTE * bytes;
             // Report by the deadline at the latest, because the master waits only briefly beyond it.
@@ -105,7 +136,31 @@ impl<'a> OutputCollector<'a> {
             self.next_report = if now < deadline { next.min(deadline) } else { next };
             self.has_unreported = false;
         }
-        self.has_unreported.then_some(self.next_report)
+        let next_check = self.watch.as_ref().map(|watch| watch.next_check);
+        self.has_unreported.then_some(self.next_report).into_iter().chain(next_check).min()
+    }
+
+    /// The result that the job gets if it is cancelled now.
+    fn provisional_result(&self) -> Value {
+        if !self.is_setup {
+            return self.result(None, &TreeExit::default());
+        }
+        let mut result = build_result(None, Default::default(), Default::default());
+        self.add_denial(&mut result);
+        result
+    }
+
+    fn add_denial(&self, result: &mut Value) {
+        for (key, text) in [(SANDBOX_DENIAL, &self.denial.message), (SANDBOX_VIOLATION, &self.denial.rerun_reason)] {
+            if let Some(text) = text {
+                result[key] = text.as_str().into();
+            }
+        }
+    }
+
+    /// The line about the denial for standard error. It is empty if nothing was denied.
+    pub(super) fn denial_warning(&self) -> String {
+        self.denial.message.as_ref().map(|why| format!("mutirao: warning: {why}\n")).unwrap_or_default()
     }
 
     pub(super) fn push(&mut self, stream: Stream, bytes: &[u8]) {
@@ -140,11 +195,16 @@ impl<'a> OutputCollector<'a> {
         // attempt, since another attempt of its job is running elsewhere.
         let is_strict = self.denial_scanner.has_found || self.context.0.run.method.as_str() == ISOLATED_METHOD;
         let failure = denial::explain(denied, violations, is_strict);
-        if denied.is_none()
-            && let Some(why) = denial::describe(violations)
-        {
-            self.warn(&format!("mutirao: warning: {why}\n"));
-            self.rerun_reason = sandbox.is_some_and(SandboxSpec::reruns_on_violation).then_some(why);
+        self.denial = Denial { message: denial::summarise(denied, violations), rerun_reason: None };
+        let is_known_to_master = self.watch.take().is_some_and(|watch| watch.is_known_to_master);
+        if let Some(workspace) = self.workspace() {
+            workspace.has_unreported_denial.store(self.denial.message.is_some() && !is_known_to_master, Relaxed);
+        }
+        if denied.is_none() {
+            self.warn(&self.denial_warning());
+            if sandbox.is_some_and(SandboxSpec::reruns_on_violation) {
+                self.denial.rerun_reason.clone_from(&self.denial.message);
+            }
         }
         failure
     }
@@ -164,14 +224,17 @@ impl<'a> OutputCollector<'a> {
     pub(super) fn result(&self, status: Option<ExitStatus>, end: &TreeExit) -> Value {
         let [(out, _), (err, _)] = &self.streams;
         truncate_to_fit(self.max_kept, MAX_JSON_BYTES - self.reserved, |max| {
-            let mut result = build_result(status, out.tail.last_bytes(max), err.tail.last_bytes(max));
+            let mut errors = err.tail.last_bytes(max);
+            if self.watch.is_some() {
+                // The warning is not part of the stream yet, because the command may still undo the denial.
+                errors.0.extend(self.denial_warning().bytes());
+            }
+            let mut result = build_result(status, out.tail.last_bytes(max), errors);
             if !end.left_behind.is_empty() {
                 result["PROCESSES_STOPPED"] = end.left_behind.as_slice().into();
             }
             self.add_checkpoint_gaps(&mut result);
-            if let Some(why) = &self.rerun_reason {
-                result[SANDBOX_VIOLATION] = why.as_str().into();
-            }
+            self.add_denial(&mut result);
             if self.differences != TerminalDifferences::default() {
                 result[DIFFERENCES] = json!(self.differences);
             }

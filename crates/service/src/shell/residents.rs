@@ -447,6 +447,7 @@ impl ResidentProcess {
             sandbox.ignore_denial_of(dir.as_ref());
         }
         outputs.denial_scanner = DenialScanner::for_stderr(self.prepared.sandbox());
+        outputs.watch_denials(self.prepared.sandbox(), &self.prepared.violations);
         let inputs = context.files().filter(|_| resident.has_inputs).map(|files| &*files.dir);
         let is_sandboxed = self.prepared.sandbox_dirs.is_some();
         // Decide whether to move the inputs into the process's scratch directory. For a job with outputs, never do so
@@ -563,6 +564,10 @@ impl ResidentProcess {
         let mut failure = None;
         let mut is_last = false;
         loop {
+            #[cfg(target_os = "linux")]
+            if self.frames.buffer().is_empty() {
+                outputs.watch_until_readable(self.frames.get_ref());
+            }
             let mut head = [0; 9];
             self.frames.read_exact(&mut head)?;
             let [kind, length @ ..] = head;
@@ -628,6 +633,8 @@ impl ResidentProcess {
             }
         };
         outputs.push(Stream::Err, &locked(&self.errors).last_bytes(MAX_KEPT_BYTES).0);
+        let violations = [&self.prepared.violations[..], &end.violations].concat();
+        outputs.apply_violations(self.prepared.sandbox(), end.denied.as_deref(), &violations);
         outputs.finish(&[]);
         let status = end.status.filter(|status| !end.stopped && !status.success());
         let oom = oom_reason(&end, self.prepared.sandbox());

@@ -13,7 +13,7 @@ use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::terminal::{
-    ENVIRONMENTS, InheritedVariables, MAX_NAMES, PROGRAMS_PREFIX, TerminalSnapshot, checksum,
+    ENVIRONMENTS, InheritedVariables, MAX_NAMES, MAX_UNEXPORTED, PROGRAMS_PREFIX, TerminalSnapshot, checksum,
 };
 
 use super::PreparedCommand;
@@ -111,7 +111,12 @@ impl PreparedCommand {
                 format!("the worker does not have the program {}", mutirao_wire::quote(name, 64)),
             ));
         }
+        let is_guest = context.0.workspace.as_ref().is_some_and(|workspace| workspace.is_guest)
+            || self.sandbox().is_some_and(|sandbox| sandbox.is_guest);
+        let unset = terminal.unexported.iter().filter(is_missing).filter(|name| name.len() <= MAX_NAME_BYTES);
+        let unset = if is_guest { unset.take(MAX_UNEXPORTED).cloned().collect() } else { Vec::new() };
         self.differences.optional = reportable_names(terminal.optional.iter().filter(is_missing));
+        self.differences.unset_variables = unset;
         let differs = |name: &&String| setting_checksum(name, &|name| self.variable(name)) != terminal.settings[*name];
         self.differences.settings = reportable_names(terminal.settings.keys().filter(differs));
         if terminal.boot == Some(boot_id()) && self.sandbox().is_none() {

@@ -83,6 +83,10 @@ pub(super) fn deliver(
         // First send an empty upload, to check that the master wants the files. It wants them for a cancelled job, but
         // not for a preempted one, for which hashing them would be wasted.
         let sent = run_files.put_stopped(&pool, true, Vec::new(), &LocalObjects::default()).and_then(|()| {
+            // These files would be kept without a warning that they may be wrong.
+            if workspace.has_unreported_denial.load(Relaxed) {
+                return Ok(());
+            }
             let mut outputs = outputs::collect_from_stopped(&run_files, &workspace, &mut checkout)?;
             let roots = vec![listing::write(&outputs.tree, &mut outputs.local.listings)];
             let folders =

@@ -147,6 +147,9 @@ declare! {
         pub time: Option<super::time_left::TimeLeft> = "TIME",
         /// `TAG`: a display label, 1 to 64 bytes.
         pub tag: Option<String> = "TAG" as NodeName,
+        /// `VARIABLES`: checksums of the names of the environment variables that the worker passes on to commands. They
+        /// are meant only for its master.
+        pub variables: Vec<u32> = "VARIABLES" as Sparse,
     }
 
     /// `{"TASK":"NEEDS",...}`: the resources that the next `JOB` on this link takes on the worker. There is no answer.
@@ -392,6 +395,23 @@ impl WorkerResources {
     /// Whether members of this circle get the access that the worker's owner has granted to invited neighbours.
     pub fn trusts(&self, circle: &str) -> bool {
         self.trusted_circles.iter().any(|trusted| trusted == circle)
+    }
+
+    /// Removes what can wait until the master is known to be native: the variables, and the named resources if the rest
+    /// exceeds `max_bytes` as JSON. Returns whether anything was removed.
+    pub fn shorten(&mut self, max_bytes: usize) -> bool {
+        let had_variables = !std::mem::take(&mut self.variables).is_empty();
+        let is_too_long = self.as_offer().name.as_str().len() > max_bytes;
+        if is_too_long {
+            self.named = Default::default();
+        }
+        had_variables || is_too_long
+    }
+
+    /// The resources as others than the worker's master get them.
+    #[must_use]
+    pub fn without_variables(&self) -> WorkerResources {
+        WorkerResources { variables: Vec::new(), ..self.clone() }
     }
 
     /// Whether the worker is a desktop whose lending policy applies to this user's jobs.

@@ -13,6 +13,8 @@ use base64::prelude::BASE64_STANDARD;
 pub use mutirao_primitives::fingerprint::{DirectoryId, MountKind, checksum};
 use serde::{Deserialize, Serialize};
 
+use crate::Json;
+
 /// The named resource that a job with inherited variables requires. It keeps the job away from older workers, which
 /// would ignore the variables.
 pub const NEED: &str = "mutirao-inherit-env";
@@ -33,6 +35,9 @@ pub const MAX_VARIABLES_BYTES: usize = 3 << 20;
 
 /// The maximum length of each [`TerminalSnapshot`] list that is only used for warnings.
 pub const MAX_NAMES: usize = 12;
+
+/// The maximum length of [`TerminalSnapshot::unexported`], which includes the variables that a script sets itself.
+pub const MAX_UNEXPORTED: usize = 100;
 
 /// The variables that hold the directory of an active virtual or conda environment, each with a name for that kind of
 /// environment.
@@ -62,6 +67,9 @@ pub struct TerminalSnapshot {
     /// Exported variables and functions that the command may use.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub optional: BTreeSet<String>,
+    /// Variables that the command may use, and that the terminal lacks. The workers of its own lab may have them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unexported: BTreeSet<String>,
     /// A checksum of each variable that affects the command's programs.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, u32>,
@@ -112,6 +120,36 @@ pub struct TerminalDifferences {
     /// Whether the command uses `SLURM_JOB_ID`, and got the same value as the other jobs of its allocation.
     #[serde(skip_serializing_if = "Not::not")]
     pub shares_slurm_id: bool,
+    /// The paths relative to `~` that a sandboxed command looked for in vain. The client checks whether it has them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub home_files: Vec<String>,
+    /// Those of [`TerminalSnapshot::unexported`] that a guest lacked. Its master replaces them with `lab_variables`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unset_variables: Vec<String>,
+    /// The variables that a guest lacked, and that a worker of its own lab has.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lab_variables: Vec<String>,
+}
+
+/// Returns a guest's `result` with [`TerminalDifferences::lab_variables`] instead of its unset variables, or `None` if
+/// it has none. `lab_has` tests the [`checksum`] of a name.
+pub fn with_lab_variables(result: &Json, lab_has: impl Fn(u32) -> bool) -> Option<Json> {
+    const UNSET: &str = "UNSET_VARIABLES";
+    // A substring search is much faster than parsing the JSON.
+    if !result.as_str().contains(UNSET) {
+        return None;
+    }
+    let mut result = result.value();
+    let differences = result.get_mut(DIFFERENCES)?.as_object_mut()?;
+    let mut names: Vec<String> = serde_json::from_value(differences.remove(UNSET)?).ok()?;
+    names.truncate(MAX_UNEXPORTED);
+    names.retain(|name| lab_has(checksum(name)));
+    if !names.is_empty() {
+        differences.insert("LAB_VARIABLES".to_owned(), names.into());
+    } else if differences.is_empty() {
+        result.as_object_mut()?.remove(DIFFERENCES);
+    }
+    Some(Json::of(&result))
 }
 
 /// A directory on the submitter's `PATH` that is not one of the system's.

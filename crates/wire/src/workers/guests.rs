@@ -105,6 +105,8 @@ declare! {
         pub cpu: Option<Duration> = "CPU_MS",
         /// `PEAK_MEMORY`: a command's observed peak memory, in bytes.
         pub peak_memory: Option<u64> = "PEAK_MEMORY",
+        /// `DENIED`: the sandbox has denied the command something.
+        pub was_denied: bool = "DENIED" as Sparse,
     }
 }
 
@@ -167,7 +169,8 @@ impl GuestView {
         let cpu = self.cpu.map(|cpu| format!(", CPU {}", age_text(cpu))).unwrap_or_default();
         let memory = self.peak_memory.map(|peak| format!(", memory {}", bytes_text(peak))).unwrap_or_default();
         let end = format!("{} after {}", self.state.as_str(), age_text(self.duration));
-        format!("guest from {neighbour}{user} on {worker_name}, {end}{cpu}{memory}: {command}")
+        let denial = if self.was_denied { ", with a sandbox denial" } else { "" };
+        format!("guest from {neighbour}{user} on {worker_name}, {end}{denial}{cpu}{memory}: {command}")
     }
 }
 

@@ -66,8 +66,30 @@ pub fn is_open_to_circles(service: &str) -> bool {
 pub const RAN_SANDBOXED: &str = "; it ran confined";
 
 /// The key in a guest job's result whose value says what the sandbox denied to the job. The result may then be wrong,
-/// so the job's master reruns the job if it can.
+/// so the job's master reruns the job if it can. In a progress report, it announces that the result will be discarded.
 pub const SANDBOX_VIOLATION: &str = "SANDBOX_DOUBT";
+
+/// The key in a result or progress report whose value says what the sandbox has denied, whatever becomes of the job.
+pub const SANDBOX_DENIAL: &str = "SANDBOX_DENIAL";
+
+fn sentence_in(result: &Json, key: &str) -> Option<String> {
+    // A substring search is much faster than parsing the JSON.
+    if !result.as_str().contains(key) {
+        return None;
+    }
+    Some(crate::abridge(result.member(key)?.value().as_str()?, 800))
+}
+
+/// The [`SANDBOX_VIOLATION`] of a result, as one displayable line.
+pub fn rerun_reason_in(result: &Json) -> Option<String> {
+    sentence_in(result, SANDBOX_VIOLATION)
+}
+
+/// What the sandbox has denied according to a result, as one displayable line.
+pub fn denial_in(result: &Json) -> Option<String> {
+    // Workers up to 0.5.0 report only the reason for a rerun.
+    sentence_in(result, SANDBOX_DENIAL).or_else(|| rerun_reason_in(result))
+}
 
 /// The method of the `shell` service for speculative attempts (duplicates that race a running attempt). They run
 /// sandboxed, without a network, and at normal priority. A worker offers this method only if its [`GUEST_METHOD`]

@@ -9,7 +9,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mutirao_conventions::variables::{exported_function_name, is_inherited, is_listed, setting_checksum};
+use mutirao_conventions::variables::{
+    exported_function_name, is_inherited, is_lab_setting, is_listed, setting_checksum,
+};
 use mutirao_os::FileStamp;
 use mutirao_os::fingerprints::{
     boot_id, directory_id, directory_of_program, file_version, is_system_directory, read_script,
@@ -18,7 +20,7 @@ use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{self, VariableUse, is_name_char};
 use mutirao_wire::terminal::{
-    DirectoryId, ENVIRONMENTS, InheritedVariables, MAX_NAMES, MODULES, TerminalSnapshot, checksum,
+    DirectoryId, ENVIRONMENTS, InheritedVariables, MAX_NAMES, MAX_UNEXPORTED, MODULES, TerminalSnapshot, checksum,
 };
 
 const SHELLS: &str = "sh bash dash zsh ksh";
@@ -58,6 +60,7 @@ const MAX_CACHED: usize = 1000;
 /// The variables, programs and files that a command line or script mentions.
 #[derive(Default)]
 struct ScriptMentions {
+    /// The variables that the terminal exports, or that the lab's workers might have.
     variables: BTreeMap<String, VariableUse>,
     /// The programs mentioned, each with a checksum of the directory in which it was found. The checksum is `None` for
     /// system programs that are not in `RUNNERS`.
@@ -132,6 +135,11 @@ impl TerminalSurvey {
             let is_given = spec.env.contains_key(name) || spec.inherited.is_some() && is_inherited(name);
             match usage {
                 _ if is_given => {}
+                _ if !self.exported.0.contains_key(name) => {
+                    if terminal.unexported.len() < MAX_UNEXPORTED {
+                        terminal.unexported.insert(name.clone());
+                    }
+                }
                 VariableUse::Certain => _ = terminal.required.insert(name.clone()),
                 VariableUse::Possible => _ = terminal.optional.insert(name.clone()),
             }
@@ -233,16 +241,18 @@ impl TerminalSurvey {
 
     fn search(&mut self, text: &str, is_shell: bool, dir: &Path) -> ScriptMentions {
         let mut found = ScriptMentions::default();
-        let is_exported = |name: &str| self.exported.0.contains_key(name);
+        let is_wanted = |name: &str| {
+            self.exported.0.contains_key(name) || (is_lab_setting(name) && !is_listed(SHELL_VARIABLES, name))
+        };
         for (at, lookup) in ENV_ACCESSORS.iter().flat_map(|lookup| text.match_indices(lookup)) {
             let rest = text[at + lookup.len()..].trim_start_matches(|letter| "([{.,'\"\\ ".contains(letter));
             let name = rest.split(|letter| !is_name_char(letter)).next().unwrap_or_default();
-            if is_exported(name) && !rest[name.len()..].starts_with('=') {
+            if is_wanted(name) && !rest[name.len()..].starts_with('=') {
                 found.variables.insert(name.to_owned(), VariableUse::Possible);
             }
         }
         if is_shell {
-            let used = shell::used_variables(text, &is_exported);
+            let used = shell::used_variables(text, &is_wanted);
             found.variables.extend(used.into_iter().map(|(name, usage)| (name.to_owned(), usage)));
             found.calls_sbatch = shell::mentions_program(text, "sbatch");
             found.selects_software = shell::selects_software(text);
@@ -337,5 +347,7 @@ mod tests {
             let lists = [found.required, found.optional, software, found.files.into_keys().collect()];
             assert_eq!(lists.map(|names| Vec::from_iter(names).join(" ")).join("|"), expected, "{line}");
         }
+        let found = survey.describe(&json!({"line": "echo $KEY ${GENOME:-hg19} $i $RANDOM $INPUT $HOME"}).into());
+        assert_eq!(Vec::from_iter(found.unexported), ["GENOME"]);
     }
 }

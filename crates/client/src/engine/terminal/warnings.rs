@@ -1,6 +1,7 @@
 //! Tells the user how the environment of finished jobs differed from the terminal. Each difference is reported once.
 
 use std::collections::HashSet;
+use std::path::{Component, Path};
 
 use mutirao_conventions::variables::{exported_function_name, is_inherited};
 use mutirao_wire::terminal::{
@@ -23,6 +24,8 @@ pub struct TerminalWarnings {
     /// The warnings already shown. Each has the id of the worker if it is specific to one.
     reported: HashSet<(Option<ServerId>, String)>,
     files: HashSet<String>,
+    /// The paths below `~` that have been reported.
+    home_files: HashSet<String>,
 }
 
 impl TerminalWarnings {
@@ -47,6 +50,19 @@ impl TerminalWarnings {
             let more = if self.files.len() == MAX_FILES { " and perhaps more" } else { "" };
             new.push(format!("does not have your version of {}{more}; send it with --input", files.join(", ")));
         }
+        if let Some(home) = std::env::home_dir() {
+            let mut missed = found.home_files;
+            missed.retain(|path| {
+                self.home_files.len() < MAX_FILES && has_setting(&home, path) && self.home_files.insert(path.clone())
+            });
+            if !missed.is_empty() {
+                new.push(format!(
+                    "runs jobs in a sandbox, where the command looked for your ~/{} in vain, so its result may differ; \
+                     send that with --input and use a relative path, or add --local",
+                    missed.join(", ~/")
+                ));
+            }
+        }
         if new.is_empty() {
             return;
         }
@@ -55,6 +71,18 @@ impl TerminalWarnings {
         let worker = name.map_or_else(|| format!("the worker of job {}", job.job_id), |name| format!("worker {name}"));
         new.iter().for_each(|text| show(EngineEvent::Explanation(&one_line(&format!("warning: {worker} {text}")))));
     }
+}
+
+/// Whether a command that looked for `path` below the directory `home` would have found something there. A neighbour
+/// may have chosen the path, so it is only tested, and cannot lead elsewhere.
+fn has_setting(home: &Path, path: &str) -> bool {
+    // Programs look for these directories before they look for anything in them.
+    const PARENTS: [&str; 3] = [".config", ".local", ".local/share"];
+    let path = Path::new(path);
+    let full_path = home.join(path);
+    path.components().all(|part| matches!(part, Component::Normal(_)))
+        && !PARENTS.iter().any(|parent| path == Path::new(parent))
+        && (full_path.is_file() || full_path.read_dir().is_ok_and(|mut entries| entries.next().is_some()))
 }
 
 /// Describes the environment differences, each as a clause that follows "worker NAME".
@@ -66,6 +94,9 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
     let mut clauses = Vec::from_iter(found.optional.iter().map(|name| match exported_function_name(name) {
         Some(function) => format!("does not have your shell function `{function}`; add --inherit-env"),
         None => format!("does not have ${name}, which your terminal exports and the command may use; {}", advice(name)),
+    }));
+    clauses.extend(found.lab_variables.iter().map(|name| {
+        format!("does not have ${name}, which your lab's workers have and the command may use; add --env {name}=VALUE, or --local")
     }));
     let mut active = Vec::new();
     for name in &found.settings {
@@ -97,4 +128,20 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
     }));
     clauses.extend(found.shares_slurm_id.then(|| SHARED_SLURM_ID.to_owned()));
     clauses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_and_directories_with_content_below_the_home_directory_are_settings() {
+        let home = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(home.path().join(".config/empty")).unwrap();
+        std::fs::create_dir_all(home.path().join(".config/tool/rc")).unwrap();
+        std::fs::write(home.path().join(".rc"), "").unwrap();
+        let absolute = home.path().join(".rc").display().to_string();
+        let paths = [".rc", ".config/tool", ".config", ".config/empty", ".other", ".config/../.rc", &absolute];
+        assert_eq!(paths.map(|path| has_setting(home.path(), path)), [true, true, false, false, false, false, false]);
+    }
 }

@@ -9,7 +9,7 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::FileInstructions;
 use mutirao_wire::guests::{GuestView, NeighbourView};
 use mutirao_wire::shell::{Shell, readable_line};
-use mutirao_wire::slots::{GuestEnded, GuestOutcome, QualifiedMethod};
+use mutirao_wire::slots::{GuestEnded, GuestOutcome, QualifiedMethod, denial_in, rerun_reason_in};
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::usage::ResourceUsage;
@@ -34,11 +34,11 @@ impl SlotPartner {
 }
 
 impl GuestAttempt {
-    /// Records the guest's resource usage from a result or progress report, if it contains any.
+    /// Records the guest's resource usage and denial from a result or progress report, if it contains any.
     pub(super) fn record_usage(&mut self, result: &Json) {
-        if let Some(view) = &mut self.view
-            && let Some(usage) = ResourceUsage::from_result(result)
-        {
+        let Some(view) = &mut self.view else { return };
+        view.was_denied = view.was_denied || denial_in(result).is_some();
+        if let Some(usage) = ResourceUsage::from_result(result) {
             view.cpu = view.cpu.max(Some(usage.cpu));
             view.peak_memory = view.peak_memory.max(Some(usage.peak_memory));
         }
@@ -52,10 +52,17 @@ impl GuestAttempt {
     /// Builds the notice that the guest has ended. Returns `None` if the guest is not listed for this master's users.
     /// `ended` is `None` if the borrower stopped the guest, or the borrower has disappeared.
     pub(super) fn end_notice(&mut self, ended: Option<&GuestEnded>, now: Time) -> Option<SlotNotice> {
-        if let Some(result) = ended.and_then(|ended| ended.result.as_ref()) {
+        let result = ended.and_then(|ended| ended.result.as_ref());
+        if let Some(result) = result {
+            if let Some(view) = &mut self.view {
+                // The command may have undone a denial that it has reported earlier.
+                view.was_denied = false;
+            }
             self.record_usage(result);
         }
         let state = match ended.map(|ended| ended.ending) {
+            // The borrower discards such a result, unless it cannot rerun the job.
+            Some(GuestOutcome::Ok) if result.and_then(rerun_reason_in).is_some() => AttemptState::Failed,
             Some(GuestOutcome::Ok) => AttemptState::Done,
             Some(GuestOutcome::Nok | GuestOutcome::Unfit) => AttemptState::Failed,
             Some(GuestOutcome::Lost) => AttemptState::Lost,
@@ -91,6 +98,7 @@ pub(super) fn new_guest_view(
         duration: Duration::ZERO,
         cpu: None,
         peak_memory: None,
+        was_denied: false,
     }))
 }
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use libc::*;
-use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags, Timespec, Timestamps};
+use rustix::fs::{self, AtFlags, FallocateFlags, Mode, OFlags, Timespec, Timestamps};
 use rustix::io::{Errno, Result};
 use rustix::process;
 use seccompy::{
@@ -22,7 +22,9 @@ use seccompy::{
 
 use super::caller::{BrokerState, SyscallCaller, fd_path};
 use super::filter::{ABSENT, DISK_IOCTLS, LOOKUPS, LOOKUPS_AT, PID_CALLS, RENAMEAT, WATCHED};
-use super::{denials, dir_changes, exec, file_access, harmless, locked, namespaces, paths, sessions, signals, sockets};
+use super::{
+    denials, dir_changes, exec, file_access, harmless, locked, moves, namespaces, paths, sessions, signals, sockets,
+};
 
 /// The pseudo-descriptor for the current working directory.
 pub(super) const CWD_FD: u64 = AT_FDCWD as u64;
@@ -269,15 +271,14 @@ fn emulate(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5]) -> R
             )?;
         }
         (SYS_truncate, [path, length, ..]) => fs::ftruncate(for_writing(own_file(CWD_FD, path, 0)?)?, length)?,
-        // Only extend the file: allocating real blocks could fill the disk between two usage checks.
-        (SYS_fallocate, [file, 0, offset, length, _]) => {
-            let file = caller.own_file(file, Path::new(""), 0).and_then(for_writing).map_err(|_| Errno::OPNOTSUPP)?;
-            let end = offset.saturating_add(length);
-            if end > fs::fstat(&file)?.st_size.unsigned_abs() {
-                fs::ftruncate(file, end)?;
+        (SYS_fallocate, [file, mode, offset, length, _]) if matches!(mode as c_int, 0 | FALLOC_FL_KEEP_SIZE) => {
+            let keeps_size = mode as c_int != 0;
+            match caller.own_file(file, Path::new(""), 0).and_then(for_writing) {
+                Ok(file) => allocate(caller, &file, keeps_size, offset, length)?,
+                Err(_) if keeps_size => {}
+                Err(_) => return Err(Errno::OPNOTSUPP),
             }
         }
-        (SYS_fallocate, [_, mode, ..]) if mode as c_int == FALLOC_FL_KEEP_SIZE => {}
         // `cp -p` and `sed -i` first try to set a file's mode as a minimal ACL. Report that as unsupported, without
         // recording a violation.
         (SYS_setxattr | SYS_lsetxattr | SYS_fsetxattr, [_, name, _, size, _])
@@ -309,23 +310,19 @@ fn emulate(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5]) -> R
             };
             fs::unlinkat(dir, name, AtFlags::empty())?;
         }
-        // Landlock ABI 1 refuses all links and renames across directories.
         (SYS_linkat | SYS_renameat2, [dir_fd, old, to, new, flags]) => {
-            let must_emulate = number == SYS_linkat || paths::landlock_abi() == 1;
-            match if must_emulate { caller.own_entry(dir_fd, old).zip(caller.own_entry(to, new)) } else { None } {
-                Some(((dir_fd, old), (to, new))) if number == SYS_renameat2 => {
-                    fs::renameat_with(dir_fd, old, to, new, RenameFlags::from_bits_retain(flags as u32))?;
+            let is_done = match caller.own_entry(dir_fd, old).zip(caller.own_entry(to, new)) {
+                Some((old, new)) => moves::emulate(caller, number == SYS_linkat, old, new, flags as u32)?,
+                None => false,
+            };
+            if !is_done {
+                let old = caller.read_path(old).unwrap_or_default();
+                // An anonymous file is linked through its entry in `/proc`, so do not check that source path.
+                if !old.starts_with("/proc") {
+                    dir_changes::on_remove(caller, dir_fd, &old);
                 }
-                Some(((dir_fd, old), (to, new))) if flags == 0 => fs::linkat(dir_fd, old, to, new, AtFlags::empty())?,
-                _ => {
-                    let old = caller.read_path(old).unwrap_or_default();
-                    // An anonymous file is linked through its entry in `/proc`, so do not check that source path.
-                    if !old.starts_with("/proc") {
-                        dir_changes::on_remove(caller, dir_fd, &old);
-                    }
-                    dir_changes::on_replace(caller, to, &caller.read_path(new).unwrap_or_default());
-                    return Ok(SyscallResponse::Continue);
-                }
+                dir_changes::on_replace(caller, to, &caller.read_path(new).unwrap_or_default());
+                return Ok(SyscallResponse::Continue);
             }
         }
         (SYS_connect, [socket, address, length, ..]) => sockets::connect(caller, socket, address, length)?,
@@ -333,6 +330,24 @@ fn emulate(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5]) -> R
         _ => return Err(caller.refuse(Errno::PERM)),
     }
     Ok(SyscallResponse::Done)
+}
+
+/// Reserves disk space. All of a command's reservations together stay within its disk limit, because they take no time,
+/// and could fill the disk between two usage checks. Beyond that, the file is only extended, which is a violation.
+fn allocate(caller: &SyscallCaller<'_>, file: &OwnedFd, keeps_size: bool, offset: u64, length: u64) -> Result<()> {
+    let before = fs::fstat(file)?;
+    let mut reserved = locked(&caller.state.reserved);
+    if reserved.saturating_add(length) > caller.state.sandbox.disk {
+        caller.refuse(Errno::NOSPC);
+        let end = offset.saturating_add(length);
+        return if keeps_size || end <= before.st_size.unsigned_abs() { Ok(()) } else { fs::ftruncate(file, end) };
+    }
+    let mode = if keeps_size { FallocateFlags::KEEP_SIZE } else { FallocateFlags::empty() };
+    let outcome = fs::fallocate(file, mode, offset, length);
+    // Count only new blocks, because programs reserve the same range repeatedly.
+    let blocks = fs::fstat(file)?.st_blocks.saturating_sub(before.st_blocks);
+    *reserved += u64::try_from(blocks).unwrap_or(0) * 512;
+    outcome
 }
 
 pub(super) fn array_at<const COUNT: usize>(bytes: &[u8], start: usize) -> [u8; COUNT] {

@@ -20,6 +20,7 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, open, openat2};
 use rustix::io::{Errno, Result};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
+use super::home_lookups::HomeLookups;
 use super::interruptions::InterruptionTracker;
 use super::missing::MissingPaths;
 use super::usage::proc_field;
@@ -40,6 +41,9 @@ pub(super) struct BrokerState {
     pub(super) own_mounts: Vec<u64>,
     pub(super) violations: Mutex<ViolationLog>,
     pub(super) missing: Mutex<MissingPaths>,
+    pub(super) home_lookups: Mutex<HomeLookups>,
+    /// The bytes of disk space that the command has reserved with `fallocate`.
+    pub(super) reserved: Mutex<u64>,
     pub(super) interruptions: Mutex<InterruptionTracker>,
     /// Duplicates of the command's unconnected sockets. They are kept only if `pidfd_getfd` is unavailable, so that the
     /// broker cannot duplicate a socket when it needs it.
@@ -61,7 +65,7 @@ pub(super) struct SyscallCaller<'a> {
 }
 
 /// The canonical path of an open file.
-fn real_path(file: &OwnedFd) -> Result<PathBuf> {
+pub(super) fn real_path(file: &OwnedFd) -> Result<PathBuf> {
     fs::read_link(fd_path(file)).map_err(|_| Errno::ACCESS)
 }
 

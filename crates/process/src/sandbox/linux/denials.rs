@@ -87,9 +87,13 @@ fn is_owner_data(sandbox: &SandboxSpec, path: &Path) -> bool {
 /// is in an inaccessible directory.
 pub(super) fn record_denied(sandbox: &SandboxSpec, path: &Path) {
     if is_owner_data(sandbox, path) {
-        // This fails if a path is already recorded.
-        let _: io::Result<()> = File::create_new(namespaces::host_path(&sandbox.scratch).join(DENIED))
-            .and_then(|mut file| file.write_all(path.to_string_lossy().as_bytes()));
+        let file = namespaces::host_path(&sandbox.scratch).join(DENIED);
+        if !file.exists() {
+            // The worker may read the file at any time. A full disk leaves an empty one, which still counts.
+            let next = file.with_extension("next");
+            let _: io::Result<()> = fs::write(&next, path.to_string_lossy().as_bytes());
+            let _: io::Result<()> = fs::rename(next, file);
+        }
     }
 }
 
@@ -131,14 +135,16 @@ fn read_list(file: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 /// A path with the machine owner's data to which the command was denied access. Call this only where `/tmp` is the
 /// host's, and not the command's private mount.
 pub(in crate::sandbox) fn denied_path(sandbox: &SandboxSpec) -> Option<PathBuf> {
-    let recorded = fs::read_to_string(sandbox.scratch.join(DENIED)).ok().map(PathBuf::from);
-    let was_created = |path: &Path| {
-        let private = |(dir, name): &(&str, &str)| Some(sandbox.scratch.join(name).join(path.strip_prefix(dir).ok()?));
-        PRIVATE_DIRS.iter().filter_map(private).any(|own| own.symlink_metadata().is_ok())
-    };
-    recorded.or_else(|| {
+    let was_created =
+        |path: &Path| namespaces::backing_path(sandbox, path).is_some_and(|own| own.symlink_metadata().is_ok());
+    lasting_denied_path(sandbox).or_else(|| {
         read_list(&sandbox.scratch.join(MISSED)).find(|path| !was_created(path) && is_owner_data(sandbox, path))
     })
+}
+
+/// Like [`denied_path`], but without a path that the command has only looked up, and may still create.
+pub(in crate::sandbox) fn lasting_denied_path(sandbox: &SandboxSpec) -> Option<PathBuf> {
+    fs::read_to_string(sandbox.scratch.join(DENIED)).ok().map(PathBuf::from)
 }
 
 #[cfg(test)]

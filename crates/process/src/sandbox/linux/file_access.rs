@@ -62,6 +62,10 @@ pub(super) fn open(caller: &SyscallCaller<'_>, dir_fd: u64, address: u64, flags:
             if let Some(info) = system_info::open_if_allowed(sandbox, &real, flags) {
                 return Ok(Some(info));
             } else if paths::allows(sandbox, &file, &real, writes) {
+                locked(&caller.state.violations).on_open(sandbox, &real);
+                if real.starts_with("/dev") && real.ends_with("ptmx") && namespaces::lacks_terminals() {
+                    caller.state.record_violation(SandboxViolation::File("a further pseudo-terminal".into()));
+                }
                 if path.extension() == Some("pth".as_ref()) && !may_be_data() {
                     denials::ignore_search_path(sandbox, &path);
                 }
@@ -102,7 +106,9 @@ fn substitute(caller: &SyscallCaller<'_>, path: &Path, copy: OwnedFd) -> OwnedFd
 pub(super) fn on_lookup(caller: &SyscallCaller<'_>, address: u64) {
     let Ok(path) = caller.read_path(address) else { return };
     missing::record(caller, libc::AT_FDCWD as u64, &path);
-    if let Some(path) = hidden_host_path(caller, libc::AT_FDCWD as u64, &path) {
+    if namespaces::is_inside()
+        && let Some(path) = hidden_host_path(caller, libc::AT_FDCWD as u64, &path)
+    {
         denials::record_missed(caller, &path);
     }
 }

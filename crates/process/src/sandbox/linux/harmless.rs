@@ -5,6 +5,7 @@ use std::path::Path;
 use std::{env, fs};
 
 use super::caller::SyscallCaller;
+use super::home_lookups::ACCOUNT_HOME;
 use super::locked;
 use crate::sandbox::SandboxSpec;
 
@@ -39,7 +40,7 @@ const PROBES: [(&str, &str, &str); 9] = [
     ("/libiomp", "/dev/shm", "/dev/shm"),
 ];
 
-fn has_loaded(caller: &SyscallCaller<'_>, library: &str) -> bool {
+pub(super) fn has_loaded(caller: &SyscallCaller<'_>, library: &str) -> bool {
     fs::read_to_string(caller.proc_path("maps")).is_ok_and(|maps| maps.contains(library))
 }
 
@@ -74,6 +75,13 @@ pub(super) fn is_probing_displays(caller: &SyscallCaller<'_>, port: u16) -> bool
     (6000..6010).contains(&port) && has_loaded(caller, "/libhwloc")
 }
 
+/// Whether this is Java's font cache, or a directory that Java creates for it. Without it, Java asks fontconfig again.
+pub(super) fn is_font_cache(caller: &SyscallCaller<'_>, path: &Path) -> bool {
+    let Some(cache) = ACCOUNT_HOME.as_ref().map(|home| home.join(".java/fonts")) else { return false };
+    (path.starts_with(&cache) || cache.ancestors().take(3).any(|above| above == path))
+        && has_loaded(caller, "/libfontmanager.")
+}
+
 /// Whether a command produces the same result without access to this canonical path.
 pub(super) fn is_optional(caller: &SyscallCaller<'_>, path: &Path, writes: bool) -> bool {
     let sandbox = &caller.state.sandbox;
@@ -89,6 +97,8 @@ pub(super) fn is_optional(caller: &SyscallCaller<'_>, path: &Path, writes: bool)
         || path.iter().filter_map(|name| name.to_str()).any(is_cache)
         || sandbox.devices.iter().any(|device| is_other_gpu(device))
         || is_library_search(sandbox, path)
+        // Listing the account's home directory is not harmless.
+        || ((writes || ACCOUNT_HOME.as_deref() != Some(path)) && is_font_cache(caller, path))
         // After `os-release`, Python's `distro` scans `/etc` for legacy release files. pip does this on every start.
         || (path == Path::new("/etc") && locked(&caller.state.violations).os_release_reader == caller.call.pid && caller.program().starts_with("python"))
         // Julia touches a compiled module to mark it as used.

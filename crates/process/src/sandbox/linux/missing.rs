@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::caller::SyscallCaller;
-use super::{locked, system_info};
+use super::{home_lookups, locked, system_info};
 use crate::sandbox::PROGRAM_DIRS;
 
 pub(super) const LIST: &str = "/proc/mutirao/missing";
@@ -23,8 +23,9 @@ const MAX_PATHS: usize = 10_000;
 /// process that reads the list can subtract the lookups that it already knows about.
 pub(super) type MissingPaths = Option<Vec<PathBuf>>;
 
-/// Records a path, relative to `dir_fd`, if it does not exist.
+/// Records a path, relative to `dir_fd`, if it does not exist, here and in `home_lookups`.
 pub(super) fn record(caller: &SyscallCaller<'_>, dir_fd: u64, path: &Path) {
+    home_lookups::record(caller, dir_fd, path);
     let is_wanted = locked(&caller.state.missing).is_some() && !PROGRAM_DIRS.iter().any(|dir| path.starts_with(dir));
     if is_wanted && matches!(caller.resolve(dir_fd, path, false), Err(Errno::NOENT)) {
         let full_path = std::fs::read_link(caller.fd_link(dir_fd)).unwrap_or_default().join(path);

@@ -20,9 +20,11 @@ mod exec;
 mod file_access;
 mod filter;
 mod harmless;
+mod home_lookups;
 mod interruptions;
 mod launcher;
 mod missing;
+mod moves;
 pub(crate) mod namespaces;
 mod packaged;
 mod paths;
@@ -42,9 +44,9 @@ use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpgid, getpid, getrlimit, getsid, kill_process_group, setrlimit,
 };
 
-pub(super) use self::denials::{denied_path, ignore_path};
+pub(super) use self::denials::{denied_path, ignore_path, lasting_denied_path};
 pub(super) use self::violation_log::violations;
-use super::{SandboxSpec, SandboxViolation};
+use super::{SandboxFindings, SandboxSpec};
 pub(super) use crate::tree::watchdog_main::try_namespaces;
 
 /// `RLIMIT_NPROC` is set to this multiple of the command's process limit. That contains a fork bomb until the
@@ -72,9 +74,10 @@ pub(crate) struct ActiveSandbox {
 
 impl ActiveSandbox {
     /// Calls `spawn` on a thread that has all restrictions of the sandbox. This works only in a watchdog process that
-    /// leads its own session.
+    /// leads its own session. With namespaces, the command's process ids start at `pid_seed / 2^32` of their range.
     pub(crate) fn start<T: Send + 'static>(
         sandbox: SandboxSpec,
+        pid_seed: u32,
         spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<(T, ActiveSandbox)> {
         if sandbox.has_namespaces != namespaces::is_inside() {
@@ -90,6 +93,9 @@ impl ActiveSandbox {
         let sandboxed = ActiveSandbox { sandbox: Arc::new(sandbox), next_disk_check: Instant::now() };
         sandboxed.lower_session_priority();
         let own_mounts = if namespaces::is_inside() { namespaces::mount_all(&sandboxed.sandbox)? } else { Vec::new() };
+        if namespaces::is_inside() {
+            namespaces::set_next_pid(pid_seed)?;
+        }
         let state = caller::BrokerState { sandbox: Arc::clone(&sandboxed.sandbox), own_mounts, ..Default::default() };
         broker::set_command(Some(Arc::new(state)));
         Ok((launcher::launch(&sandboxed.sandbox, spawn)?, sandboxed))
@@ -103,9 +109,8 @@ impl ActiveSandbox {
         }
     }
 
-    /// Cleans up after the last process has exited. Returns the machine owner's path that the command was denied, if
-    /// any, and the other violations.
-    pub(crate) fn finish(self) -> (Option<String>, Vec<SandboxViolation>) {
+    /// Cleans up after the last process has exited.
+    pub(crate) fn finish(self) -> SandboxFindings {
         let state = broker::current_command();
         if state.as_ref().is_some_and(|state| locked(&state.interruptions).expects_signals()) {
             // An interrupted system call is detected only when the next notification reveals a gap in the ids. Make one
@@ -113,7 +118,12 @@ impl ActiveSandbox {
             launcher::call_broker();
         }
         detach();
-        (self.sandbox.denied_path(), state.map(|state| locked(&state.violations).all()).unwrap_or_default())
+        let state = state.unwrap_or_default();
+        SandboxFindings {
+            denied: self.sandbox.denied_path(),
+            violations: locked(&state.violations).all(),
+            missed_in_home: locked(&state.home_lookups).report(&self.sandbox),
+        }
     }
 
     /// Measures the command's processes and disk use. Returns the reason if it exceeds either limit.

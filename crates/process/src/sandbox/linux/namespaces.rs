@@ -38,6 +38,12 @@ static HAS_TERMINALS: OnceLock<bool> = OnceLock::new();
 /// The mode of a directory that can be traversed, but neither listed nor changed.
 pub(super) const TRAVERSE_ONLY: u32 = 0o111;
 
+/// The maximum number of private pseudo-terminals.
+const MAX_TERMINALS: usize = 64;
+
+/// Linux reuses only process ids from this number on.
+const FIRST_REUSED_PID: u64 = 300;
+
 const NONE: Option<&str> = None;
 
 /// Creates the namespaces for the next child of this process, which must be single-threaded.
@@ -96,14 +102,29 @@ pub(crate) fn init_child() -> io::Result<()> {
 
 /// Mounts a private `devpts`. Its `max` option stops commands from exhausting the machine's pseudo-terminals.
 fn mount_terminals() -> nix::Result<()> {
-    let options = Some("newinstance,ptmxmode=0666,mode=0620,max=64");
-    mount(Some("devpts"), "/dev/pts", Some("devpts"), MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC, options)?;
+    let options = format!("newinstance,ptmxmode=0666,mode=0620,max={MAX_TERMINALS}");
+    mount(Some("devpts"), "/dev/pts", Some("devpts"), MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC, Some(&*options))?;
     mount(Some("/dev/pts/ptmx"), "/dev/ptmx", NONE, MsFlags::MS_BIND, NONE)
 }
 
 /// The paths of the private pseudo-terminals, if there are any.
 pub(super) fn terminals() -> &'static [&'static str] {
     if HAS_TERMINALS.get() == Some(&true) { &["/dev/ptmx", "/dev/pts"] } else { &[] }
+}
+
+/// Whether all private pseudo-terminals are in use.
+pub(super) fn lacks_terminals() -> bool {
+    // The directory also contains `ptmx`.
+    !terminals().is_empty() && fs::read_dir("/dev/pts").is_ok_and(|entries| entries.count() > MAX_TERMINALS)
+}
+
+/// Makes the next process id the one at `seed / 2^32` of their range. Otherwise every namespace would hand out the same
+/// ids, which scripts use as random seeds and in file names.
+pub(super) fn set_next_pid(seed: u32) -> io::Result<()> {
+    let limit: u64 = fs::read_to_string("/proc/sys/kernel/pid_max")?.trim().parse().map_err(io::Error::other)?;
+    let last = FIRST_REUSED_PID + ((limit.saturating_sub(FIRST_REUSED_PID) * u64::from(seed)) >> 32);
+    fs::write("/proc/sys/kernel/ns_last_pid", last.to_string())
+        .map_err(|error| io::Error::other(format!("cannot set kernel.ns_last_pid: {error}")))
 }
 
 /// Whether this watchdog runs in its own namespaces.
@@ -121,6 +142,11 @@ pub(super) fn shadowed(path: &Path) -> Option<PathBuf> {
 /// A path through which the watchdog can reach a host file, even while a command's mounts are in place.
 pub(super) fn host_path(path: &Path) -> PathBuf {
     shadowed(path).unwrap_or_else(|| path.to_owned())
+}
+
+/// The host path of the file that the command sees at `path` in its private `/tmp` or `/dev/shm`.
+pub(super) fn backing_path(sandbox: &SandboxSpec, path: &Path) -> Option<PathBuf> {
+    PRIVATE_DIRS.iter().find_map(|(dir, name)| Some(sandbox.scratch.join(name).join(path.strip_prefix(dir).ok()?)))
 }
 
 fn open_path(path: &Path) -> io::Result<OwnedFd> {

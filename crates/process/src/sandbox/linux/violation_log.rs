@@ -4,6 +4,7 @@
 //! them earlier.
 
 use std::collections::{BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::namespaces;
@@ -15,6 +16,9 @@ const FILE: &str = "doubts";
 /// it.
 const MAX_PER_KIND: usize = 8;
 
+/// The maximum number of files that a command may have failed to move, and still copy.
+const MAX_UNMOVED: usize = 1000;
+
 #[derive(Default)]
 pub(super) struct ViolationLog {
     violations: Vec<SandboxViolation>,
@@ -22,6 +26,8 @@ pub(super) struct ViolationLog {
     served: BTreeSet<u16>,
     /// Other loopback ports to which the command tried to connect. Outside the sandbox, a server might have answered.
     unserved: BTreeSet<u16>,
+    /// The files that could not be renamed or linked to another file system, and have not been read since.
+    unmoved: BTreeSet<PathBuf>,
     /// The id of the last thread that opened `os-release`.
     pub(super) os_release_reader: u32,
     refused_sockets: HashMap<u32, usize>,
@@ -52,30 +58,55 @@ impl ViolationLog {
         }
     }
 
+    pub(super) fn on_failed_move(&mut self, sandbox: &SandboxSpec, source: PathBuf) {
+        if self.unmoved.len() >= MAX_UNMOVED {
+            self.add(sandbox, failed_move());
+        } else if self.unmoved.insert(source) && self.unmoved.len() == 1 {
+            self.publish(sandbox);
+        }
+    }
+
+    /// Records that the command opens this canonical path. It may be copying a file that it could not move.
+    pub(super) fn on_open(&mut self, sandbox: &SandboxSpec, path: &Path) {
+        if self.unmoved.remove(path) && self.unmoved.is_empty() {
+            self.publish(sandbox);
+        }
+    }
+
     /// Counts a refused `socket` call, and returns the number of earlier refusals for this thread.
     pub(super) fn count_socket(&mut self, thread: u32) -> usize {
         *self.refused_sockets.entry(thread).and_modify(|count| *count += 1).or_default()
     }
 
     pub(super) fn all(&self) -> Vec<SandboxViolation> {
+        [self.violations.clone(), self.provisional()].concat()
+    }
+
+    /// The violations that the command can still undo.
+    fn provisional(&self) -> Vec<SandboxViolation> {
         let server = self.unserved.first().map(|port| SandboxViolation::Network(format!("localhost:{port}")));
-        self.violations.iter().cloned().chain(server).collect()
+        server.into_iter().chain(self.unmoved.first().map(|_| failed_move())).collect()
     }
 
     fn publish(&self, sandbox: &SandboxSpec) {
         let file = namespaces::host_path(&sandbox.scratch).join(FILE);
         let next = file.with_extension("next");
         // A full disk leaves an empty file, which the reader also treats as a violation.
-        let _: io::Result<()> = fs::write(&next, serde_json::json!(self.all()).to_string());
+        let _: io::Result<()> =
+            fs::write(&next, serde_json::json!([&self.violations, &self.provisional()]).to_string());
         let _: io::Result<()> = fs::rename(next, file);
     }
 }
 
-/// Reads the violations of a command that is still running.
-pub(in crate::sandbox) fn violations(sandbox: &SandboxSpec) -> Vec<SandboxViolation> {
-    let Ok(bytes) = fs::read(sandbox.scratch.join(FILE)) else { return Vec::new() };
+fn failed_move() -> SandboxViolation {
+    SandboxViolation::Syscall("rename or link between two file systems".into())
+}
+
+/// Reads the violations of a command that is still running: those that last, and those that it can still undo.
+pub(in crate::sandbox) fn violations(sandbox: &SandboxSpec) -> [Vec<SandboxViolation>; 2] {
+    let Ok(bytes) = fs::read(sandbox.scratch.join(FILE)) else { return Default::default() };
     serde_json::from_slice(&bytes)
-        .unwrap_or_else(|_| vec![SandboxViolation::File("a file whose name could not be recorded".into())])
+        .unwrap_or_else(|_| [vec![SandboxViolation::File("a file whose name could not be recorded".into())], vec![]])
 }
 
 #[cfg(test)]
@@ -89,6 +120,9 @@ mod tests {
         let mut record = ViolationLog::default();
         record.on_connect(&sandbox, 5432);
         assert_eq!(sandbox.violations(), [SandboxViolation::Network("localhost:5432".into())]);
+        record.on_failed_move(&sandbox, "/tmp/a".into());
+        assert_eq!((sandbox.violations().len(), sandbox.lasting_denials()), (2, (None, vec![])));
+        record.on_open(&sandbox, "/tmp/a".as_ref());
         record.on_listen(&sandbox, 5432);
         record.on_connect(&sandbox, 5432);
         assert_eq!(sandbox.violations(), []);
