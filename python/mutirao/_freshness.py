@@ -17,6 +17,7 @@ import gzip
 import json
 import logging
 import os
+import re
 import shutil
 import sys
 import time
@@ -26,7 +27,7 @@ from typing import Any, NamedTuple
 
 from . import _dependencies, _disks, _edits, _sources, _wheels
 from ._bridge import Fields
-from ._contents import content_of
+from ._contents import content_of, descriptor_of
 from ._getenv import LISTED, LISTED_BY_LIBRARY
 from ._home import some_of
 from ._identity import Identity
@@ -45,6 +46,9 @@ _KEPT_FOR = 90 * 24 * 3600
 
 # People edit these while calls run, and a library opens none that the call does not name.
 _DOCUMENTS = (".md", ".rst", ".tex", ".org", ".py")
+
+# The same holds for a database that this program has open, such as that of Optuna or IPython.
+_DATABASE = re.compile(r"(.*\.(?:db|sqlite3?))(?:-journal|-wal|-shm)?")
 
 _INCOMPLETE = "the record of the files used is incomplete"
 
@@ -315,8 +319,12 @@ class Freshness:
         kind, path, *_ = access
         if kind in ("mention", "pattern") or (kind.startswith("os-") and not self.project.contains(path)):
             return not process.is_native
-        is_named = process.has_programs or process.run.has(path, "name", "mention")
-        return kind in ("os-read", "os-write") and path.endswith(_DOCUMENTS) and not is_named
+        if kind not in ("os-read", "os-write") or process.has_programs:
+            return False
+        database = _DATABASE.fullmatch(path)
+        if process.run.has(database[1] if database else path, "name", "mention"):
+            return False
+        return path.endswith(_DOCUMENTS) or bool(database and self._once(_is_open_here, database[1]))
 
     def _is_only_on_workers(self, access: Access) -> bool:
         is_missing = self._once(self._stamp, access.kind, access.path) == MISSING
@@ -447,6 +455,10 @@ def _file_id(file: str | int) -> tuple[int, int]:
             found = os.stat(file)
             return found.st_ino, found.st_dev
     return 0, 0
+
+
+def _is_open_here(path: str) -> bool:
+    return not names_a_server(path) and os.path.exists(path) and descriptor_of(os.stat(path)) is not None
 
 
 def _open_logs() -> set[tuple[int, int]]:

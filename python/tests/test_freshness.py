@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+import threading
 import urllib.request
 import uuid
 from contextlib import closing
@@ -204,6 +205,22 @@ def test_a_temporary_directory_of_a_call_does_not_count(cluster):
             return pool.submit(work).result()
 
     assert run() == run()
+
+
+def test_what_the_program_writes_to_its_database_during_a_call_does_not_count(run):
+    def write_meanwhile():
+        with open("../gate", "w"):
+            write_table(2)
+
+    os.mkfifo("../gate")
+    write_table(1)
+    with closing(sqlite3.connect("data/table.db")):
+        results = []
+        for value in 3, 4:
+            threading.Thread(target=write_meanwhile, daemon=True).start()
+            results.append(run("ctypes.c_int and open('../gate').read()"))
+            write_table(value)
+    assert results[0] == results[1]
 
 
 def test_a_write_through_a_memory_map_counts(run, monkeypatch):
