@@ -18,7 +18,7 @@ from pathlib import Path
 
 sys.path.append(os.path.join(os.path.dirname(__file__), "support"))
 
-import psutil
+import psutil  # type: ignore[import-untyped]
 from harness import environment
 from labs import Lab
 
@@ -47,7 +47,8 @@ def measure(lab: Lab, uses_plugin: bool, steps: int, seconds: int) -> float:
 
 def cpu_seconds() -> float:
     """Of this process and of all that it has started, including the ended ones."""
-    return sum(sum(it.cpu_times()[:4]) for it in (psutil.Process(), *psutil.Process().children(recursive=True)))
+    own = psutil.Process()
+    return float(sum(sum(process.cpu_times()[:4]) for process in (own, *own.children(recursive=True))))
 
 
 def cpu_per_step(lab: Lab, steps: int, files: int) -> float:

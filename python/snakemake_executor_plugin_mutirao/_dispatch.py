@@ -213,7 +213,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
                 self._lab.forget(attempts.jobs)
         finally:
             with self._changed:
-                self._counts.update({place: 1, "repeated": attempts.starts > 1})
+                self._counts.update({place: 1, "repeated": int(attempts.starts > 1)})
 
     def _run_here(self, job: Any, rule: _Rule, attempts: _Attempts, has_failed: bool) -> None:
         self._prepare_again(job, attempts, self._local_cores)

@@ -16,14 +16,14 @@ import os
 import signal
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 # What a call does with a path.
 _LOOK, _OPEN, _TRUNCATE, _CREATE, _MKDIR, _UNLINK, _RMDIR, _MOVE, _MOVE_ONTO, _LIST = range(10)
 
 # The numbers of a call on x86-64 and ARM64, and for each of its paths: the use, the position of the directory
 # descriptor, and that of the path. `_OPEN` has its flags after the path.
-_CALLS: list[tuple[int, int | None, list[tuple[int, int | None, int]]]] = [
+_CALLS: list[tuple[int, int | None, Sequence[tuple[int, int | None, int]]]] = [
     (2, None, [(_OPEN, None, 0)]),
     (257, 56, [(_OPEN, 0, 1)]),
     (85, None, [(_TRUNCATE, None, 0)]),
@@ -77,7 +77,7 @@ _TEMPORARY = ("/tmp/", "/var/tmp/", "/dev/shm/")
 # After its first undeclared file, a step has this many seconds to show which others it needs.
 _GRACE = 1.0
 
-# How many seconds processes that outlive the command may keep files of the project open.
+# How many seconds processes that outlive the command may take to finish their files.
 _MAX_LINGER = 30
 
 # Providing a path takes a mount for each entry of the deepest directory on it that exists.
@@ -382,15 +382,18 @@ class _Tracer:
             _call("ptrace", _LISTEN if is_suspended else _CONT, process, 0, 0 if event else number)
 
     def _on_timer(self, *_: object) -> None:
-        if self._project.needs_repair or not any(map(self._holds_a_file, list(self._processes))):
+        if self._project.needs_repair or not any(map(self._may_write, list(self._processes))):
             raise _Finished
         self._lingered += 1
         if self._lingered > _MAX_LINGER:
             _report("lingered")
             raise _Finished
 
-    def _holds_a_file(self, process: int) -> bool:
+    def _may_write(self, process: int) -> bool:
+        """Whether it has a file of the project open, or reads a pipe as in `tee >(...)`. A daemon does neither."""
         try:
+            if os.path.realpath(f"/proc/{process}/fd/0").rpartition("/")[2].startswith("pipe:"):
+                return True
             paths = [os.path.realpath(entry) for entry in os.scandir(f"/proc/{process}/fd")]
         except OSError:
             return os.path.exists(f"/proc/{process}")
@@ -459,6 +462,10 @@ def _resolve(path: str) -> str:
     try:
         descriptor = os.open(path, os.O_PATH)
     except OSError:
+        directory, name = os.path.split(path)
+        # This is several times as fast as `realpath`, and programs miss many paths.
+        if name not in ("", ".", "..") and not os.path.islink(path):
+            return os.path.join(_resolve(directory), name)
         return os.path.realpath(path)
     try:
         return os.readlink(f"/proc/self/fd/{descriptor}")

@@ -449,3 +449,13 @@ def test_a_path_is_found_in_compressed_files():
         archive.writestr("member", text)
     for path in map(Path, [*files, "zip"]):
         assert content.may_contain(path, b"/worker/work") and not content.may_contain(path, b"/worker/other")
+
+
+def test_a_process_substitution_finishes_its_output_and_a_daemon_does_not_hold_up_the_step(alone):
+    alone()
+    log = run("""
+rule late:
+    output: "late"
+    shell: "sleep 600 &> /dev/null & echo text | tee >(sleep 1.2; cat > {output}) > /dev/null"
+""")
+    assert (Path("late").read_text(), counts(log)) == ("text\n", (1, 0, 0))
