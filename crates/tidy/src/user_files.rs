@@ -47,7 +47,7 @@ const OWN_FILES: [(&str, &str); 15] = [
     // These modules write temporary files.
     ("crates/client/src/engine/relay/files.rs", "File::create(path)"),
     ("crates/client/src/engine/spill_map.rs", ""),
-    ("src/cli/make.rs", "SCRIPT"),
+    ("src/cli/make.rs", "script.as_bytes()"),
     // This only creates a new file.
     ("src/cli/class/record.rs", "File::options()"),
     // These modules maintain a server configuration that they generated themselves.
