@@ -194,12 +194,12 @@ impl SpareCheckouts {
             if let Some(watch) = self.monitor.watch(dir, entries) {
                 return Some(watch);
             }
-            let oldest = self
+            // Bind it, so that it is dropped after the spares are unlocked.
+            let _oldest = self
                 .all()
                 .iter_mut()
                 .filter(|it| it.last_used.elapsed() > IDLE_AFTER)
                 .find_map(|it| it.watch.take())?;
-            drop(oldest);
         }
         None
     }

@@ -226,6 +226,16 @@ mod watched {
     }
 
     #[test]
+    fn a_directory_may_be_moved_away_and_back_but_not_replaced() {
+        let fixture = CheckoutFixture::new();
+        let inputs = InputTree::from(large_tree());
+        let run = |line| fixture.changes(&inputs, |dir| shell(dir, line));
+        assert_suspected(&run("cd ..; mv files old; printf x >old/b; mv old files").1, "b");
+        let (changes, _) = run("cd ..; mv files ../old; cp -a ../old files; printf y >files/b");
+        assert_eq!(changes, "b=y [] None");
+    }
+
+    #[test]
     fn a_write_through_a_hard_link_elsewhere_is_found_even_after_the_run() {
         let fixture = CheckoutFixture::new();
         let inputs = InputTree::from(large_tree());

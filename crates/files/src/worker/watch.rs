@@ -71,6 +71,11 @@ mod system {
                 }
                 return;
             }
+            // The worker moves the whole directory into the sandbox of a resident process, and back. If another
+            // directory takes its place, the inode shows that.
+            if name.is_empty() && event.contains(ReadFlags::MOVE_SELF) {
+                return;
+            }
             if event == ReadFlags::OPEN {
                 *self.open.entry(name.clone()).or_default() += 1;
             } else if event == ReadFlags::CLOSE_WRITE || event == ReadFlags::CLOSE_NOWRITE {
