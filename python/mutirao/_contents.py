@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from . import _disks
 
-# Files up to this size, in bytes, are cheap enough to hash. Git hosts accept no larger ones.
-MAX_HASHED = 100 << 20
+# Files up to this size, in bytes, are cheaper to hash in each call than to flush.
+MAX_REHASHED = 1 << 20
 
 # The kernel writes a modified page to disk within this many seconds.
 _WRITEBACK_DELAY = 60
@@ -66,9 +66,9 @@ def may_change_unseen(path: str) -> bool:
             return True
         if status.st_ctime < time.time() - _WRITEBACK_DELAY:
             return False
-        if status.st_size > MAX_HASHED and os.name == "posix":
+        if status.st_size > MAX_REHASHED and os.name == "posix":
             with contextlib.ExitStack() as stack:
                 descriptor = descriptor_of(status)
                 os.fsync(stack.enter_context(open(path, "rb")) if descriptor is None else descriptor)
-        return status.st_size <= MAX_HASHED
+        return status.st_size <= MAX_REHASHED
     return False

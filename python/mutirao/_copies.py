@@ -11,7 +11,7 @@ import functools
 import os
 import sys
 
-from . import _contents, _sandbox, _sources, _spies, _wheels
+from . import _contents, _disks, _sandbox, _sources, _spies, _wheels
 from ._place import Look, is_within
 from ._project import Project, hash_of, root_of, stamp_of
 
@@ -41,16 +41,16 @@ def copy_at(directory: str) -> Copy | None:
     """`directory` is the caller's, which this worker does not share."""
     # A confined process would be blamed for a look at the directories above.
     root = directory if _sandbox.IS_CONFINED else root_of(directory)
-    return Copy(directory, root) if directory and os.access(root, os.R_OK) else None
+    return Copy(directory, root) if directory and _disks.mark_of(root) else None
 
 
 class Copy:
     def __init__(self, directory: str, root: str) -> None:
         self._directory = directory
         self._root = root
-        # What is not reported yet, and the files and listings that need no further report.
-        self._looks: list[Look] = []
-        self._known: set[tuple[str, str | None]] = set()
+        self._unreported: list[Look] = []
+        self._known: set[Look] = set()
+        self._written: set[str] = set()
         self._globbed: set[str] = set()
         self._watcher = None
         _spies.install(self._observe, with_all_reads=True)
@@ -72,10 +72,13 @@ class Copy:
         is_of_copy = (is_relative or is_within(path, self._root)) and not _sources.is_installed(path)
         if action == "match":
             self._globbed.add(path)
-        if is_of_copy and (path, pattern) not in self._known and "__pycache__" not in path:
-            self._known.add((path, pattern))
-            if action != "write" and (fingerprint := fingerprint_of(path, pattern)):
-                self._looks.append(Look(path, fingerprint=fingerprint, pattern=pattern))
+        if action == "write":
+            self._written.update((path, os.path.dirname(path)))
+        elif is_of_copy and path not in self._written and "__pycache__" not in path:
+            look = Look(path, fingerprint=fingerprint_of(path, pattern), pattern=pattern)
+            if look.fingerprint and look not in self._known:
+                self._known.add(look)
+                self._unreported.append(look)
 
     def begin_call(self) -> None:
         if self._watcher:
@@ -90,5 +93,5 @@ class Copy:
                 self._observe("read", access.path, True)
             elif access.kind == "os-list" and access.path not in explained:
                 self._observe("list", access.path, True)
-        looks, self._looks = self._looks, []
+        looks, self._unreported = self._unreported, []
         return looks

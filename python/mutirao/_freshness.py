@@ -14,6 +14,7 @@ import collections
 import contextlib
 import functools
 import gzip
+import itertools
 import json
 import logging
 import os
@@ -33,7 +34,18 @@ from ._home import some_of
 from ._identity import Identity
 from ._names import Vocabulary, places_outside
 from ._place import is_within, names_a_server
-from ._project import MISSING, Access, Project, append, existence_in, hash_of, root_of, stamp_of, stamp_of_code
+from ._project import (
+    MAX_NAMED_ENTRIES,
+    MISSING,
+    Access,
+    Project,
+    append,
+    existence_in,
+    hash_of,
+    root_of,
+    stamp_of,
+    stamp_of_code,
+)
 from ._reads import CONTENTS, FACTS, FORMAT, OUTPUTS
 from ._remote_files import RemoteFile
 from ._runs import Run
@@ -88,6 +100,8 @@ class _Process(NamedTuple):
     is_native: bool
     has_programs: bool
     is_here: bool
+    # The members of `_DOCUMENTS` that the call has nothing to do with.
+    documents: tuple[str, ...]
 
 
 class _Submission(NamedTuple):
@@ -124,7 +138,8 @@ class Freshness:
         if withheld is None:
             self.unchecked["the workers' own software and variables"] = None
         self._own = Run(store / os.urandom(8).hex())
-        self.project = Project(_outermost(list(map(root_of, self._near))), skipped, str(self._own.directory))
+        roots = _outermost(list(map(root_of, self._near)))
+        self.project = Project(roots, skipped, str(self._own.directory), directory)
         self._packages = _dependencies.installed()
         self._variables = _dependencies.Variables(self._own.directory, withheld)
         self._runs = {self._own.directory.name: self._own}
@@ -209,11 +224,13 @@ class Freshness:
         inline = [Access(*access) for access in record["accesses"]]
         run.add_contents(inline)
         facts = collections.defaultdict(set)
-        for access in [access for at, access in self._once(_facts_in, run, journal) if at < count] + inline:
-            if _is_fact(access):
-                facts[access.kind].add(access.path)
+        found = [access for at, access in self._once(_facts_in, run, journal) if at < count]
+        found += filter(_is_fact, inline)
+        for access in found:
+            facts[access.kind].add(access.path)
         is_native = submission.is_native or bool(facts["child"] or facts["helper"] or facts["native"])
-        process = _Process(run, is_native, bool(facts["child"]), bool(record["is_here"]))
+        documents = () if facts["child"] else tuple(it for it in _DOCUMENTS if it not in submission.vocabulary.suffixes)
+        process = _Process(run, is_native, bool(facts["child"]), bool(record["is_here"]), documents)
         if is_native and facts["lost"] and facts["folder"]:
             return Verdict(_INCOMPLETE)
 
@@ -235,12 +252,17 @@ class Freshness:
             path = next((access.path for access in inline if not self._holds(access, process)), None)
         if not path and any(self._is_shared_output(access.path, run) for access in inline):
             path = self._once(self._changed_shared_output, process)
+        names: list[str] = []
         if not path and record["sees_project"]:
             if run.snapshot["files"] is None:
                 return Verdict(f"the project has more than {_MAX_ENTRIES:,} files; pass large directories as dataset=")
             path, names = self._once(self._unobserved_changes, "" if facts["lost"] else journal, process)
-            read = self._once(_files_read, run) if names else ()
-            path = path or next((name for name in names if submission.vocabulary.may_name(name, read)), None)
+        for kind, folder, _, since in found if is_native and not path else ():
+            if kind == "folder" and not names_a_server(folder):
+                names = names + self._once(self._new_names_in, folder, since)
+        if names and not path:
+            read = self._once(_files_read, run)
+            path = next((name for name in names if submission.vocabulary.may_name(name, read)), None)
         if path:
             return Verdict(f"{some_of([path])} has changed")
 
@@ -324,7 +346,17 @@ class Freshness:
         database = _DATABASE.fullmatch(path)
         if process.run.has(database[1] if database else path, "name", "mention"):
             return False
-        return path.endswith(_DOCUMENTS) or bool(database and self._once(_is_open_here, database[1]))
+        return self._is_document(path, process) or bool(database and self._once(_is_open_here, database[1]))
+
+    def _is_document(self, path: str, process: _Process) -> bool:
+        """A listing may have told the call its name."""
+        return path.endswith(process.documents) and os.path.dirname(path) not in self._once(_listed, process.run)
+
+    def _new_names_in(self, folder: str, since: float) -> list[str]:
+        """The entries below a named folder that may have appeared since then, unless a run has made them."""
+        entries = (entry for _, found in self.project.walk([folder], bool) for entry in found)
+        paths = (entry.path for entry in itertools.islice(entries, 2 * MAX_NAMED_ENTRIES))
+        return [path for path in paths if _changed_at(path) > since and not self._products.get(path)]
 
     def _is_only_on_workers(self, access: Access) -> bool:
         is_missing = self._once(self._stamp, access.kind, access.path) == MISSING
@@ -385,7 +417,7 @@ class Freshness:
                 now = self._once(stamp_of, path)
                 if self._is_unchanged(path, stamps.get(name, ""), now, run) or self._is_log(path):
                     continue
-                if name.endswith(_DOCUMENTS) and not process.has_programs:
+                if self._is_document(path, process):
                     continue
                 if not process.is_native:
                     is_harmless = bool(self._products[path])
@@ -426,6 +458,17 @@ def _facts_in(run: Run, journal: str) -> list[tuple[int, Access]]:
 
 def _files_read(run: Run) -> list[str]:
     return [path for kind, path in run.accesses if kind == "os-read"]
+
+
+def _listed(run: Run) -> set[str]:
+    matched = {os.path.dirname(path) for kind, path in run.accesses if kind == "match" and path.endswith("*")}
+    return matched | {path for kind, path in run.accesses if kind == "list"}
+
+
+def _changed_at(path: str) -> float:
+    with contextlib.suppress(OSError):
+        return os.lstat(path).st_ctime
+    return 0
 
 
 def _stem_of(path: str) -> str:

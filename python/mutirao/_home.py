@@ -36,7 +36,7 @@ class Home:
         self.process_key = secrets.token_hex(8)
         # The kinds of calls that have found at home what they had missed.
         self.kinds: set[Hashable] = set()
-        self._harmless: set[tuple[str, str]] = set()
+        self._harmless: set[str] = set()
         self._last_harmless = b""
         self._left: dict[str, None] = {}
         self._has_told = False
@@ -59,7 +59,7 @@ class Home:
             _tell_of_substitute(bool(fields.get("is_copy")))
         looks = [(Look(*look), False) for look in fields.get("looks", ())]
         earlier = (Look(*look) for look in fields["earlier"])
-        looks += [(look, True) for look in earlier if _key(look) not in self._harmless]
+        looks += [(look, True) for look in earlier if look.fingerprint or look.path not in self._harmless]
         missed: list[Fields] = []
         for look, is_inherited in looks:
             if found := find(look):
@@ -68,12 +68,13 @@ class Home:
                     return {**known, **missed[-1]}
             elif look.fingerprint and not names_a_server(look.path) and not fingerprint_of(look.path, look.pattern):
                 self._warn("copy", f"calls have used {some_of([look.path])}, whose content only their worker has")
-            elif len(self._harmless) < 100_000:
-                self._harmless.add(_key(look))
+            elif not look.fingerprint and len(self._harmless) < 100_000:
+                self._harmless.add(look.path)
         optional = [entry["lacks"] for entry in missed]
         # Another worker may do better. Version control and the script only describe the run.
         lacks = next((entry for entry in missed if not entry["lacks"].is_input and _is_data(entry["lacks"].path)), {})
-        if "looks" not in fields and not missed:
+        # The caller may yet edit a file of which the worker has a copy.
+        if "looks" not in fields and not missed and not any(look.fingerprint for look, _ in looks):
             self._last_harmless = report
         return {**known, **lacks, "optional": optional}
 
@@ -124,10 +125,6 @@ def _tell_of_substitute(is_copy: bool) -> None:
             "some calls run in a substitute directory, because their worker cannot see yours; "
             "see input= and output_dir="
         )
-
-
-def _key(look: Look) -> tuple[str, str]:
-    return look.path, look.fingerprint
 
 
 def _is_data(path: str) -> bool:

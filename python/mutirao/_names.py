@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Collection, Iterable
 
-from ._project import Project
+from ._project import Project, is_pattern
 
 # The most places in a request. More are replaced by their folders.
 _MAX_PLACES = 100
@@ -20,10 +20,6 @@ _MAX_PLACES = 100
 _LEADS_OUTSIDE = re.compile(r"""(?:^|(?<=[\s'"=(,<>]))(?:~|\.\.|[A-Z]:)?[/\\][^\s'"(),;<>|]+""")
 
 _PLACEHOLDER = re.compile(r"\{[^{}]*\}|%[\d.]*[sdif]")
-
-
-def is_pattern(text: str) -> bool:
-    return bool(re.search(r"[*?]|\[.+\]", text))
 
 
 def places_outside(project: Project, texts: Iterable[str]) -> tuple[str, ...]:
@@ -64,6 +60,11 @@ class Vocabulary:
     def _patterns(self) -> set[str]:
         words = (word for text in self._texts if is_pattern(text) for word in re.split(r"""[\s'"(),]+""", text))
         return {word for word in words if is_pattern(word) and re.search(r"\w[/\\]|\.\w", word)}
+
+    @functools.cached_property
+    def suffixes(self) -> set[str]:
+        """What may be extensions of file names, with their dots."""
+        return set(re.findall(r"\.\w+", " ".join(self._texts)))
 
     def has_words(self, name: str) -> bool:
         return _words_in(name) <= self._words

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
-import glob
 import hashlib
 import itertools
 import json
@@ -68,6 +67,8 @@ class Project(NamedTuple):
     roots: list[str]
     skipped: list[str]
     run_directory: str
+    # The caller's working directory.
+    directory: str = ""
     # Of one call: the places outside the project that it names, and the file with the caller's variables.
     named: tuple[str, ...] = ()
     variables: str = ""
@@ -126,7 +127,26 @@ class Project(NamedTuple):
             return os.readlink(path) if os.path.islink(path) else MISSING
         if kind == "package":
             return stamp_of_package(path)
-        return _stamp_of_matches(path) if kind == "pattern" else stamp_of(path)
+        return self._stamp_of_matches(path) if kind == "pattern" else stamp_of(path)
+
+    def _stamp_of_matches(self, pattern: str) -> str:
+        """It is the same for copies with equal times, and empty if there are too many entries to look at."""
+        parts = pattern.split(os.sep)
+        top = os.sep.join(itertools.takewhile(lambda part: not is_pattern(part), parts)) or os.sep
+        # Here `*` also matches a separator.
+        whole = pattern.replace("**" + os.sep, "*")
+
+        def may_lead_to_match(directory: str) -> bool:
+            names = directory.rstrip(os.sep).split(os.sep)
+            return "**" in pattern or (len(names) < len(parts) and all(map(fnmatch.fnmatch, names, parts)))
+
+        matches: list[str] = []
+        count = 0
+        for _, entries in self.walk([top], may_lead_to_match):
+            if (count := count + len(entries)) > MAX_NAMED_ENTRIES:
+                return ""
+            matches += fnmatch.filter((entry.path for entry in entries), whole)
+        return hash_of([(path, stamp_of(path).split()[:2]) for path in sorted(matches)]) if matches else MISSING
 
     def stamp_of_names(self, directory: str) -> str:
         """Unlike `entries`, this includes the files of tools, because a call may look for notebooks."""
@@ -154,12 +174,8 @@ def _may_match(entry: os.DirEntry[str], pattern: str) -> bool:
     return any(fnmatch.fnmatch(case(entry.name), case(pattern)) for case in (str, str.lower)) or os.path.isdir(entry)
 
 
-def _stamp_of_matches(pattern: str) -> str:
-    """It is the same for copies with equal times. It is empty if there are too many matches."""
-    paths = sorted(itertools.islice(glob.iglob(pattern, recursive=True), MAX_NAMED_ENTRIES + 1))
-    if len(paths) > MAX_NAMED_ENTRIES:
-        return ""
-    return hash_of([(path, stamp_of(path).split()[:2]) for path in paths]) if paths else MISSING
+def is_pattern(text: str) -> bool:
+    return bool(re.search(r"[*?]|\[.+\]", text))
 
 
 def existence_in(stamp: str) -> str:

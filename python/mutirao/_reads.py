@@ -21,6 +21,7 @@ journal, and a call's record says how many of them apply. If the journal cannot 
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import functools
 import glob
@@ -34,7 +35,6 @@ from typing import TYPE_CHECKING, Any
 
 from . import _contents, _disks, _getenv, _place, _sandbox, _sources, _spies
 from ._imports import Caller
-from ._names import is_pattern
 from ._project import (
     ANY_FILE,
     GIT_HEAD,
@@ -44,6 +44,7 @@ from ._project import (
     Project,
     append,
     existence_in,
+    is_pattern,
     is_too_general,
     read_journal,
     stamp_of,
@@ -65,8 +66,14 @@ _MAX_INLINE = 2000
 # These describe the process, not a file.
 FACTS = ("import", "variable", "child", "helper", "native", "folder", "lost")
 
+# After so many mentions of paths in one directory, that directory stands for further ones.
+_MAX_MENTIONS = 200
+
 # A process hashes at most so many bytes, except those of volatile files. Other files count by their timestamps.
 _HASH_BUDGET = 1 << 30
+
+# The largest other file that is hashed, in bytes. Git hosts accept no larger ones.
+_MAX_HASHED = 100 << 20
 
 _NO_DATA = re.compile(r"/(proc|sys|dev(?!/shm/)|run(?!/media/))(/|$)")
 
@@ -98,6 +105,7 @@ class Reads:
         self._variables = ""
         # The folders and patterns that are taken care of, and the versions of files whose hash is known.
         self._places: set[str] = set()
+        self._mentions: collections.Counter[str] = collections.Counter()
         self._hashed: set[tuple[str, str]] = set()
         self._hashed_bytes = 0
         self._contents: list[Access] = []
@@ -130,7 +138,7 @@ class Reads:
     def _enter(self, project: Project) -> None:
         self._run = os.path.basename(project.run_directory)
         # A confined process would be blamed for a look at any other directory of the caller.
-        self._sees_project = bool(project.roots) and bool(_disks.mark_of(project.roots[0]))
+        self._sees_project = bool(_disks.mark_of(project.directory))
         journal = os.path.join(project.run_directory, f"{os.urandom(8).hex()}.journal")
         self._journal = journal if not _sandbox.IS_CONFINED and append(journal, []) else ""
         self._project = project if self._journal else project._replace(run_directory="")
@@ -179,6 +187,12 @@ class Reads:
     def _observe(self, action: _spies.Action, path: str, has_worked: bool) -> None:
         if action in FACTS:
             return self._see(action, path.partition(".")[0] if action == "import" else path)
+        if action == "mention":
+            directory = path.rpartition(os.sep)[0]
+            self._mentions[directory] += 1
+            if self._mentions[directory] > _MAX_MENTIONS:
+                return
+            path = directory if self._mentions[directory] == _MAX_MENTIONS else path
         path = _absolute(path)
         if not self._counts(path) or (action in ("name", "mention") and _sandbox.IS_CONFINED):
             return
@@ -196,7 +210,8 @@ class Reads:
             # A watcher sees whether a mentioned file is really read.
             is_shallow = action == "exists" or (kind == "mention" and self._is_watched(os.path.dirname(path)))
             self._see(kind, path, existence_in(stamp) if is_shallow else stamp)
-            if kind == "read" and " " in stamp and not self._is_fork and _contents.may_change_unseen(path):
+            is_unhashed = kind == "read" and " " in stamp and (path, stamp) not in self._hashed
+            if is_unhashed and not self._is_fork and _contents.may_change_unseen(path):
                 self._hash(path, stamp)
 
     def _is_watched(self, directory: str) -> bool:
@@ -224,11 +239,10 @@ class Reads:
         if (path, stamp) in self._hashed or stamp_of(path) != stamp or _sources.is_installed(path):
             return
         size = int(stamp.split()[0])
-        is_small = size <= _contents.MAX_HASHED
         is_volatile = _contents.may_change_unseen(path)
-        if not (is_volatile and is_small):
+        if not is_volatile or size > _contents.MAX_REHASHED:
             self._hashed.add((path, stamp))
-        if is_volatile or (is_small and self._hashed_bytes < _HASH_BUDGET):
+        if is_volatile or (size <= _MAX_HASHED and self._hashed_bytes < _HASH_BUDGET):
             self._hashed_bytes += size
             if (content := _contents.content_of(path)) and stamp_of(path) == stamp:
                 self._contents.append(Access(CONTENTS[is_volatile], path, f"{stamp} {content}"))
@@ -281,7 +295,7 @@ class Reads:
         found = []
         for (kind, path), stamp in list(seen.items()):
             if kind in FACTS:
-                found.append(Access(kind, path))
+                found.append(Access(kind, path, "", self._started_at if kind == "folder" else 0))
                 continue
             now = self._project.stamp(kind, path) if kind in ("match", "pattern", "link") else stamp_of(path)
             if kind == "mention" and (("read", path) in seen or (MISSING in (stamp, now) and stamp != now)):

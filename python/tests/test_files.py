@@ -110,6 +110,11 @@ def test_a_call_does_not_use_an_old_copy_of_the_project(nodes, tmp_path, tmp_pat
         with mutirao.Executor() as pool:
             assert pool.submit(Path("unsent.txt").read_text).result() == "unsent.txt"
             assert "a.csv' differs from yours" in str(pool.submit(read).exception())
+    with mutirao.Executor() as pool:
+        for _ in range(2):
+            assert pool.submit(Path("unsent.txt").read_text).result() == "unsent.txt"
+        Path("unsent.txt").write_text("edited meanwhile")
+        assert "differs from yours" in str(pool.submit(Path("unsent.txt").read_text).exception())
     Path("genomes/b").rename("genomes/c")
     with mutirao.Executor() as pool:
         assert "genomes' differs" in str(pool.submit(lambda: os.popen("ls gen*").read()).exception())

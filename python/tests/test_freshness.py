@@ -156,6 +156,8 @@ OUTSIDE = "os.sys.modules['pathlib'].Path(os.pardir, 'outside')"
         ("os.popen('d=../shelf; cat $d/a').read()", "echo 2 > ../shelf/a"),
         (f"{READ}(os.path.join('..', 'shelf', 'a').encode())", "echo 2 > ../shelf/a"),
         (f"{READ}(('../shelf/%s' % 'a').encode())", "echo 2 > ../shelf/a"),
+        (f"{READ}(f'../shelf/{{1 + 1}}.bin'.encode())", "echo 2 > ../shelf/2.bin"),
+        (f"[{READ}(path.encode()) for path in glob.glob('data/*.md')]", "echo 2 > data/text.md"),
         (f"{READ}(f'data/fold{{1 + 1}}.csv'.encode())", "echo 2 > data/fold2.csv"),
         (f"{FORKED}(os.sys.modules['pathlib'].Path.read_text, [{OUTSIDE}])", "echo 2 > ../outside"),
         ("[entry.stat().st_size for entry in os.scandir('data')]", "echo 22 > data/a"),
@@ -165,6 +167,7 @@ OUTSIDE = "os.sys.modules['pathlib'].Path(os.pardir, 'outside')"
 def test_a_change_counts_however_the_call_has_used_the_file(run, expression, edit):
     shell("echo 1 > ../outside; ln -s ../outside link; ln -s . loop; echo 0 > data/a; touch notes module.py")
     shell(f"{sys.executable} -m compileall -q module.py; mkdir ../shelf; echo 1 > ../shelf/a")
+    shell("echo 1 > data/text.md")
     first = run(expression)
     shell("echo unrelated > notes")
     assert run(expression) == first
