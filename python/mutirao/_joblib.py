@@ -70,8 +70,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
-        # With one job, joblib would run the calls in this process, and so outside the environment.
-        fewest = 2 if self._options.get("conda") or self._options.get("software") else 1
+        # With one job, joblib would run the calls in this process, outside the environment and all in one directory.
+        fewest = 2 if any(map(self._options.get, ("conda", "software", "checkpoint"))) else 1
         if n_jobs > 0:
             return max(n_jobs, fewest)
         if self._all_jobs is None:
@@ -93,6 +93,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         self._pool()._calls.set_limit(self._options.get("max_workers") or (n_jobs if n_jobs in (1, count) else None))
         self.parallel = parallel
+        if self._options.get("checkpoint") and parallel is not None:
+            # The calls of one batch would load each other's checkpoints.
+            parallel.batch_size = 1
         is_default = str(getattr(parallel, "pre_dispatch", "")).replace(" ", "") == "2*n_jobs"
         if self._options.get("update") and is_default and not getattr(parallel, "return_generator", False):
             # Only calls that were submitted can outlive the program, or claim those of an earlier run.

@@ -366,6 +366,7 @@ pub fn add_capabilities(
     for name in services.iter().flat_map(|service| service.capabilities()) {
         let _: Result<(), _> = resources.named.add(&name);
     }
+    let _: Result<(), _> = resources.named.add(mutirao_wire::checkpoint::NEED_RESIDENT);
 }
 
 /// Extracts the storage settings that library users set in [`Security`].

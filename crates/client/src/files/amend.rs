@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use mutirao_auth::nonce;
 use mutirao_files::link::{InputAmendment, LinkPool, LinkRequest, TransferPeer};
-use mutirao_files::listing;
+use mutirao_files::{Object, listing};
 use mutirao_wire::{JobId, JobOptions, JobRecord, RetryRequest, ServiceName, quote};
 
 use super::inputs::{Exclusions, InputFiles, InputNaming, name_of};
@@ -77,6 +77,8 @@ pub(crate) fn has_checkpoint(master: &Connection, job: &JobId) -> io::Result<boo
 /// sets until this value is dropped.
 pub struct CheckpointInheritance {
     parent: String,
+    /// The entries of `parent` that replace the inputs of the same names.
+    paths: Vec<String>,
     _hold: FileSetHold,
 }
 
@@ -84,13 +86,23 @@ impl CheckpointInheritance {
     pub(crate) fn open(master: &mut Connection) -> io::Result<CheckpointInheritance> {
         let mut uploaded = JobOptions::default();
         let (_, hold) = SharedInputs::begin(InputFiles::default(), &nonce(), master, &mut uploaded)?;
-        Ok(CheckpointInheritance { parent: uploaded.files.expect("an upload names its set").to_string(), _hold: hold })
+        let parent = uploaded.files.expect("an upload names its set").to_string();
+        Ok(CheckpointInheritance { parent, paths: Vec::new(), _hold: hold })
+    }
+
+    /// Like [`CheckpointInheritance::open`], for replacements that have these inputs in place of the earlier ones.
+    pub(crate) fn with_inputs(inputs: &mut SharedInputs, own: Option<&OwnInputs>) -> io::Result<CheckpointInheritance> {
+        let (parent, hold) = inputs.copy_with(own.map(|own| own.root))?;
+        let mut paths = top_names(&inputs.shared);
+        paths.extend(own.into_iter().flat_map(|own| own.names.iter().cloned()));
+        Ok(CheckpointInheritance { parent, paths, _hold: hold })
     }
 
     /// Creates a set with the inputs and the checkpoint of `job`. `None` if the master is too old, or the job belongs
     /// to another master or user.
     pub(crate) fn set_for_replacement(&self, master: &Connection, job: &JobId) -> io::Result<Option<ServiceName>> {
-        let amendment = Some(InputAmendment { from: self.parent.clone(), paths: Vec::new(), for_replacement: true });
+        let paths = self.paths.clone();
+        let amendment = Some(InputAmendment { from: self.parent.clone(), paths, for_replacement: true });
         let request = LinkRequest { job_id: Some(job.to_string()), amendment, ..LinkRequest::default() };
         match TransferPeer::new(&LinkPool::default(), Some(&|_| open_link(master)), request, &|| Ok(())).amend() {
             Ok(answer) => Ok(answer.checkpoint.and(ServiceName::new(answer.set))),
@@ -100,14 +112,29 @@ impl CheckpointInheritance {
     }
 }
 
+/// Identifies the inputs that a job has besides the [`SharedInputs`], once they are uploaded.
+pub(crate) struct OwnInputs {
+    root: Object,
+    names: Vec<String>,
+}
+
+impl OwnInputs {
+    pub(crate) fn of(inputs: &mut InputFiles) -> OwnInputs {
+        OwnInputs { root: inputs.root(), names: top_names(inputs) }
+    }
+}
+
+fn top_names(inputs: &InputFiles) -> Vec<String> {
+    inputs.scan.tree.iter().filter(|(name, _)| name.depth() == 1).map(|(name, _)| listing::escape(name)).collect()
+}
+
 /// The names that these paths have among the inputs. `.` expands to its entries.
 fn names_in(inputs: &InputFiles, paths: &[PathBuf]) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for path in paths {
         let name = name_of(path, path, InputNaming::AsTyped)?;
         if name.is_empty() {
-            let at_top = inputs.scan.tree.iter().filter(|(name, _)| name.depth() == 1);
-            names.extend(at_top.map(|(name, _)| listing::escape(name)));
+            names.extend(top_names(inputs));
         } else {
             names.push(listing::escape(&name));
         }

@@ -204,6 +204,18 @@ impl SharedInputs {
         Ok(())
     }
 
+    /// Creates another shared set with these inputs, and with those below the root `own`, which the master must have.
+    pub(crate) fn copy_with(&mut self, own: Option<Object>) -> io::Result<(String, FileSetHold)> {
+        let set = hex_digest(&nonce(), SHARED_SET_NAME_LEN);
+        // The last root may be sent unasked, and only the listing of the shared inputs is still in memory.
+        let roots = own.into_iter().chain([self.shared.root()]).collect();
+        if !self.uploader.put(vec![(set.clone(), roots)], Some(&set), &[&self.shared])? {
+            return Err(io::Error::new(ErrorKind::Unsupported, "the master is too old to copy a file set"));
+        }
+        let hold = FileSetHold::renewing(remote(&self.uploader.master, format!("/files/{set}")))?;
+        Ok((set, hold))
+    }
+
     /// Whether enough inputs are pending that they should be flushed and their jobs submitted now.
     pub fn needs_flush(&self) -> bool {
         self.unsent.len() >= 256 || self.unsent.iter().map(|(_, own)| own.bytes()).sum::<u64>() >= PROGRESS_THRESHOLD

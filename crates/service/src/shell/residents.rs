@@ -4,6 +4,9 @@
 //! A process reads one line of JSON per job, and writes *frames*: a type letter, a 64-bit little-endian length, and the
 //! payload. `docs/protocol/setup.md` lists them. A process that exits, is stopped or writes anything else fails only
 //! its own job.
+//!
+//! A job with a checkpoint has a process to itself, so that its [`Checkpoint`] sees a start and an exit as it does for
+//! any command.
 
 #[cfg(target_os = "linux")]
 mod ahead;
@@ -13,7 +16,7 @@ use std::io::{self, BufReader, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -28,10 +31,11 @@ use serde::Serialize;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::denial::DenialScanner;
+use super::denial::{self, DenialScanner};
 use super::outputs::MAX_KEPT_BYTES;
 use super::overuse::{oom_failure, oom_reason};
 use super::{OutputCollector, PreparedCommand, exceeded_limit, exit_failure, start_failure, tree_options};
+use crate::checkpoint::Checkpoint;
 use crate::output::OutputTail;
 use crate::setup::SetupLease;
 use crate::{Context, Failure};
@@ -92,6 +96,10 @@ struct ResidentProcess {
     /// The end of the process's real standard error, which may explain a crash.
     errors: Arc<Mutex<OutputTail>>,
     threads: Option<(JoinHandle<io::Result<TreeExit>>, JoinHandle<()>)>,
+    /// The time from SIGTERM to SIGKILL.
+    grace: Duration,
+    /// The checkpoint of the only job of this process.
+    checkpoint: Option<Arc<Checkpoint>>,
     /// The process tree. This field is declared before the directory fields, so that on drop the process is killed
     /// before its directories are deleted.
     tree: Arc<ProcessTree>,
@@ -174,7 +182,12 @@ fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 fn process_key(setup: u64, resident: &ResidentRequest, spec: &CommandSpec, context: &Context) -> String {
     let setups = (setup, super::conda::installed(context).map(|installed| installed.number));
     let variables = (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited);
-    format!("{:?}", (setups, &resident.key, resident.has_outputs, variables, &context.0.grant))
+    let files = (resident.has_outputs, checkpoint_of(context).is_some());
+    format!("{:?}", (setups, &resident.key, files, variables, &context.0.grant))
+}
+
+fn checkpoint_of(context: &Context) -> Option<&Arc<Checkpoint>> {
+    context.0.workspace.as_ref()?.checkpoint.as_ref()
 }
 
 /// The line that gives a job to a process.
@@ -375,6 +388,13 @@ impl ResidentProcess {
         prepared.command.env("RESIDENT_FRAMES", FRAME_TYPES);
         let is_guest = context.0.workspace.as_ref().is_some_and(|workspace| workspace.is_guest);
         prepared.command.env("RESIDENT_GUEST", if is_guest { "1" } else { "0" });
+        let checkpoint = checkpoint_of(context).cloned();
+        if let Some(checkpoint) = &checkpoint {
+            checkpoint.record_other_files();
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            let deadline = now + context.deadline().saturating_duration_since(Instant::now());
+            prepared.command.env("RESIDENT_DEADLINE_MS", deadline.as_millis().to_string());
+        }
         prepared.violations.extend(lease.violations());
         let (their_requests, requests) = tree::pipe()?;
         let (frames, their_frames) = tree::pipe()?;
@@ -395,6 +415,11 @@ impl ResidentProcess {
         };
         let waiting = spawn_small_thread("resident", move || waiter.wait())?;
         let collecting = spawn_small_thread("resident", collect)?;
+        let tree = Arc::new(tree);
+        if let Some(checkpoint) = &checkpoint {
+            checkpoint.on_started(&tree, prepared.sandbox());
+            context.0.allow_raise(&tree);
+        }
         Ok(ResidentProcess {
             key,
             setup_dir: lease.dir(),
@@ -407,7 +432,9 @@ impl ResidentProcess {
             frames: BufReader::with_capacity(64 << 10, frames),
             errors,
             threads: Some((waiting, collecting)),
-            tree: Arc::new(tree),
+            grace: options.grace,
+            checkpoint,
+            tree,
             prepared,
             scratch,
         })
@@ -423,9 +450,15 @@ impl ResidentProcess {
         let to_stop = Arc::clone(&serving);
         let running = Arc::downgrade(&context.0);
         context.0.set_tree(&self.tree);
+        let to_protect = self.checkpoint.clone();
+        let grace = self.grace;
         context.0.on_stop(move || {
             if let Some(tree) = locked(&to_stop).take().and_then(|tree| tree.upgrade()) {
-                tree.stop(running.upgrade().map_or(Duration::ZERO, |running| running.time_until_kill()));
+                let limit = running.upgrade().map_or(Duration::ZERO, |running| running.time_until_kill());
+                match to_protect {
+                    Some(checkpoint) => checkpoint.begin_stop(tree, grace, limit),
+                    None => tree.stop(limit),
+                }
             }
         });
         (self, ResidentExchange { serving, kills, started_at: Instant::now(), written: 0 })
@@ -451,8 +484,9 @@ impl ResidentProcess {
         let inputs = context.files().filter(|_| resident.has_inputs).map(|files| &*files.dir);
         let is_sandboxed = self.prepared.sandbox_dirs.is_some();
         // Decide whether to move the inputs into the process's scratch directory. For a job with outputs, never do so
-        // on Windows, which cannot move a directory that has an open file.
-        let is_moved = if resident.has_outputs { !is_sandboxed && cfg!(unix) } else { is_sandboxed };
+        // on Windows, which cannot move a directory that has an open file, or while its checkpoint is being watched.
+        let has_checkpoint = self.checkpoint.is_some();
+        let is_moved = if resident.has_outputs { !is_sandboxed && !has_checkpoint && cfg!(unix) } else { is_sandboxed };
         let reply = self.with_inputs(inputs, is_moved, |process, inputs| {
             let line = request_line(resident, context.attempt().ok_or(ErrorKind::InvalidInput)?, inputs)?;
             process.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(&line[written..])?;
@@ -460,6 +494,8 @@ impl ResidentProcess {
         });
         let was_stopped = locked(&serving).take().is_none();
         match reply {
+            // A handler of SIGTERM may have cut the work short, so this answer is no result.
+            Ok(_) if was_stopped => self.fail_unanswered(&ErrorKind::UnexpectedEof.into(), outputs),
             Ok(mut reply) => {
                 self.idle_since = Instant::now();
                 let denied = self.prepared.sandbox().and_then(|sandbox| sandbox.denied_path());
@@ -479,13 +515,13 @@ impl ResidentProcess {
                 match outputs.apply_violations(sandbox, denied.as_deref(), &violations) {
                     // End the process: whatever it loaded without the denied file would affect its next jobs too.
                     Some(why) => (self.reject(reply, why, denied, outputs), ProcessOutcome::Ended),
-                    None if is_sandboxed && resident.has_outputs => {
+                    None if has_checkpoint || is_sandboxed && resident.has_outputs => {
                         (self.stop_and_finish(reply, outputs), ProcessOutcome::Ended)
                     }
                     // There was an OOM kill during the job. End the process, because only its exit report shows whether
                     // the victim was one of its children.
                     None if oom_kills() != kills => (self.stop_and_finish(reply, outputs), ProcessOutcome::Ended),
-                    None if was_stopped || reply.is_last => (result_of_reply(reply, outputs), ProcessOutcome::Ended),
+                    None if reply.is_last => (result_of_reply(reply, outputs), ProcessOutcome::Ended),
                     None => (result_of_reply(reply, outputs), ProcessOutcome::Ready(self)),
                 }
             }
@@ -497,10 +533,16 @@ impl ResidentProcess {
     /// change the outputs while the worker reads them.
     fn stop_and_finish(mut self, reply: ResidentReply, mut outputs: OutputCollector<'_>) -> Result<Value, Failure> {
         self.requests = None;
-        self.tree.wait(EXIT_TIMEOUT);
-        let end = self.stop().map_err(|error| Failure::broken(format!("cannot stop the job's process: {error}")))?;
+        self.tree.wait(if self.checkpoint.is_some() { RETIRE_TIMEOUT } else { EXIT_TIMEOUT });
+        let has_exited = self.tree.has_ended();
+        let end =
+            self.stop(&outputs).map_err(|error| Failure::broken(format!("cannot stop the job's process: {error}")))?;
         if let Some(why) = exceeded_limit(&end, self.prepared.sandbox(), outputs.context) {
             return Err(Failure::refused(why));
+        }
+        if has_exited && end.stopped {
+            // Something else, such as a batch system, has sent SIGTERM, whose handler may have cut the work short.
+            return Err(Failure::broken("the job's process was stopped before it had a result"));
         }
         let Some(why) = oom_reason(&end, self.prepared.sandbox()) else { return result_of_reply(reply, outputs) };
         outputs.finish(&[]);
@@ -510,10 +552,15 @@ impl ResidentProcess {
     }
 
     /// Kills the process and waits for it to exit.
-    fn stop(&mut self) -> io::Result<TreeExit> {
+    fn stop(&mut self, outputs: &OutputCollector<'_>) -> io::Result<TreeExit> {
         self.tree.stop(Duration::ZERO);
         let end = self.threads.take().and_then(|(waiting, collecting)| collecting.join().and(waiting.join()).ok());
-        end.unwrap_or_else(|| Ok(TreeExit::default()))
+        let end = end.transpose()?.unwrap_or_default();
+        if let Some(checkpoint) = &self.checkpoint {
+            let denial = denial::explain(end.denied.as_deref(), &end.violations, outputs.denial_scanner.has_found);
+            checkpoint.on_ended(&end, denial.is_some());
+        }
+        Ok(end)
     }
 
     /// Ends the process after a sandbox denial, and returns the job's failure. If the job raised an exception, that is
@@ -526,7 +573,7 @@ impl ResidentProcess {
         mut outputs: OutputCollector<'_>,
     ) -> Result<Value, Failure> {
         // The job fails regardless of how the process exits.
-        let _: io::Result<TreeExit> = self.stop();
+        let _: io::Result<TreeExit> = self.stop(&outputs);
         let Some((cause, _)) = &mut reply.failure else {
             outputs.finish(&[]);
             let denied = Value::from(denied.map(|path| abridge(&path, 200)));
@@ -621,8 +668,12 @@ impl ResidentProcess {
     ) -> (Result<Value, Failure>, ProcessOutcome) {
         let context = outputs.context;
         let has_ended = matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe);
-        self.tree.wait(if has_ended { EXIT_TIMEOUT } else { Duration::ZERO });
-        let end = match self.stop() {
+        if has_ended {
+            // Child processes may still be handling SIGTERM.
+            self.requests = None;
+            self.tree.wait(self.grace.max(context.0.time_until_kill()).max(EXIT_TIMEOUT));
+        }
+        let end = match self.stop(&outputs) {
             Ok(end) => end,
             Err(error) => {
                 let program = self.prepared.command.get_program().to_string_lossy();
@@ -643,6 +694,10 @@ impl ResidentProcess {
         let usage = if oom.is_some() { end.usage } else { None };
         let result = outputs.result(status, &TreeExit { usage, ..TreeExit::default() });
         outputs.spill_truncated(&result);
+        if context.is_stopped() {
+            // The master ignores the outcome of an attempt that it has abandoned.
+            context.0.report_progress(&result);
+        }
         let failure =
             match (exceeded_limit(&end, self.prepared.sandbox(), context), context.0.stop_reason(), oom, status) {
                 (Some(why), ..) => Failure::refused(why),

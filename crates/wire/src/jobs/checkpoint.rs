@@ -19,6 +19,10 @@ pub const NEED: &str = "mutirao-checkpoints";
 /// The need that is added to a job whose checkpoint has several paths.
 pub const NEED_PATHS: &str = "mutirao-checkpoint-paths";
 
+/// The need of a resident command with a checkpoint. A worker that has it also meets [`NEED_PATHS`] and
+/// [`crate::setup::NEED_OUTPUTS`].
+pub const NEED_RESIDENT: &str = "mutirao-resident-checkpoints";
+
 /// The metadata file in a saved checkpoint, for the next worker. It is not one of the job's own files.
 pub const NOTES_FILE: &str = ".mutirao-checkpoint";
 

@@ -1,16 +1,18 @@
 //! Serves the file requests of a program that uses the relay, such as the Python package: `UPLOAD`, `INHERIT`,
-//! `DOWNLOAD`, `COLLECT` and `INSTALL`. Each gets one answer, with `ERROR` if it has failed.
+//! `RESUME`, `DOWNLOAD`, `COLLECT` and `INSTALL`. Each gets one answer, with `ERROR` if it has failed.
 //!
 //! A *set* is a file set. A *hold* keeps it on its master while no job uses it.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::{mem, thread};
 
 use crossbeam_channel::Receiver;
-use mutirao_wire::{JobId, JobOptions, Json};
+use mutirao_wire::files::shared_set_of;
+use mutirao_wire::{JobId, JobOptions, Json, ServiceName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -20,6 +22,7 @@ use super::variables::{InheritRequest, VariableSets};
 use super::{RETRY_INTERVAL, SharedRelay, locked};
 use crate::connection::Connection;
 use crate::engine::saving::FileLinkPools;
+use crate::files::amend::{CheckpointInheritance, OwnInputs, has_checkpoint};
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::files::outputs::JobOutputs;
 use crate::files::upload::{FileSetHold, SharedInputs};
@@ -33,6 +36,11 @@ const MAX_ATTEMPTS: usize = 3;
 enum RelayFileRequest {
     Upload(RelayUpload),
     Inherit(InheritRequest),
+    /// Creates a set with the files of `set` and the checkpoint of a job that has ended.
+    Resume {
+        job_id: String,
+        set: String,
+    },
     /// Saves one file that the worker created for the job, such as its `stdout`, at `path`. For files that the job
     /// itself wrote, see `Collect`.
     Download {
@@ -75,6 +83,10 @@ struct RelayUpload {
 pub(super) struct RelayUploads {
     held: HashMap<String, (SharedInputs, FileSetHold)>,
     done: Vec<RelayUpload>,
+    /// For each set that extends another one, what it adds.
+    additions: HashMap<String, OwnInputs>,
+    /// For each set that a job with an inherited checkpoint has used, what keeps the sets of such jobs on the master.
+    inheritances: HashMap<String, CheckpointInheritance>,
     pub(super) variables: VariableSets,
 }
 
@@ -82,7 +94,7 @@ impl RelayUploads {
     /// Uploads all sets whose files still exist to another master. Unchanged sets keep their names.
     pub(super) fn reupload_to(&mut self, master: &mut Connection) -> Vec<String> {
         // The old file sets are on the unavailable master, so releasing them blocks. Do it on another thread.
-        let former = mem::take(&mut self.held);
+        let former = (mem::take(&mut self.held), mem::take(&mut self.inheritances));
         let _: io::Result<_> = thread::Builder::new().spawn(move || drop(former));
         mem::take(&mut self.done)
             .iter()
@@ -93,7 +105,7 @@ impl RelayUploads {
 
     /// Uploads a set. Returns its name, and the other fields of the answer.
     fn send(&mut self, upload: &RelayUpload, master: &mut Connection) -> io::Result<(String, Value)> {
-        let (inputs, answer) = match &upload.project {
+        let (mut inputs, answer) = match &upload.project {
             Some(project) => project.find()?,
             None => (InputFiles::find(&upload.paths, InputNaming::LastPart, &Exclusions::default())?, json!({})),
         };
@@ -101,7 +113,11 @@ impl RelayUploads {
         let name = |options: &JobOptions| options.files.as_ref().map(ToString::to_string).unwrap_or_default();
         match upload.with.as_ref().map(|set| self.held.get_mut(set)) {
             Some(None) => return Err(io::Error::other("an earlier upload (`WITH`) is unknown; run the program again")),
-            Some(Some((sharing, _))) => sharing.add(inputs, &mut options).and_then(|()| sharing.flush())?,
+            Some(Some((sharing, _))) => {
+                let added = OwnInputs::of(&mut inputs);
+                sharing.add(inputs, &mut options).and_then(|()| sharing.flush())?;
+                self.additions.insert(name(&options), added);
+            }
             None => {
                 let shared = SharedInputs::begin(inputs, &upload.run, master, &mut options)?;
                 self.held.insert(name(&options), shared);
@@ -109,6 +125,19 @@ impl RelayUploads {
         }
         self.done.push(upload.clone());
         Ok((name(&options), answer))
+    }
+
+    /// Creates a set with the files of `set` and the checkpoint of `job`. `None` if there is no usable checkpoint.
+    fn resume(&mut self, job: &JobId, set: &str, master: &Connection) -> io::Result<Option<ServiceName>> {
+        let inheritance = match self.inheritances.entry(set.to_owned()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let unknown = || io::Error::other("`SET` names no upload of this program");
+                let (inputs, _) = self.held.get_mut(shared_set_of(set)).ok_or_else(unknown)?;
+                new.insert(CheckpointInheritance::with_inputs(inputs, self.additions.get(set))?)
+            }
+        };
+        inheritance.set_for_replacement(master, job)
     }
 }
 
@@ -137,6 +166,7 @@ fn serve_with_retries(
         let outcome = match request {
             RelayFileRequest::Upload(request) => upload(shared, request),
             RelayFileRequest::Inherit(request) => request.serve(shared),
+            RelayFileRequest::Resume { job_id, set } => resume(shared, &job_id_of(job_id)?, set),
             RelayFileRequest::Download { job_id, name, result, path } => {
                 let missing = || io::Error::new(ErrorKind::NotFound, format!("job {job_id} has no output `{name}`"));
                 download(shared, job_id, result.as_ref().map(Json::of).as_ref(), links, &mut |outputs| {
@@ -178,6 +208,18 @@ fn upload(shared: &SharedRelay, request: &RelayUpload) -> io::Result<Option<Valu
     locked(&shared.sessions).sets.insert(set.clone(), primary);
     answer["SET"] = set.into();
     Ok(Some(answer))
+}
+
+/// Answers `RESUME`. Returns `None` while the master for new jobs is unavailable.
+fn resume(shared: &SharedRelay, job: &JobId, set: &str) -> io::Result<Option<Value>> {
+    // As for an upload, this lock stops the master from changing.
+    let mut uploads = locked(&shared.uploads);
+    let primary = locked(&shared.sessions).primary;
+    let Some(master) = locked(&shared.sessions).all[primary].connected_master() else { return Ok(None) };
+    let resumed = if has_checkpoint(&master, job)? { uploads.resume(job, set, &master)? } else { None };
+    let Some(resumed) = resumed else { return Ok(Some(json!({}))) };
+    locked(&shared.sessions).sets.insert(resumed.to_string(), primary);
+    Ok(Some(json!({"SET": resumed.as_str()})))
 }
 
 fn job_id_of(text: &str) -> io::Result<JobId> {

@@ -99,7 +99,7 @@ impl JobRelay {
     pub fn add(&self, line: Vec<u8>) {
         match RelayHead::parse(&line) {
             Err(error) => self.shared.emit_event("FAILED", error),
-            Ok(head) if head.task == "UPLOAD" || head.task == "INHERIT" => _ = self.transfers[0].0.send(line),
+            Ok(head) if ["UPLOAD", "INHERIT", "RESUME"].contains(&&*head.task) => _ = self.transfers[0].0.send(line),
             Ok(head) if ["DOWNLOAD", "COLLECT", "INSTALL"].contains(&&*head.task) => _ = self.transfers[1].0.send(line),
             Ok(head) => locked(&self.shared.sessions).add(head, line),
         }
