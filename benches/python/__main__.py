@@ -1,10 +1,12 @@
-"""What does a call of a Python function cost, beside Dask and a local pool of processes?
+"""What does a call of a Python function cost, beside Dask, Ray and a local pool of processes?
 
 "mutirao" has a master that stores its jobs on disk, and "own" is the cluster that a program starts for itself if it
 finds none. Each system has two worker processes and default options. They take turns in each round, and only one of
 them runs at a time. Start-up is not counted, except in the rows for packages. The figures are medians, and the results
 of calls are checked.
 It needs the packages mutirao, numpy, pandas and dask[distributed], and pip must be able to fetch scikit-learn.
+--ray also needs the package ray, and Linux with `unshare` and `ip`: Ray listens on every interface and probes for a
+route to the internet, so all systems then run in a network namespace that has only loopback.
 
 Exit code: 0; 1 if a target is missed; 2 if something could not be measured.
 """
@@ -12,6 +14,7 @@ Exit code: 0; 1 if a target is missed; 2 if something could not be measured.
 import argparse
 import contextlib
 import functools
+import importlib
 import logging
 import multiprocessing
 import os
@@ -28,7 +31,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from statistics import median
-from typing import Any
+from typing import Any, NoReturn
 from unittest import mock
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../support"))
@@ -62,6 +65,7 @@ print(time.perf_counter() - began)
 @dataclass(frozen=True)
 class Sizes:
     calls: int = 5000
+    short_calls: int = 2000
     round_trips: int = 200
     sharing_calls: int = 200
     megabytes: int = 100
@@ -71,7 +75,14 @@ class Sizes:
 
 
 SMOKE = Sizes(
-    calls=50, round_trips=5, sharing_calls=4, megabytes=2, strings=5000, package="threadpoolctl", module="threadpoolctl"
+    calls=50,
+    short_calls=20,
+    round_trips=5,
+    sharing_calls=4,
+    megabytes=2,
+    strings=5000,
+    package="threadpoolctl",
+    module="threadpoolctl",
 )
 
 
@@ -112,16 +123,36 @@ def dask() -> Iterator[Pool]:
 
 
 @contextlib.contextmanager
+def ray() -> Iterator[Pool]:
+    """Its directory has a short path, because it holds sockets."""
+    with tempfile.TemporaryDirectory(prefix="ray-", dir="/tmp", ignore_cleanup_errors=True) as directory:
+        os.environ.update(RAY_USAGE_STATS_ENABLED="0", RAY_TMPDIR=directory)
+        module = importlib.import_module("ray")
+        options = {"include_dashboard": False, "logging_level": "error", "_node_ip_address": "127.0.0.1"}
+        with module.init(address="local", num_cpus=WORKERS, **options):
+            remote = functools.cache(module.remote)
+            yield Pool(lambda function, *args: remote(function).remote(*args), module.get)
+
+
+@contextlib.contextmanager
 def processes() -> Iterator[Pool]:
     """It shares nothing: it would send the array with every call."""
     with ProcessPoolExecutor(WORKERS, multiprocessing.get_context("fork")) as pool:
         yield Pool(pool.submit)
 
 
-SYSTEMS = {"mutirao": ours, "own": own, "Dask": dask, "processes": processes}
+SYSTEMS = {"mutirao": ours, "own": own, "Dask": dask, "Ray": ray, "processes": processes}
 
 
 def increment(number: int) -> int:
+    return number + 1
+
+
+def compute(number: int) -> int:
+    """Uses 1 ms of CPU time."""
+    end = time.thread_time() + 0.001
+    while time.thread_time() < end:
+        pass
     return number + 1
 
 
@@ -152,9 +183,9 @@ def expect(results: list[Any], expected: list[Any]) -> None:
         raise RuntimeError("the calls have returned wrong results")
 
 
-def rate(pool: Pool, calls: int) -> float:
+def rate(pool: Pool, function: Callable[[int], int], calls: int) -> float:
     began = time.perf_counter()
-    results = pool.gather([pool.submit(increment, number) for number in range(calls)])
+    results = pool.gather([pool.submit(function, number) for number in range(calls)])
     seconds = time.perf_counter() - began
     expect(results, list(range(1, calls + 1)))
     return calls / seconds
@@ -165,9 +196,9 @@ def round_trip(pool: Pool, calls: int) -> float:
     times = []
     for number in range(calls):
         began = time.perf_counter()
-        result = pool.submit(increment, number).result()
+        results = pool.gather([pool.submit(increment, number)])
         times.append(time.perf_counter() - began)
-        expect([result], [number + 1])
+        expect(results, [number + 1])
     return 1000 * median(times)
 
 
@@ -185,10 +216,10 @@ def time_of(script: str, *arguments: str) -> float:
     return float(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LONGEST).stdout)
 
 
-def measure(sizes: Sizes, rounds: int, only_trivial: bool) -> dict[tuple[str, str], float]:
+def measure(sizes: Sizes, rounds: int, only_trivial: bool, has_ray: bool) -> dict[tuple[str, str], float]:
     """The median for each row and system."""
     values = defaultdict(list)
-    systems = dict(SYSTEMS)
+    systems = {name: system for name, system in SYSTEMS.items() if has_ray or system is not ray}
     with socket.socket() as probe:
         try:
             probe.bind(("127.0.0.1", 9101))
@@ -200,7 +231,8 @@ def measure(sizes: Sizes, rounds: int, only_trivial: bool) -> dict[tuple[str, st
             with system() as pool:
                 # Both processes start, and import numpy and pandas.
                 pool.gather([pool.submit(pick, numpy.zeros(1), 0) for _ in range(4 * WORKERS)])
-                values["rate", name].append(rate(pool, sizes.calls))
+                values["rate", name].append(rate(pool, increment, sizes.calls))
+                values["efficiency", name].append(rate(pool, compute, sizes.short_calls) / 1000 / WORKERS)
                 values["trip", name].append(round_trip(pool, sizes.round_trips))
                 if only_trivial:
                     continue
@@ -223,9 +255,10 @@ def measure(sizes: Sizes, rounds: int, only_trivial: bool) -> dict[tuple[str, st
 def report(figures: dict[tuple[str, str], float], sizes: Sizes, has_targets: bool) -> bool:
     """Prints the table, and says whether every target is met."""
     verdicts = []
+    names = [name for name in SYSTEMS if ("rate", name) in figures]
 
     def row(key: str, title: str, digits: int) -> None:
-        cells = (f"{figures[key, name]:,.{digits}f}" if (key, name) in figures else "-" for name in SYSTEMS)
+        cells = (f"{figures[key, name]:,.{digits}f}" if (key, name) in figures else "-" for name in names)
         print(f"{title:58}" + "".join(f"{cell:>11}" for cell in cells))
 
     def ratio(key: str, other: str) -> float:
@@ -236,10 +269,14 @@ def report(figures: dict[tuple[str, str], float], sizes: Sizes, has_targets: boo
             verdicts.append(least <= value <= most)
             print(f"  target: {text}; it is {value:.2f}: {'met' if verdicts[-1] else 'MISSED'}")
 
-    print(" " * 58 + "".join(f"{name:>11}" for name in SYSTEMS))
+    print(" " * 58 + "".join(f"{name:>11}" for name in names))
     row("rate", f"{sizes.calls:,} trivial calls, submitted one by one, calls/s", 0)
     target("at least 5 times the rate of Dask", ratio("rate", "Dask"), least=5)
-    target("at least 0.33 times that of ProcessPoolExecutor", ratio("rate", "processes"), least=1 / 3)
+    target("at least 0.4 times that of ProcessPoolExecutor", ratio("rate", "processes"), least=0.4)
+    if "Ray" in names:
+        target("at least 1 times that of Ray", ratio("rate", "Ray"), least=1)
+    row("efficiency", f"{sizes.short_calls:,} calls of 1 ms, share of the time spent in them", 2)
+    target("at least 0.55", figures["efficiency", "mutirao"], least=0.55)
     row("trip", "round trip of one call, ms", 2)
     target("at most 0.25 times that of Dask", ratio("trip", "Dask"), most=0.25)
     if ("first", "mutirao") not in figures:
@@ -264,6 +301,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--rounds", metavar="COUNT", type=int, help="timed rounds [default: 5, or 1 with --smoke]")
     add("--workers", type=int, choices=(1, 2), default=1, help="with 2, large arguments pass through the master")
     add("--trivial", action="store_true", help="only trivial calls: no large arguments and no packages")
+    add("--ray", action="store_true", help="also measure Ray, in a network namespace; implies --trivial")
+    add("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     add("--smoke", action="store_true", help="tiny sizes and no targets, to see that everything runs")
     arguments = parser.parse_args()
     if arguments.rounds is None:
@@ -288,8 +327,16 @@ def keep_state_in(directory: str) -> None:
     os.environ.update(XDG_STATE_HOME=directory, XDG_CACHE_HOME=os.path.join(directory, "cache"))
 
 
+def restart_in_namespace() -> NoReturn:
+    unshare = ["unshare", "--net", *(["--map-root-user"] if os.getuid() else [])]
+    script = 'PATH=$PATH:/usr/sbin:/sbin ip link set lo up || exit 2; exec "$@"'
+    os.execvp(unshare[0], [*unshare, "sh", "-c", script, "sh", sys.executable, *sys.argv, "--in-namespace"])
+
+
 def main() -> int:
     arguments = parse_arguments()
+    if arguments.ray and not arguments.in_namespace:
+        restart_in_namespace()
     sizes = SMOKE if arguments.smoke else Sizes()
     # The worker takes the first Python on its PATH.
     os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
@@ -300,7 +347,7 @@ def main() -> int:
             try:
                 lab.start(workers=arguments.workers, slots=WORKERS // arguments.workers)
                 os.environ.update(MUTIRAO_PROGRAM=arguments.node, NODE_TO=f"127.0.0.1:{lab.port}")
-                figures = measure(sizes, arguments.rounds, arguments.trivial)
+                figures = measure(sizes, arguments.rounds, arguments.trivial or arguments.ray, arguments.ray)
             finally:
                 lab.stop()
     return 0 if report(figures, sizes, has_targets=not arguments.smoke) else 1
