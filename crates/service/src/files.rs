@@ -64,7 +64,7 @@ pub struct Workspace {
     #[doc(hidden)]
     pub datasets: OnceLock<Vec<Arc<dyn LocalDataset>>>,
     has_spilled: AtomicBool,
-    /// Whether the sandbox has denied the command something of which the master did not know when it stopped the job.
+    /// Whether the sandbox has denied a guest something of which its master did not know when it stopped the job.
     #[doc(hidden)]
     pub has_unreported_denial: AtomicBool,
     #[doc(hidden)]

@@ -443,6 +443,9 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     ("crates/supervisor/src/autostart.rs", "no crontab"),
     ("src/cli/launcher.rs", "bad option"),
     ("src/cli/toml_error.rs", ""),
+    // These only avoid showing the same sentence twice.
+    ("crates/core/src/node/why.rs", "(&denial)"),
+    ("crates/state-machine/src/refusals.rs", "(&denial)"),
     // The demo reads the logs of nodes that it has started and named itself.
     ("crates/demo/src/phases.rs", ""),
     ("crates/demo/src/testbed.rs", "dashboard: "),

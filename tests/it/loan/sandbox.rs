@@ -470,7 +470,9 @@ fn a_guest_is_warned_only_about_settings_that_its_own_lab_has() {
             exits(0, fixture.submit(&fixture.borrower, "", &format!("{line}; true")).env("HOME", fixture.path("user")))
                 .1
         };
-        assert!(errors_of("test -f ~/.config/tool.conf").contains("~/.config/tool.conf"), "{mode}");
+        // Without namespaces, the sandbox does not see a mere test for a file.
+        let look = if mode == "plain" { "cat ~/.config/tool.conf 2>&-" } else { "test -f ~/.config/tool.conf" };
+        assert!(errors_of(look).contains("~/.config/tool.conf"), "{mode}");
         assert!(errors_of("echo ${GENOME:-hg19}").contains("$GENOME"), "{mode}");
         let errors = errors_of("cat ~/.cache/tool ~/.other 2>&-; mkdir -p ~/.config/new; echo $UNKNOWN; python3 -c 0");
         assert!(!errors.contains("warning"), "{mode}: {errors}");
@@ -489,7 +491,8 @@ fn private_namespaces_and_mounts_do_not_change_what_a_guest_computes() {
     let outcome = |line: &str| exits(0, &mut fixture.submit(&fixture.borrower, "--input line", line));
     let moves = "echo a >/tmp/a; ln /tmp/a b; ln -L b /tmp/c; mkdir /tmp/d; \
         python3 -c 'import os; os.rename(\"/tmp/d\", \"d\"); os.replace(\"b\", os.environ[\"HOME\"] + \"/b\")'; \
-        stat -c %h ~/b; ls -d d; fallocate -l 1M f; du -k f | cut -c1-2";
+        stat -c %h ~/b; ls -d d; fallocate -l 1M f; du -k f | cut -c1-2; mv f /tmp; \
+        for _ in 1 2 3; do fallocate -l 40M f; rm f; done";
     let (printed, errors) = outcome(moves);
     assert!(printed == "3\nd\n10\n" && !errors.contains(WARNING), "{printed} {errors}");
     let link_out = format!("ln -s {} /tmp/link; ln -L /tmp/link stolen; cat stolen; true", fixture.path("shared/data"));

@@ -197,7 +197,10 @@ impl<'a> OutputCollector<'a> {
         let failure = denial::explain(denied, violations, is_strict);
         self.denial = Denial { message: denial::summarise(denied, violations), rerun_reason: None };
         let is_known_to_master = self.watch.take().is_some_and(|watch| watch.is_known_to_master);
-        if let Some(workspace) = self.workspace() {
+        // The master of any other job also gets the final progress report, which names the denial.
+        if sandbox.is_some_and(|sandbox| sandbox.is_guest)
+            && let Some(workspace) = self.workspace()
+        {
             workspace.has_unreported_denial.store(self.denial.message.is_some() && !is_known_to_master, Relaxed);
         }
         if denied.is_none() {

@@ -96,7 +96,10 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
         None => format!("does not have ${name}, which your terminal exports and the command may use; {}", advice(name)),
     }));
     clauses.extend(found.lab_variables.iter().map(|name| {
-        format!("does not have ${name}, which your lab's workers have and the command may use; add --env {name}=VALUE, or --local")
+        format!(
+            "does not have ${name}, which your lab's workers have and the command may use; add --env {name}=VALUE, or \
+             --local"
+        )
     }));
     let mut active = Vec::new();
     for name in &found.settings {

@@ -321,7 +321,10 @@ fn emulate(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5]) -> R
                 if !old.starts_with("/proc") {
                     dir_changes::on_remove(caller, dir_fd, &old);
                 }
-                dir_changes::on_replace(caller, to, &caller.read_path(new).unwrap_or_default());
+                // `mv FILE /tmp` first tries to rename the file to `/tmp` itself, which fails everywhere.
+                let replaces = number == SYS_renameat2 && flags as u32 & RENAME_NOREPLACE == 0;
+                let watch = if replaces { dir_changes::on_replace } else { dir_changes::on_create };
+                watch(caller, to, &caller.read_path(new).unwrap_or_default());
                 return Ok(SyscallResponse::Continue);
             }
         }
@@ -332,13 +335,15 @@ fn emulate(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5]) -> R
     Ok(SyscallResponse::Done)
 }
 
-/// Reserves disk space. All of a command's reservations together stay within its disk limit, because they take no time,
-/// and could fill the disk between two usage checks. Beyond that, the file is only extended, which is a violation.
+/// Reserves disk space. The reservations between two usage checks stay within the command's disk limit, because they
+/// take no time, and could fill the disk. Beyond that, the file is only extended.
 fn allocate(caller: &SyscallCaller<'_>, file: &OwnedFd, keeps_size: bool, offset: u64, length: u64) -> Result<()> {
     let before = fs::fstat(file)?;
     let mut reserved = locked(&caller.state.reserved);
     if reserved.saturating_add(length) > caller.state.sandbox.disk {
-        caller.refuse(Errno::NOSPC);
+        if length > caller.state.sandbox.disk {
+            caller.refuse(Errno::NOSPC);
+        }
         let end = offset.saturating_add(length);
         return if keeps_size || end <= before.st_size.unsigned_abs() { Ok(()) } else { fs::ftruncate(file, end) };
     }

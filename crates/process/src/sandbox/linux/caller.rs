@@ -42,7 +42,7 @@ pub(super) struct BrokerState {
     pub(super) violations: Mutex<ViolationLog>,
     pub(super) missing: Mutex<MissingPaths>,
     pub(super) home_lookups: Mutex<HomeLookups>,
-    /// The bytes of disk space that the command has reserved with `fallocate`.
+    /// The bytes of disk space that the command has reserved with `fallocate` since its usage was last checked.
     pub(super) reserved: Mutex<u64>,
     pub(super) interruptions: Mutex<InterruptionTracker>,
     /// Duplicates of the command's unconnected sockets. They are kept only if `pidfd_getfd` is unavailable, so that the

@@ -106,9 +106,7 @@ fn substitute(caller: &SyscallCaller<'_>, path: &Path, copy: OwnedFd) -> OwnedFd
 pub(super) fn on_lookup(caller: &SyscallCaller<'_>, address: u64) {
     let Ok(path) = caller.read_path(address) else { return };
     missing::record(caller, libc::AT_FDCWD as u64, &path);
-    if namespaces::is_inside()
-        && let Some(path) = hidden_host_path(caller, libc::AT_FDCWD as u64, &path)
-    {
+    if let Some(path) = hidden_host_path(caller, libc::AT_FDCWD as u64, &path) {
         denials::record_missed(caller, &path);
     }
 }

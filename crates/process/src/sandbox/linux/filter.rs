@@ -15,7 +15,7 @@ use seccompiler::{
 };
 use seccompy::{FilterWithListenerFlags, set_filter_with_listener};
 
-use super::{paths, signals};
+use super::{namespaces, paths, signals};
 
 /// The highest system call number of Linux 5.16. Newer calls could do anything, so they return `ENOSYS`, and programs
 /// fall back to older ones.
@@ -168,9 +168,11 @@ fn intercepted() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
     for (call, flags) in opens {
         intercept(call, flags, bits(O_PATH), &[0])?;
     }
-    // Lookups are intercepted because the private home directory, `/tmp` and `/dev/shm` make files seem to be missing.
-    LOOKUPS_AT.iter().try_for_each(|call| intercept(*call, 0, Eq, &[AT_FDCWD]))?;
-    rules.extend(LOOKUPS.iter().map(|call| (*call, Vec::new())));
+    // Lookups are intercepted only with namespaces, because only private mounts hide host files.
+    if namespaces::is_inside() {
+        LOOKUPS_AT.iter().try_for_each(|call| intercept(*call, 0, Eq, &[AT_FDCWD]))?;
+        rules.extend(LOOKUPS.iter().map(|call| (*call, Vec::new())));
+    }
     for signal in signals::WATCHED {
         let is_watched = SeccompCondition::new(0, SeccompCmpArgLen::Dword, Eq, signal as u64)?;
         let has_action = SeccompCondition::new(1, SeccompCmpArgLen::Qword, Ne, 0)?;

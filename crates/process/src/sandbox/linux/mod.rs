@@ -36,7 +36,7 @@ mod usage;
 mod violation_log;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 use std::{fs, io, thread};
 
@@ -69,6 +69,7 @@ pub(super) fn check() -> io::Result<()> {
 /// The sandbox of a running command. Drop it after the command's last process has exited.
 pub(crate) struct ActiveSandbox {
     sandbox: Arc<SandboxSpec>,
+    state: Weak<caller::BrokerState>,
     next_disk_check: Instant,
 }
 
@@ -90,14 +91,17 @@ impl ActiveSandbox {
             prepare_watchdog(&sandbox)?;
             IS_PREPARED.store(true, Ordering::Relaxed);
         }
-        let sandboxed = ActiveSandbox { sandbox: Arc::new(sandbox), next_disk_check: Instant::now() };
+        let mut sandboxed =
+            ActiveSandbox { sandbox: Arc::new(sandbox), state: Weak::new(), next_disk_check: Instant::now() };
         sandboxed.lower_session_priority();
         let own_mounts = if namespaces::is_inside() { namespaces::mount_all(&sandboxed.sandbox)? } else { Vec::new() };
         if namespaces::is_inside() {
-            namespaces::set_next_pid(pid_seed)?;
+            namespaces::set_next_pid(pid_seed);
         }
         let state = caller::BrokerState { sandbox: Arc::clone(&sandboxed.sandbox), own_mounts, ..Default::default() };
-        broker::set_command(Some(Arc::new(state)));
+        let state = Arc::new(state);
+        sandboxed.state = Arc::downgrade(&state);
+        broker::set_command(Some(state));
         Ok((launcher::launch(&sandboxed.sandbox, spawn)?, sandboxed))
     }
 
@@ -138,6 +142,13 @@ impl ActiveSandbox {
         }
         let started_at = Some(Instant::now()).filter(|now| *now >= self.next_disk_check)?;
         let exceeded = usage::check_disk(&self.sandbox, members).err();
+        if exceeded.is_none()
+            && let Some(state) = self.state.upgrade()
+            // Do not wait for the broker, which may be in a slow `fallocate`.
+            && let Ok(mut reserved) = state.reserved.try_lock()
+        {
+            *reserved = 0;
+        }
         self.next_disk_check = started_at + (started_at.elapsed() * usage::COST_DIVISOR).min(usage::MAX_INTERVAL);
         exceeded
     }

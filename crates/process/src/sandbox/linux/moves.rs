@@ -22,7 +22,8 @@ pub(super) fn emulate(
     (to, new): DirEntryRef,
     flags: u32,
 ) -> Result<bool> {
-    let (from_path, to_path) = (real_path(&from)?, real_path(&to)?);
+    let from_path = real_path(&from)?;
+    let to_path = real_path(&to)?;
     // `/dev/shm` is a file system of its own on every machine.
     let is_bridged = namespaces::mount_id(&from) != namespaces::mount_id(&to)
         && from_path.starts_with("/dev/shm") == to_path.starts_with("/dev/shm");

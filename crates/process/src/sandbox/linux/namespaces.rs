@@ -13,7 +13,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -120,11 +120,23 @@ pub(super) fn lacks_terminals() -> bool {
 
 /// Makes the next process id the one at `seed / 2^32` of their range. Otherwise every namespace would hand out the same
 /// ids, which scripts use as random seeds and in file names.
-pub(super) fn set_next_pid(seed: u32) -> io::Result<()> {
-    let limit: u64 = fs::read_to_string("/proc/sys/kernel/pid_max")?.trim().parse().map_err(io::Error::other)?;
-    let last = FIRST_REUSED_PID + ((limit.saturating_sub(FIRST_REUSED_PID) * u64::from(seed)) >> 32);
-    fs::write("/proc/sys/kernel/ns_last_pid", last.to_string())
-        .map_err(|error| io::Error::other(format!("cannot set kernel.ns_last_pid: {error}")))
+pub(super) fn set_next_pid(seed: u32) {
+    let set = || {
+        let limit: u64 = fs::read_to_string("/proc/sys/kernel/pid_max")?.trim().parse().map_err(io::Error::other)?;
+        let last = FIRST_REUSED_PID + ((limit.saturating_sub(FIRST_REUSED_PID) * u64::from(seed)) >> 32);
+        fs::write("/proc/sys/kernel/ns_last_pid", last.to_string())
+    };
+    if let Err(error) = set() {
+        static WARNING: Once = Once::new();
+        // A watchdog has no logger, but shares its worker's standard error.
+        WARNING.call_once(|| {
+            eprintln!("warning: sandboxed jobs may get equal process ids: cannot set kernel.ns_last_pid: {error}");
+        });
+        // Each thread uses up an id, which makes equal ids unlikely.
+        for _ in 0..seed >> 24 {
+            let _: io::Result<_> = std::thread::Builder::new().spawn(|| {}).map(|thread| thread.join());
+        }
+    }
 }
 
 /// Whether this watchdog runs in its own namespaces.
