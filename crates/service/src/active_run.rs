@@ -240,9 +240,15 @@ impl ActiveRun {
         self.raised().tree = Arc::downgrade(tree);
     }
 
+    /// The memory that is currently reserved for the job, in bytes.
+    pub(super) fn reserved_memory(&self) -> Option<u64> {
+        self.grant.as_ref()?.needs.memory().max(self.raised().memory)
+    }
+
     /// The current memory limit in bytes, if the job has one.
     pub(super) fn memory_limit(&self) -> Option<u64> {
-        self.grant.as_ref()?.needs.memory().max(self.raised().memory)
+        let command = self.workspace.as_ref().and_then(|workspace| workspace.command.as_ref());
+        if command.is_some_and(|(_, spec)| spec.may_exceed_memory) { None } else { self.reserved_memory() }
     }
 
     /// Runs `work`, and charges its duration to the run's setup time instead of its time limit.

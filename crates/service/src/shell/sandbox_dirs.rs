@@ -67,7 +67,8 @@ impl SandboxDirs {
         run: &Context,
     ) -> io::Result<SandboxDirs> {
         let for_slots = |limit: u64| limit.saturating_mul(run.slots().into());
-        let memory = run.memory_limit().unwrap_or(for_slots(policy.limits.default_memory));
+        let default_memory = for_slots(policy.limits.default_memory).max(run.0.reserved_memory().unwrap_or(0));
+        let memory = run.memory_limit().unwrap_or(default_memory);
         if memory > for_slots(policy.limits.memory) {
             let limit = bytes_text(for_slots(policy.limits.memory));
             return Err(io::Error::other(format!(
