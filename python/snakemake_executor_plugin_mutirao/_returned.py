@@ -62,6 +62,9 @@ class Returned:
         self.times = [list(map(float, it.replace(",", ".").split()[-3:])) for it in self._report.get("took", ())]
         # The step's directory on the worker, unless that was the project's path.
         self._elsewhere = self._report.get("directory", [""])[0]
+        self._stems = tuple(os.path.splitext(path)[0] + "." for path in step.outputs | step.declared_inputs)
+        # The files that it has overwritten without reading them.
+        self._replaced = set(self._paths_in("replaced"))
         self._links = dict(zip(self._paths_in("link"), self._report.get("target", ())))
 
     def _paths_in(self, word: str) -> list[str]:
@@ -170,27 +173,22 @@ class Returned:
         if ".git" in parts or parts[0] == ".snakemake" or exists and not (is_file and os.path.isfile(path)):
             raise RuleRunsHere(text)
         is_safe = not is_hidden(path) and not path.endswith((".py", ".pyc", ".so", ".smk", "nakefile"))
-        is_named = path.startswith(_stems(step.outputs | step.declared_inputs))
+        is_named = path.startswith(self._stems)
         if not exists:
             is_safe &= is_named or is_within(path, set(map(os.path.dirname, step.outputs)))
         elif is_within(path, step.declared_inputs):
             raise RuleRunsHere(f"it changes its input {path}")
-        elif path in self._paths_in("replaced"):
-            is_safe &= path.startswith(_stems(step.outputs))
-        elif path not in step.inputs:
+        elif path not in self._replaced and path not in step.inputs:
             # Two steps have made the same index.
             if is_named and filecmp.cmp(path, self._directory / path, shallow=False):
                 return False
             raise NeedsFiles([Need("file", path)])
-        elif (is_named or is_specific(path, self._job)) and step.stamps.get(path) == stamp_of(path):
-            is_safe &= path.startswith(_stems(step.outputs))
         else:
+            is_own = (is_named or is_specific(path, self._job)) and step.stamps.get(path) == stamp_of(path)
             # Other steps may be changing it too.
-            raise RuleRunsHere(f"it changes {path}, which is not among its outputs")
+            if path not in self._replaced and not is_own:
+                raise RuleRunsHere(f"it changes {path}, which is not among its outputs")
+            is_safe &= path in step.inputs and path.startswith(tuple(f"{output}." for output in step.outputs))
         if not is_safe and not self._is_trusted:
             raise Misplaced(text, {"stays_in_lab": True})
         return True
-
-
-def _stems(paths: set[str]) -> tuple[str, ...]:
-    return tuple(os.path.splitext(path)[0] + "." for path in paths)

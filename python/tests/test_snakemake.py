@@ -459,3 +459,10 @@ rule late:
     shell: "sleep 600 &> /dev/null & echo text | tee >(sleep 1.2; cat > {output}) > /dev/null"
 """)
     assert (Path("late").read_text(), counts(log)) == ("text\n", (1, 0, 0))
+
+
+def test_any_side_file_of_the_labs_own_worker_returns_without_keeping_the_step_in_the_lab(alone):
+    alone()
+    log = run('rule plot:\n  output: "out/a"\n  shell: "touch {output} Rplots.pdf; mkdir .cache; echo x > .cache/x"')
+    assert counts(log) == (1, 0, 0) and Path("Rplots.pdf").exists() and Path(".cache/x").read_text() == "x\n"
+    assert not records(log)[0].get("LOCAL")
