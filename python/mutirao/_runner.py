@@ -6,10 +6,12 @@ It starts in the directory of its setup, which `_kit` has filled and `_unpack` h
 from __future__ import annotations
 
 import binascii
+import builtins
 import faulthandler
 import functools
 import io
 import json
+import linecache
 import mmap
 import os
 import pickle
@@ -25,7 +27,7 @@ from ._errors import name_of
 from ._lifetime import Lifetime
 from ._nearby import Offer
 from ._place import NotAtHome, Place
-from ._time_limit import TimeLimit
+from ._time_limit import TimeLimit, leave_signals_to_main_thread
 
 if sys.platform != "win32":
     import fcntl
@@ -41,6 +43,8 @@ _MAX_MAPPED = 128
 
 # These may be the fault of the machine, so the master may try another one.
 _OF_THE_MACHINE = (ImportError, MemoryError, OSError)
+
+_GROUP = getattr(builtins, "BaseExceptionGroup", ())
 
 _parse = json.JSONDecoder().raw_decode
 
@@ -110,6 +114,7 @@ class _Channel:
 
     def watch(self) -> None:
         def look() -> None:
+            leave_signals_to_main_thread()
             while True:
                 time.sleep(_LOOK_EVERY)
                 with self._lock:
@@ -213,6 +218,22 @@ def _initialize(path: str) -> None:
         _initializer.run(*pickle.load(file))
 
 
+def _skip_script_lines(error: BaseException) -> None:
+    """Keeps a traceback from opening the caller's script, whose lines the caller adds itself.
+
+    The sandbox would deny that file, and a denial discards the call's checkpoint.
+    """
+    errors = [error]
+    for each in errors:
+        for frame, _ in traceback.walk_tb(each.__traceback__):
+            if frame.f_globals.get("__spec__") is None:
+                file = frame.f_code.co_filename
+                linecache.cache.setdefault(file, (0, None, [], file))
+        members = getattr(each, "exceptions", ()) if isinstance(each, _GROUP) else ()
+        linked = (each.__cause__, each.__context__, *members)
+        errors += [other for other in linked if other is not None and not any(other is known for known in errors)]
+
+
 def _describe(error: BaseException) -> tuple[bytes, bytes]:
     """The frame that says that the call has failed, and its answer."""
     kind = type(error)
@@ -224,6 +245,8 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
+    if _sandbox.IS_CONFINED:
+        _skip_script_lines(error)
     trace = "".join(traceback.format_exception(kind, error, frames))
     if isinstance(error, ModuleNotFoundError):
         trace += "This module is missing on the worker. To send it, pass packages= or software= to the executor\n"

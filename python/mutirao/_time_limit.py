@@ -25,6 +25,12 @@ _GRACE = 2.0
 _LEAD = 0.1
 
 
+def leave_signals_to_main_thread() -> None:
+    """For the threads of this package. If one of them took SIGTERM, a sleeping call would not run its handler."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+
 class TimeLimit:
     def __init__(self, errors: int, flush: Callable[[], None]) -> None:
         """`errors`: the descriptor that gets the stack. `flush` passes on what the call has printed."""
@@ -69,6 +75,7 @@ class TimeLimit:
         return True
 
     def _watch(self) -> None:
+        leave_signals_to_main_thread()
         while not self._has_expired:
             # No call that begins during this sleep can be due before its end.
             deadline = self._deadline

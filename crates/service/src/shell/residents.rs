@@ -34,7 +34,9 @@ use tempfile::TempDir;
 use super::denial::{self, DenialScanner};
 use super::outputs::MAX_KEPT_BYTES;
 use super::overuse::{oom_failure, oom_reason};
-use super::{OutputCollector, PreparedCommand, exceeded_limit, exit_failure, start_failure, tree_options};
+use super::{
+    OutputCollector, PreparedCommand, exceeded_limit, exit_failure, is_terminated, start_failure, tree_options,
+};
 use crate::checkpoint::Checkpoint;
 use crate::output::OutputTail;
 use crate::setup::SetupLease;
@@ -534,15 +536,14 @@ impl ResidentProcess {
     fn stop_and_finish(mut self, reply: ResidentReply, mut outputs: OutputCollector<'_>) -> Result<Value, Failure> {
         self.requests = None;
         self.tree.wait(if self.checkpoint.is_some() { RETIRE_TIMEOUT } else { EXIT_TIMEOUT });
-        let has_exited = self.tree.has_ended();
         let end =
             self.stop(&outputs).map_err(|error| Failure::broken(format!("cannot stop the job's process: {error}")))?;
         if let Some(why) = exceeded_limit(&end, self.prepared.sandbox(), outputs.context) {
             return Err(Failure::refused(why));
         }
-        if has_exited && end.stopped {
+        if let Some(status) = end.status.filter(|status| is_terminated(*status)) {
             // Something else, such as a batch system, has sent SIGTERM, whose handler may have cut the work short.
-            return Err(Failure::broken("the job's process was stopped before it had a result"));
+            return Err(exit_failure(status, outputs.context));
         }
         let Some(why) = oom_reason(&end, self.prepared.sandbox()) else { return result_of_reply(reply, outputs) };
         outputs.finish(&[]);
