@@ -48,6 +48,7 @@ step all confined-heavy "R, MPI, PyTorch and other large programs, confined and 
 step all confined-further "programs that may go home, but must not differ silently" confined_programs further
 step all python-oldest "all tests of the Python package with the oldest Python and joblib" other_python --oldest
 step all python-newest "the same with the newest" other_python --newest
+step all python-ml "the Python package with PyTorch, Jupyter and MLflow" other_python --ml
 step all conda "R and another Python from conda-forge, at a neighbour that has neither" conda_at_a_neighbour
 step all software "--software with pixi, PyTorch and the Pythons of conda-forge" large_software
 step all study "examples/study across three labs, beside a plain loop" study

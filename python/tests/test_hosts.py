@@ -1,6 +1,7 @@
 """The executor inside programs that have an event loop of their own: asyncio, and a kernel of Jupyter."""
 
 import asyncio
+import contextlib
 import os
 import sys
 import time
@@ -91,21 +92,27 @@ class ThisPython(KernelManager):
     kernel_spec = KernelSpec(argv=[sys.executable, "-m", "ipykernel_launcher", "-f", "{connection_file}"])
 
 
-@pytest.fixture
-def notebook(isolation, tmp_path):
-    """A kernel whose first cell has made the executor `pool`."""
-    manager = ThisPython(ip="127.0.0.1", connection_file=str(tmp_path / "kernel.json"))
-    manager.start_kernel(cwd=tmp_path, env={**os.environ, "IPYTHONDIR": str(tmp_path / "ipython")})
+@contextlib.contextmanager
+def kernel_in(directory):
+    state = Path(os.environ["XDG_STATE_HOME"])
+    manager = ThisPython(ip="127.0.0.1", connection_file=str(state / "kernel.json"))
+    manager.start_kernel(cwd=directory, env={**os.environ, "IPYTHONDIR": str(state / "ipython")})
     client = manager.client()
     try:
         client.start_channels()
         client.wait_for_ready(timeout=PATIENCE)
-        notebook = Notebook(manager, client)
-        assert "error" not in notebook.run("import mutirao, os, pathlib, sys, time\npool = mutirao.Executor()")
-        yield notebook
+        yield Notebook(manager, client)
     finally:
         client.stop_channels()
         manager.shutdown_kernel(now=True)
+
+
+@pytest.fixture
+def notebook(isolation, tmp_path):
+    """A kernel whose first cell has made the executor `pool`."""
+    with kernel_in(tmp_path) as notebook:
+        assert "error" not in notebook.run("import mutirao, os, pathlib, sys, time\npool = mutirao.Executor()")
+        yield notebook
 
 
 def test_jupyter_runs_functions_and_classes_of_cells(notebook):
