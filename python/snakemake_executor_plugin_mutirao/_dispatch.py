@@ -34,7 +34,7 @@ from snakemake_interface_executor_plugins.settings import SharedFSUsage
 from . import INITIAL_VARIABLES, ExecutorSettings, _resources
 from ._commands import survey_of
 from ._lab import Lab, TooManyThreads
-from ._privacy import Privacy
+from ._privacy import Privacy, may_hold_credentials
 from ._repairs import Need, NeedsFiles, Repairs, is_specific
 from ._returned import Returned
 from ._software import RuleSoftware, UnusableSoftware
@@ -293,6 +293,8 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         except Exception as error:
             # If the rule is at fault, Snakemake reports that in its usual way.
             raise RunsHere(f"it cannot be prepared for a worker: {error!r}") from error
+        # A script that uses `config` gets every file that is named there, even one that is meant for another rule.
+        step.stays_in_lab |= any(map(may_hold_credentials, step.inputs - step.declared_inputs))
         # Any program may read these without naming them.
         changed = {name for name, value in os.environ.items() if INITIAL_VARIABLES.get(name) != value}
         step.private_variables.update(self.workflow.envvars, self.workflow.remote_execution_settings.envvars)

@@ -61,8 +61,8 @@ _CALLS: list[tuple[int, int | None, Sequence[tuple[int, int | None, int]]]] = [
 # io_uring_setup and openat2 would bypass the filter. Programs fall back to older calls.
 _UNSUPPORTED = (425, 437)
 
-# For each machine: its column in `_CALLS`, its AUDIT_ARCH, and the numbers of newfstatat and renameat2.
-_MACHINES = {"x86_64": (0, 0xC000003E, 262, 316), "aarch64": (1, 0xC00000B7, 79, 276)}
+# For each machine: its column in `_CALLS`, its AUDIT_ARCH, and the numbers of newfstatat, renameat2 and seccomp.
+_MACHINES = {"x86_64": (0, 0xC000003E, 262, 316, 317), "aarch64": (1, 0xC00000B7, 79, 276, 277)}
 
 _CONT, _SEIZE, _LISTEN, _GET_SYSCALL_INFO = 7, 0x4206, 0x4208, 0x420E
 # Follow fork, vfork, clone, exec and seccomp, and kill the command if this process dies.
@@ -173,7 +173,8 @@ class _Project:
 
     def __init__(self, plan: dict[str, list[str]], top: str) -> None:
         self.root = os.getcwd()
-        [self._own_path] = plan["project"]
+        # The directories of the user's machine from which files were sent.
+        self._origins = [*plan["project"], *plan.get("sources", ())]
         self.needs_repair = False
         self._is_checked = "trusted" not in plan
         # For the directories whose entries are known: those that were not sent, and whether each is a directory.
@@ -286,7 +287,7 @@ class _Project:
     def _use_outside(self, use: int, path: str, creates: bool) -> None:
         start = next((it for it in self._watched if path.startswith(it)), None)
         settings = f"{os.environ.get('HOME', '/').rstrip('/')}/."
-        if start is None and _is_within(path, self._own_path) and not os.path.lexists(path):
+        if start is None and any(_is_within(path, it) for it in self._origins) and not os.path.lexists(path):
             self._missed[path] = path
         if start is None or not start.startswith(settings) and path.startswith(settings):
             return
@@ -323,7 +324,7 @@ class _Project:
 class _Tracer:
     def __init__(self, project: _Project) -> None:
         self._project = project
-        column, self._architecture, self._fstatat, self._renameat2 = _MACHINES[os.uname().machine]
+        column, self._architecture, self._fstatat, self._renameat2, self._seccomp = _MACHINES[os.uname().machine]
         numbered = (((on_x86, on_arm)[column], paths) for on_x86, on_arm, paths in _CALLS)
         self._calls = {number: paths for number, paths in numbered if number is not None}
         self._info = ctypes.create_string_buffer(88)
@@ -344,9 +345,10 @@ class _Tracer:
             program += [line for number in numbers for line in ((if_equal, 0, 1, number), (give, 0, 0, action))]
         program.append((give, 0, 0, allow))
         code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *line) for line in program))
-        # PR_SET_NO_NEW_PRIVS, and PR_SET_SECCOMP with a filter.
+        # PR_SET_NO_NEW_PRIVS.
         _call("prctl", 38, 1, 0, 0, 0)
-        _call("prctl", 22, 2, struct.pack("HP", len(program), ctypes.addressof(code)), 0, 0)
+        # SET_MODE_FILTER with SPEC_ALLOW, without which Linux before 5.16 turns on slow Spectre mitigations.
+        _call("syscall", self._seccomp, 1, 4, struct.pack("HP", len(program), ctypes.addressof(code)), 0, 0)
 
     def follow(self, first: int, marker: str) -> int:
         """Returns the exit code. The first call of `first` must name `marker`, which proves that calls are seen."""

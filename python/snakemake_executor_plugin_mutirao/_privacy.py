@@ -46,26 +46,34 @@ class Privacy:
 
     def why_withheld(self, path: str) -> str | None:
         """For a file of the project. The text completes "it ..."."""
-        real = os.path.relpath(os.path.realpath(path))
-        for name in {path, real}:
+        if may_hold_credentials(path):
+            return "may hold credentials"
+        for name in _names_of(path):
             directory, last = os.path.split(re.sub(r"^(\.\./)+", "", name))
             is_setting = last in _SETTINGS
-            if _CREDENTIAL_NAME.search(name):
-                return "may hold credentials"
             if path in self.returned:
                 continue
             if is_hidden(directory) or is_hidden(last) and not is_setting:
                 return "is hidden"
             if is_inside(name) and not is_setting and not self.is_declared(name) and (file := _ignore_file_of(name)):
                 return f"is listed in {file}"
-        try:
-            if not os.path.isfile(path):
-                return "is not a regular file"
-            if os.path.getsize(path) <= _MAX_CREDENTIAL_BYTES and _CREDENTIAL_TEXT.search(Path(path).read_bytes()):
-                return "may hold credentials"
-        except OSError:
-            return "cannot be read"
-        return None
+        if not os.path.isfile(path):
+            return "is not a regular file"
+        return None if os.access(path, os.R_OK) else "cannot be read"
+
+
+def may_hold_credentials(path: str) -> bool:
+    if any(map(_CREDENTIAL_NAME.search, _names_of(path))):
+        return True
+    try:
+        is_small = os.path.isfile(path) and os.path.getsize(path) <= _MAX_CREDENTIAL_BYTES
+        return is_small and bool(_CREDENTIAL_TEXT.search(Path(path).read_bytes()))
+    except OSError:
+        return False
+
+
+def _names_of(path: str) -> set[str]:
+    return {path, os.path.relpath(os.path.realpath(path))}
 
 
 def _ignore_file_of(path: str) -> str | None:

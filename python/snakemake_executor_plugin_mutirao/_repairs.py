@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import copy
 import itertools
 import os
 import re
@@ -114,7 +115,8 @@ class Repairs:
         with self._lock:
             learned = list(self._needs)
         needs = {Need(kind, re.sub("\0(.*?)\0", lambda it: values.get(it[1], ""), path)) for kind, path in learned}
-        before = (len(step.inputs), len(step.directories), len(step.listed))
+        named = set(step.inputs)
+        before = (len(named), len(step.directories), len(step.listed))
         guessed = self._earlier_side_files(job, survey)
         for kind, path in sorted(needs | own):
             if kind == "file":
@@ -126,13 +128,9 @@ class Repairs:
                     step.listed.add(path)
                     guessed += self._guess(path, kind == "tree", survey)
         for path in guessed:
-            try:
-                survey.add_input(path)
-            except NeedsEnvironment:
-                raise
-            except RunsHere:
-                # If the step does use it, the reason is found again.
-                step.inputs.discard(path)
+            _add_guess(path, survey)
+        # The added scripts have brought the files that they name.
+        step.inputs -= {path for path in step.inputs - named if self._privacy.why_withheld(path)}
         step.stays_in_lab |= before != (len(step.inputs), len(step.directories), len(step.listed))
 
     def _earlier_side_files(self, job: Any, survey: Survey) -> list[str]:
@@ -156,6 +154,21 @@ class Repairs:
         # A directory of which the workflow declares nothing is usually one index or database, even if it is large.
         is_one_thing = not is_recursive and not any(map(self._privacy.is_declared, paths))
         return files if is_one_thing or _size(files) <= _MAX_GUESSED_BYTES else []
+
+
+def _add_guess(path: str, survey: Survey) -> None:
+    """Leaves out a script that needs more than project files. If the step does use it, that is found again."""
+    step = survey.step
+    before = {name: copy.copy(value) for name, value in vars(step).items()}
+    try:
+        survey.add_input(path)
+        if (step.private_variables, step.in_place) == (before["private_variables"], before["in_place"]):
+            return
+    except NeedsEnvironment:
+        raise
+    except RunsHere:
+        pass
+    vars(step).update(before)
 
 
 def _walk(directory: str, is_recursive: bool) -> Iterator[str]:

@@ -29,7 +29,9 @@ _PERSONAL = {"git", "ssh", "scp", "sudo", "docker", "podman", "sbatch", "srun", 
 
 _ABSOLUTE = re.compile(r"""/(?:(?<![\w.}$)/*\]-]/)|(?<=\s-\w/)|(?<=:/{3}))\w[^\s'"`;|&<>(),:\\]*""")
 _HOME = re.compile(r"""(?<![\w./])~\w*/[^\s'";]*|\bcd +~|expanduser|\.home\(\)""")
-_PARENT = re.compile(r"""(?<![\w./])\.\./[^\s'";]*|\bcd +\.\.[./]*|["']\.\.["']""")
+_PARENT = re.compile(
+    r"""(?<![\w./])\.\./[^\s'";]*|\bcd +\.\.[./]*|["']\.\.["']|(?:\$\{?PWD\}?|\$\(pwd\)|`pwd`)"?/\.\.[^\s'";]*"""
+)
 _PROGRAM = re.compile(
     r"(?:^|[;|&(`\n]|\{ )\s*(?:(?:if|then|do|else|while|!|time|env|exec|nice|nohup|timeout|xargs|parallel|which|type"
     r"|command|-\S+|\d\w*|\w+=[^\s(`;]*) +)*([A-Za-z][\w.+-]*)(?![^\s;|&)`<>])"
@@ -123,19 +125,24 @@ class Survey:
         if not self.is_in_command:
             self.step.needs_own_path = True
         self.step.source_cache = self._source_cache
-        copy = self.step.directory / "sources" / os.path.relpath(path, self._source_cache)
+        sources = self.step.directory / "sources"
+        # A path such as `rules/../scripts/a.py` needs each directory that it passes.
+        for passed in (os.path.relpath(directory, self._source_cache) for directory in Path(path).parents):
+            if is_inside(passed):
+                (sources / passed).mkdir(parents=True, exist_ok=True)
+        copy = sources / os.path.relpath(path, self._source_cache)
         if not copy.exists():
-            copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(path, copy)
             if copy.stat().st_size <= _MAX_TEXT_BYTES:
                 self._read_file(copy)
 
     def add_input(self, path: str, is_declared: bool = False) -> None:
+        spelled = path
         path = self.locate(path)
         if path == ".":
             raise RunsHere("its input is the working directory itself")
         if path.startswith(f"{self._source_cache}/") and os.path.isfile(path) and self.step.placement.has_own_path:
-            return self._add_source(path)
+            return self._add_source(spelled)
         if is_declared and not os.path.isabs(path):
             self.step.declared_inputs.add(path)
         paths = self.step.in_place if os.path.isabs(path) else self.step.inputs
@@ -232,7 +239,12 @@ class Survey:
                 if is_inside(path) and not is_hidden(path):
                     self._add_named(path)
         names = set(re.findall(r"""(?:\$\{?|ENV\{|["'])(\w+)""", text)).intersection(os.environ)
-        self.step.private_variables.update(name for name in names if not _NOT_SENT.fullmatch(name))
+        if "PWD" in names:
+            reason = "it uses $PWD, which is specific to this machine"
+            self._need_own_path(reason)
+            # As in `$(dirname $PWD)`.
+            self._watch(os.path.join(os.path.dirname(self._project), ""), reason)
+        self.step.private_variables.update(name for name in names - {"PWD"} if not _NOT_SENT.fullmatch(name))
 
     def _add_named(self, path: str) -> None:
         if os.path.isfile(path):

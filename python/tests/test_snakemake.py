@@ -466,3 +466,53 @@ def test_any_side_file_of_the_labs_own_worker_returns_without_keeping_the_step_i
     log = run('rule plot:\n  output: "out/a"\n  shell: "touch {output} Rplots.pdf; mkdir .cache; echo x > .cache/x"')
     assert counts(log) == (1, 0, 0) and Path("Rplots.pdf").exists() and Path(".cache/x").read_text() == "x\n"
     assert not records(log)[0].get("LOCAL")
+
+
+def test_an_included_file_reaches_its_sources_through_a_parent_directory(alone):
+    alone()
+    rules = """
+workflow.source_path("../texts/b")
+rule join:
+    input: workflow.source_path("../texts/a")
+    output: "joined"
+    shell: "cat {input} $(dirname {input})/b > {output} || true"
+"""
+    write({"workflow/rules/join.smk": rules, "workflow/texts/a": "a\n", "workflow/texts/b": "b\n"})
+    log = run('include: "workflow/rules/join.smk"', "joined")
+    assert (Path("joined").read_text(), counts(log)) == ("a\nb\n", (1, 0, 1))
+
+
+def test_credentials_do_not_follow_an_unused_script_and_keep_a_step_that_names_them_in_the_lab(alone, monkeypatch):
+    alone()
+    monkeypatch.setenv("TOKEN", "unshared")
+    write({"tools/greet.sh": "echo hello\n", "tools/login.sh": "cat secret.txt\n", "tools/post.sh": "echo $TOKEN\n"})
+    write({"secret.txt": "hunter2\n", "private": "old\n"})
+    Path("private").chmod(0o600)
+    snakefile = """
+rule greet:
+    output: "greeted"
+    shell: "d=tool; (sh ${{d}}s/g*; grep -az '^absent secret' $MUTIRAO_STEP/plan; env | grep unshar || true) >{output}"
+rule name:
+    output: "named"
+    shell: "f=priv; wc -l < secret.txt | tee {output} > ${{f}}ate"
+"""
+    log = run(snakefile, "greeted", "named")
+    assert Path("greeted").read_text() == "hello\nabsent secret.txt\0" and not stayed(log)
+    assert [job.get("LOCAL") for job in records(log) if "name" in job["PARAMS"]["command"]] == [True]
+    assert (Path("private").read_text(), Path("private").stat().st_mode & 0o777) == ("1\n", 0o600)
+
+
+def test_pwd_is_the_projects_path_and_paths_above_it_are_noticed(alone, monkeypatch):
+    alone()
+    monkeypatch.setenv("PWD", os.getcwd())
+    write({"../note": "text\n"})
+    snakefile = """
+rule where:
+    output: "where"
+    shell: "echo $PWD > {output}"
+rule above:
+    output: "above"
+    shell: "cat $(pwd)/../note > {output} || true"
+"""
+    assert stayed(run(snakefile, "where", "above")) == ["above"]
+    assert [Path(name).read_text() for name in ("where", "above")] == [f"{os.getcwd()}\n", "text\n"]
