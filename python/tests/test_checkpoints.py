@@ -230,7 +230,7 @@ def test_a_call_that_a_neighbour_preempts_resumes_at_home(labs, nodes, program, 
         until("the call runs at the neighbour", lambda: "training" in capfd.readouterr().out)
         nodes.worker(labs, "own-room", f"--secret-file={os.environ['NODE_SECRET_FILE']}", env={"PLACE": "home"})
         away = [f"--to={nodes.started[1].address}", f"--secret-file={nodes.directory / 'other.secret'}"]
-        subprocess.run([program, "submit", *away, "--", "sleep", "600"], check=True)
+        subprocess.run([program, "submit", *away, "--local", "--", "sleep", "600"], check=True)
         assert call.result() == ("1", "home")
 
 
