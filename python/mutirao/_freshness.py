@@ -288,7 +288,13 @@ class Freshness:
     def _changed_shared_output(self, process: _Process) -> str | None:
         """Calls whose outputs cannot be told apart rerun together. Otherwise each rerun would invalidate others."""
         for journal in [name for name in process.run.journals if name.endswith(".journal")]:
-            if changed := self._once(self._first_change, journal, process)[1]:
+            kinds = {access.kind for _, access in self._once(_facts_in, process.run, journal)}
+            other = process._replace(is_native=process.is_native or not kinds.isdisjoint(("child", "helper", "native")))
+            changed = None
+            if "child" in kinds:
+                other = other._replace(has_programs=True, documents=())
+                changed = self._once(self._unobserved_changes, journal, other)[0]
+            if changed := changed or self._once(self._first_change, journal, other)[1]:
                 return str(changed)
         shared = (path for path in process.run.suspects if self._is_shared_output(path, process.run))
         return next((path for path in shared if not self._holds(Access("os-write", path), process)), None)

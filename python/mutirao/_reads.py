@@ -223,7 +223,9 @@ class Reads:
             return
         if os.path.isdir(place):
             self._places.add(place)
-            if is_too_general(place) or _place.is_within(sys.prefix, place) or self._is_watched(place):
+            # Programs name the folders above them in order to reach something else, and other programs work there.
+            is_above = any(_place.is_within(below, place) for below in (self._project.directory, sys.prefix))
+            if is_above or is_too_general(place) or self._is_watched(place):
                 return
             watcher = None if self._is_fork else self._watcher(self._project._replace(roots=[]))
             if watcher and watcher.add(place):
