@@ -74,7 +74,8 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event not in ("open", "os.mkdir", "os.rename", "os.remove", "sqlite3.connect"):
         return
     with contextlib.suppress(Exception):
-        if event == "open" and not args[2] & os.O_CREAT:
+        # `rmtree` names files relative to a descriptor.
+        if (event == "open" and not args[2] & os.O_CREAT) or (event == "os.remove" and args[1] >= 0):
             return
         path = os.path.abspath(os.fsdecode(args[event == "os.rename"]))
         if path.endswith(os.sep + "products") or (event in ("os.mkdir", "sqlite3.connect") and os.path.exists(path)):

@@ -154,7 +154,9 @@ def test_an_update_resumes_a_call_that_timed_out_or_was_cancelled(in_lab, nodes,
         assert [call.result(PATIENCE) for call in calls] == ["late was saved", "cancelled was saved"]
 
 
-def test_an_update_does_not_resume_a_call_that_raised_unless_its_limits_change(cluster):
+def test_an_update_does_not_resume_a_call_that_raised_unless_its_limits_change(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
     def fail_once():
         if not os.path.exists("state"):
             Path("state").write_text("x")

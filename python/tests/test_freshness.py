@@ -249,12 +249,13 @@ def test_a_variable_counts_under_any_name(monkeypatch):
         pytest.skip("a master listens at the usual address")
 
     def run(seed, other):
-        monkeypatch.setenv("seed".upper(), seed)
-        monkeypatch.setenv("zyx"[::-1].upper(), other)
+        monkeypatch.setenv("SEED", seed)
+        monkeypatch.setenv("UNRELATED", other)
+        # The second copies all variables. Without `eval`, the text of this module would be part of the calls.
+        calls = ["os.environ['seed'.upper()]", "request.getproxies_environment()"]
+        names = {"os": os, "request": urllib.request, "uuid": uuid}
         with mutirao.Executor(1, batch="variables", update=True) as pool:
-            # A library that copies all variables uses only those that the call's code mentions.
-            calls = (lambda: os.environ["seed".upper()], lambda: urllib.request.getproxies_environment())
-            return list(pool.map(lambda call: (call(), uuid.uuid4()), calls))
+            return [pool.submit(eval(f"lambda: ({call}, uuid.uuid4())", names)).result() for call in calls]
 
     first = run("1", "a")
     assert run("1", "b") == first and run("2", "b")[0][0] == "2"
