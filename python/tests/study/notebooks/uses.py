@@ -361,7 +361,8 @@ def error_of_the_scripts_class(pool):
     try:
         return pool.submit(summarize, []).result()
     except Empty as error:
-        return str(error)
+        # From a neighbour it is a `RemoteError`, whose message also names the class.
+        return getattr(error, "text", str(error))
 
 
 def described(value):
