@@ -263,8 +263,9 @@ def test_a_result_that_the_program_has_not_seen_answers_one_later_call(cluster, 
 
 
 NOTEBOOK = """
-import json, os, signal, sys, threading, time
+import faulthandler, json, os, pathlib, signal, sys, threading, time
 from IPython import InteractiveShell
+faulthandler.dump_traceback_later(300, exit=True)
 batch, has_ids, loop = sys.argv[1:]
 signal.signal(signal.SIGINT, signal.default_int_handler)
 shell = InteractiveShell.instance()
@@ -273,8 +274,13 @@ def run(name, text):
     shell.run_cell(text, cell_id=name if has_ids else None).raise_error()
 def begun():
     return sorted(name[0] for name in os.listdir(os.environ["MARKS"]) if name != "go")
+def is_blocked():
+    # Python does not notice a signal that arrives just before a thread blocks on a lock.
+    is_waiting = sys._current_frames()[threading.main_thread().ident].f_code.co_name == "wait"
+    time.sleep(0.01)
+    return is_waiting and ") S " in pathlib.Path("/proc/self/stat").read_text()
 def interrupt():
-    while len(begun()) < 4 or len(shell.user_ns.get("seen", ())) < 2:
+    while len(begun()) < 4 or len(shell.user_ns.get("seen", ())) < 2 or not is_blocked():
         time.sleep(0.01)
     signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 run("setup", f'''
