@@ -33,7 +33,8 @@ pub(super) struct ParkedRuns {
 }
 
 impl ParkedRuns {
-    /// Allows parking. Returns the descriptor that is readable when [`ParkedRuns::collect_answers`] has work.
+    /// Lets runs wait for their process's answer without a thread. Returns a descriptor that becomes readable when
+    /// [`ParkedRuns::collect_answers`] has an answer to collect.
     pub(super) fn enable(&mut self) -> Option<RawFd> {
         Some(self.epoll.insert(epoll::create(CreateFlags::CLOEXEC).ok()?).as_raw_fd())
     }

@@ -35,7 +35,7 @@ impl Layer {
 #[derive(Clone, Default)]
 pub struct InputTree {
     shared: Arc<Layer>,
-    /// The entries that `shared` lacks, and their parent directories.
+    /// The inputs that this job has in addition to the shared ones, with their parent directories.
     own: Arc<Layer>,
 }
 

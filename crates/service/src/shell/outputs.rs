@@ -158,7 +158,7 @@ impl<'a> OutputCollector<'a> {
         }
     }
 
-    /// The line about the denial for standard error. It is empty if nothing was denied.
+    /// Returns the warning for the job's standard error if the sandbox denied it something, or else an empty string.
     pub(super) fn denial_warning(&self) -> String {
         self.denial.message.as_ref().map(|why| format!("mutirao: warning: {why}\n")).unwrap_or_default()
     }

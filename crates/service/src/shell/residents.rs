@@ -111,7 +111,7 @@ struct ResidentProcess {
     scratch: TempDir,
 }
 
-/// The progress of one job in its process.
+/// Tracks one job's request to a resident process, and that process's reply.
 struct ResidentExchange {
     /// The process, until the job has been answered or stopped.
     serving: Arc<Mutex<Option<Weak<ProcessTree>>>>,

@@ -48,8 +48,8 @@ impl HomeLookups {
         }
     }
 
-    /// The paths to report. If there are too many, their directories stand in for them. Too many hidden ones end up as
-    /// the empty path, which stands for `~` itself.
+    /// Returns the paths below `~` that the command did not find. To keep the list short, many paths are replaced by
+    /// their directories, and many hidden ones by the empty path, which means `~` itself.
     pub(super) fn report(&self, sandbox: &SandboxSpec) -> Vec<String> {
         // Programs look for their directory in order to create it. What they then look for in it is recorded too.
         let was_created = |path: &Path| sandbox.home.join(path).symlink_metadata().is_ok_and(|found| found.is_dir());
