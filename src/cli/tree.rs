@@ -213,6 +213,8 @@ pub(super) enum AdminCommand {
     Backup(admin::backup::BackupArgs),
     /// Restore a stopped master from a backup
     Restore(admin::backup::RestoreArgs),
+    /// Recover the intact jobs from a stopped master's damaged job log
+    Salvage(admin::salvage::SalvageArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -340,6 +342,7 @@ impl RootCommand {
             RootCommand::Admin(AdminCommand::Cert(args)) => admin::cert::run(&args),
             RootCommand::Admin(AdminCommand::Backup(args)) => admin::backup::backup(&args),
             RootCommand::Admin(AdminCommand::Restore(args)) => admin::backup::restore(&args),
+            RootCommand::Admin(AdminCommand::Salvage(args)) => admin::salvage::run(&args),
             RootCommand::Class(ClassCommand::Check(args)) => class::check::run(args),
             RootCommand::Class(ClassCommand::Partner(args)) => class::partner::run(args),
             RootCommand::Class(ClassCommand::Manifest(command)) => {

@@ -94,6 +94,22 @@ impl StateDir {
         if base.join(LOCK).exists() { StateDir::lock(base, LOCK_TIMEOUT) } else { StateDir::find(base, owner) }
     }
 
+    /// Locks `base` if it is a master's state directory, and otherwise the only such directory under it. Returns `None`
+    /// if there is none.
+    ///
+    /// # Errors
+    /// The errors of [`StateDir::find`].
+    #[doc(hidden)]
+    pub fn find_only_master(base: &Path) -> Result<Option<StateDir>, StateError> {
+        let dirs =
+            if base.join(super::jobs::JOBS).exists() { vec![base.to_owned()] } else { dir_names::master_dirs(base) };
+        match dirs.as_slice() {
+            [] => Ok(None),
+            [only] => StateDir::lock(only, LOCK_TIMEOUT).map(Some),
+            _ => Err(StateError::Several { dirs }),
+        }
+    }
+
     /// Finds the directory of a master or of a worker with a name.
     fn find_unique(base: &Path, owner: Owner<'_>, machine: &str) -> Result<StateDir, StateError> {
         let own = base.join(owner.directory(machine, 1));

@@ -12,7 +12,7 @@ use mutirao_client::files::remote;
 use mutirao_client::user_files::{OldVersionPolicy, UserFiles, canonical, canonical_parent};
 use mutirao_os::{PROGRAM, sync_dir};
 use mutirao_store::backup::{self, BackupInfo, BackupLabel, LabFiles, RestoreOutcome};
-use mutirao_store::{Owner, StateDir, default_base};
+use mutirao_store::{Owner, StateDir, StateError, default_base};
 use serde_json::json;
 
 use crate::cli::credentials::read_seal_key;
@@ -215,19 +215,23 @@ fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
     Ok(format!("start the master as before, with --port {port}{key}; `{PROGRAM} up` does not use this directory"))
 }
 
-/// Restores the master's state below `base`, and prints a report.
-fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<(), NodeRunError> {
-    let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(NodeRunError::Options)?;
-    let dir = StateDir::find_for_restore(base, owner).map_err(|error| match error {
-        mutirao_store::StateError::InUse { dir, .. } => {
-            let text = format!(
-                "a master is running with the state directory {}; stop it first. Nothing was changed",
-                dir.display()
-            );
+/// Describes why a command cannot lock the state directory of a master that should be stopped.
+pub(super) fn locking_error(error: StateError) -> NodeRunError {
+    match error {
+        StateError::InUse { dir, .. } => {
+            let dir = dir.display();
+            let text =
+                format!("a master is running with the state directory {dir}; stop it first. Nothing was changed");
             NodeRunError::StateDir { text, code: exit::STATE_IN_USE }
         }
         error => StartError::State(error).into(),
-    })?;
+    }
+}
+
+/// Restores the master's state below `base`, and prints a report.
+fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<(), NodeRunError> {
+    let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(NodeRunError::Options)?;
+    let dir = StateDir::find_for_restore(base, owner).map_err(locking_error)?;
     let restored = args.open().and_then(|file| backup::restore(&dir, file, key.as_ref()));
     let RestoreOutcome { label, replaced } = restored.map_err(|error| args.failed(error))?;
     println!("restored the master of {} to {}", label.address, dir.path().display());

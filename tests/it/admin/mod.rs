@@ -8,6 +8,8 @@ mod encryption;
 mod expiry;
 mod neighbours;
 mod permissions;
+#[cfg(unix)]
+mod salvage;
 #[cfg(target_os = "linux")]
 mod setup;
 mod tls;

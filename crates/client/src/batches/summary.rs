@@ -160,6 +160,7 @@ impl BatchSummary {
             // Take the maximum, because a sum would count replicas twice.
             merged.gaps.expired = merged.gaps.expired.max(view.gaps.expired);
             merged.gaps.expired_ok = merged.gaps.expired_ok.max(view.gaps.expired_ok);
+            merged.gaps.is_salvaged |= view.gaps.is_salvaged;
             merged.gaps.cut = merged.gaps.cut.max(view.gaps.cut);
             merged.gaps.lost = merged.gaps.lost.max(view.gaps.lost);
             merged.is_outdated = merged.is_outdated.max(view.is_outdated);

@@ -96,11 +96,14 @@ function gapsOf(batch, rows, isMasterAway) {
   /** @type {Fields[]} */
   const parts = batch.parts;
   const submitters = parts.flatMap(part => part.OPEN ?? []);
+  const salvaged = parts.filter(part => part.SALVAGED).length;
+  const expired = sum(parts, 'EXPIRED') - salvaged;
   const isListed = (/** @type {Fields} */ { MASTER }) => parts.some(part => part.master.id.startsWith(MASTER));
   return [
     submitters.some(mark => !mark.STOPPED) && 'jobs are still being submitted',
     submitters.some(mark => mark.STOPPED) && 'not all jobs were submitted',
-    sum(parts, 'EXPIRED') > 0 && `the results of ${count(sum(parts, 'EXPIRED'), 'job')} have expired`,
+    salvaged > 0 && 'jobs may have been lost in a damaged job log',
+    expired > 0 && `the results of ${count(expired, 'job')} have expired`,
     sum(parts, 'LOST') > 0 && `the outputs of ${count(sum(parts, 'LOST'), 'job')} are lost`,
     parts.some(part => part.MIXED) && 'it mixes results from two versions of its dependencies',
     sum(parts, 'CUT') > 0 && `outputs of ${count(sum(parts, 'CUT'), 'job')} were truncated or left on a worker`,

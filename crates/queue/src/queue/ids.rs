@@ -7,7 +7,7 @@ use mutirao_wire::{JobId, ServerId};
 
 /// Formats and parses one master's job ids.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct JobIds {
+pub struct JobIds {
     /// The `<master>` part of every id.
     prefix: Box<str>,
     boot: u32,
@@ -24,7 +24,7 @@ pub(super) struct JobIds {
 
 impl JobIds {
     /// `boot` is the master's boot count.
-    pub(super) fn new(master: &ServerId, boot: u32) -> JobIds {
+    pub fn new(master: &ServerId, boot: u32) -> JobIds {
         // Server ids may contain spaces, but job ids may not.
         let prefix: String = master.short().chars().map(|c| if c.is_ascii_graphic() { c } else { '_' }).collect();
         JobIds {
@@ -59,7 +59,8 @@ impl JobIds {
         self.cached = Some((number, id));
     }
 
-    pub(super) fn id(&self, number: JobNumber) -> JobId {
+    /// The id of the job with this number.
+    pub fn id(&self, number: JobNumber) -> JobId {
         if let Some(id) = self.aliases.get(&number) {
             return id.clone();
         }

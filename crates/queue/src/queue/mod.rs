@@ -72,10 +72,11 @@ mod unreachable_attempts;
 mod views;
 mod writes;
 
-pub use batches::{BatchEditor, BatchReader};
+pub use batches::{BatchEditor, BatchReader, ExpiredCounts};
 pub use counts::ServiceCounts;
 pub use disk::WriteTracker;
 pub use fetching::FetchState;
+pub use ids::JobIds;
 pub use job::Job;
 pub use job_classes::{JobClassId, JobClasses, WorkloadId};
 use mutirao_state_machine::{JobNumber, LogLevel};

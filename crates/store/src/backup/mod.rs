@@ -23,7 +23,7 @@ use std::path::{Component, Path};
 use crc32fast::Hasher;
 pub use lab::{BackupInfo, LabFiles, add_lab};
 pub use restore::{RestoreOutcome, restore};
-pub(super) use restore::{check_complete, import_revocations};
+pub(super) use restore::{check_complete, import_revocations, unused_archive_dir};
 use serde::{Deserialize, Serialize};
 pub use snapshot::BackupSnapshot;
 

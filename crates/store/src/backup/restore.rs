@@ -84,22 +84,28 @@ fn archive_state(dir: &Path) -> io::Result<Option<PathBuf>> {
     if !state_entries().any(|name| dir.join(name).exists()) {
         return Ok(None);
     }
-    let unused = |place: &Path, prefix: &str| {
-        let mut names = (1..).map(|number| place.join(format!("{prefix}{number}")));
-        names.find(|name| !name.exists()).expect("there is no end of numbers")
-    };
     if dir.join(revocations::FILE).exists() {
-        let former = unused(&dir.join(FORMER), "");
+        let former = unused_path(&dir.join(FORMER), "");
         create_dir(&former)?;
         for name in [IDENTITY, revocations::FILE] {
             let Some(bytes) = if_found(fs::read(dir.join(name)))? else { continue };
             mutirao_os::replace(&former, name, &bytes)?;
         }
     }
-    let aside = unused(dir, "replaced-");
+    let aside = unused_archive_dir(dir);
     create_dir(&aside)?;
     move_state(dir, &aside)?;
     Ok(Some(aside))
+}
+
+/// The path of a new directory for state that is replaced in `dir`.
+pub(crate) fn unused_archive_dir(dir: &Path) -> PathBuf {
+    unused_path(dir, "replaced-")
+}
+
+fn unused_path(dir: &Path, prefix: &str) -> PathBuf {
+    let mut names = (1..).map(|number| dir.join(format!("{prefix}{number}")));
+    names.find(|name| !name.exists()).expect("there is no end of numbers")
 }
 
 fn state_entries() -> impl Iterator<Item = &'static str> {

@@ -47,6 +47,9 @@ const BOOT_LIMIT: u32 = 1 << 24;
 
 const MIN_SKIP: u64 = 100;
 
+/// The numbers skipped after a salvage: more attempts than any job can have had in the lost part of the log.
+const SKIP_AFTER_LOSS: u32 = 10_000;
+
 /// After a restore, the boot number advances by an extra amount below this limit, so that two restores of one copy get
 /// different numbers. The amount is one per tenth of a second since the last start, and wraps around after 33 minutes.
 const SKIP_SPREAD: u64 = 20_000;
@@ -61,7 +64,7 @@ pub(super) struct BootRecord {
     at: u64,
     #[serde(default)]
     witness: Option<String>,
-    /// The boot number of the last start that detected a restored copy, or 0 if none has.
+    /// The boot number of the last start that detected a restored copy or salvaged the jobs, or 0 if none has.
     #[serde(default)]
     pub(super) restored: u32,
 }
@@ -89,9 +92,27 @@ pub(super) fn advance(
     has_newer: Option<bool>,
     now: u64,
 ) -> Result<BootRecord, StateError> {
+    advance_past(dir, before, has_newer, None, now)
+}
+
+/// Records that part of the job log is lost, so that job ids and attempt numbers skip ahead as after a restore.
+/// `highest` is the highest boot or attempt number in the rest of the log. Returns a boot number that no start uses.
+pub(super) fn skip_lost_numbers(dir: &DataDir, highest: u32, now: u64) -> Result<u32, StateError> {
+    Ok(advance_past(dir, read(dir)?.as_ref(), None, Some(highest), now)?.boot)
+}
+
+/// Like [`advance`]. `lost_after` is the highest number that is known to be used, if later records are lost.
+fn advance_past(
+    dir: &DataDir,
+    before: Option<&BootRecord>,
+    has_newer: Option<bool>,
+    lost_after: Option<u32>,
+    now: u64,
+) -> Result<BootRecord, StateError> {
     let witness_of = |boot: u32| dir.join(&format!("{WITNESS}{boot}"));
     let is_copy = before.is_some_and(|it| it.witness.is_some() && it.witness != file_identity(&witness_of(it.boot)));
-    let boot = before.map_or(1, |before| before.boot.saturating_add(step(before, is_copy, now)));
+    let next = before.map_or(1, |before| before.boot.saturating_add(step(before, is_copy, now)));
+    let boot = lost_after.map_or(next, |highest| next.max(highest).saturating_add(SKIP_AFTER_LOSS));
     if boot >= BOOT_LIMIT {
         return Err(StateError::Damaged {
             file: dir.join(BOOT),
@@ -107,7 +128,7 @@ pub(super) fn advance(
     // Without this sync, a power failure could persist the new boot number but lose the empty files that were just
     // created.
     sync_dir(&dir.path).map_err(io_error("sync", &dir.path))?;
-    let restored = if is_copy { boot } else { before.map_or(0, |before| before.restored) };
+    let restored = if is_copy || lost_after.is_some() { boot } else { before.map_or(0, |before| before.restored) };
     let format = match has_newer {
         Some(true) => NEWER_FORMAT,
         Some(false) => FORMAT,

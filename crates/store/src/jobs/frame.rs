@@ -173,6 +173,7 @@ impl LogFormat for JobsFormat {
     const RELEASES_SPACE: bool = false;
     const PROOF_TEXT: &'static str = "shows that they were fully written";
     const COST_TEXT: &'static str = "lose the jobs";
+    const CAN_BE_SALVAGED: bool = true;
 
     fn authenticated_fields(head: &[u8]) -> &[u8] {
         &head[20..40]

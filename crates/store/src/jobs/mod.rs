@@ -41,6 +41,7 @@ mod index;
 mod log;
 mod record;
 mod recover;
+mod salvage;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -54,6 +55,7 @@ pub(super) use boot::{BOOT, file_identity, remove_witnesses};
 use mutirao_state_machine::{RestoreHistory, StoredJob, StoredState, Ticket};
 use mutirao_wire::{Durability, JobStatus, ServerId};
 pub(super) use recover::convert;
+pub use salvage::{LogGap, SalvageReport, salvage};
 pub use writer::JobWriter;
 
 use self::boot::DowngradeBarrier;

@@ -64,6 +64,13 @@ pub(super) fn encode_replacement(number: JobNumber, spec: &JobSpec, now: u64, to
     })
 }
 
+/// Appends a specification or a state that keeps the wall clock time `stamp`, like a record that compaction has copied.
+pub(super) fn encode_as_copy(write: &JobWrite, stamp: u64, to: &mut Vec<u8>) {
+    let mut original = Vec::new();
+    encode(write, &mut original);
+    copy(&original, stamp, to).expect("a record that was just encoded has a header");
+}
+
 /// Appends a copy of `record` to `to`, and returns its length in bytes. `stamp` is the time of the original write, and
 /// is ignored if `record` is already a copy. Removals are never copied.
 pub(super) fn copy(record: &[u8], stamp: u64, to: &mut Vec<u8>) -> Result<usize, &'static str> {

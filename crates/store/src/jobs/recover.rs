@@ -18,7 +18,7 @@ use super::log::{JobLog, JobLogSizes};
 use super::record;
 use crate::log::append::{Appender, BatchBoundary};
 use crate::log::disk::{FileDisk, LogDisk};
-use crate::log::recover::{NewestFile, damaged, read_all, read_frames, read_newest};
+use crate::log::recover::{NewestFile, damaged, read_all, read_frames, read_newest, unusable};
 use crate::log::{LogFormat, LogFrame};
 use crate::{DataDir, StateError};
 
@@ -53,29 +53,17 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
     for segment in disk.list().map_err(disk.error_context("find", 1))?.into_iter().rev() {
         let bytes = disk.read(segment, 0, HEADER_BYTES).map_err(disk.error_context("read", segment))?;
         let is_newest = headers.is_empty() && leftovers.is_empty();
-        match SegmentHeader::decode(&bytes, disk.cipher()) {
-            Ok(header) if header.master != *master => {
-                let what = format!("these jobs belong to master {}, not {master}", header.master);
-                return Err(damaged(segment, 0, &what));
-            }
-            Ok(header) if header.segment != segment => {
-                return Err(damaged(
-                    segment,
-                    0,
-                    &format!("the file was renamed; its header identifies it as log file {}", header.segment),
-                ));
-            }
-            Ok(header) => drop(headers.insert(segment, header)),
+        match check_header(disk, segment, &bytes, master)? {
+            Some(header) => drop(headers.insert(segment, header)),
             // Release 0.1 wrote headers in place, so a crash may have left a torn header with no frames after it.
-            Err(HeaderError::Torn) if is_newest && JobsFormat::find(&read_all(disk, segment)?).next().is_none() => {
+            None if is_newest && JobsFormat::find(&read_all(disk, segment)?).next().is_none() => {
                 leftovers.push(segment);
                 notes.push(format!(
                     "removed {}, a new job log file that a crash left unfinished",
                     disk.path(segment).display()
                 ));
             }
-            Err(HeaderError::Torn) => return Err(damaged(segment, 0, "the file's header is damaged")),
-            Err(HeaderError::Unsupported(what)) => return Err(damaged(segment, 0, &what)),
+            None => return Err(damaged(segment, 0, "the file's header is damaged")),
         }
     }
     let Some((&newest, header)) = headers.last_key_value() else {
@@ -135,6 +123,28 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
     let (jobs, index) = content.finish(now).map_err(|what| damaged(newest, 0, &what))?;
     let rolled_back = (!notes.is_empty()).then(|| notes.join("; "));
     Ok(JobLogScan { newest: tail, older, oldest, index, jobs, highest, rolled_back, leftovers })
+}
+
+/// Decodes the header at the start of `bytes`. Returns `None` if it is torn or damaged, and an error if the segment does
+/// not belong to this log.
+pub(super) fn check_header(
+    disk: &impl LogDisk,
+    segment: u32,
+    bytes: &[u8],
+    master: &ServerId,
+) -> Result<Option<SegmentHeader>, StateError> {
+    let what = match SegmentHeader::decode(bytes, disk.cipher()) {
+        Ok(header) if header.master != *master => {
+            format!("these jobs belong to master {}, not {master}", header.master)
+        }
+        Ok(header) if header.segment != segment => {
+            format!("the file was renamed; its header identifies it as log file {}", header.segment)
+        }
+        Ok(header) => return Ok(Some(header)),
+        Err(HeaderError::Torn) => return Ok(None),
+        Err(HeaderError::Unsupported(what)) => what,
+    };
+    Err(unusable::<JobsFormat>(disk, segment, 0, &what))
 }
 
 /// The position of the first frame in a segment.

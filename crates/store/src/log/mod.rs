@@ -53,6 +53,8 @@ pub(super) trait LogFormat {
     /// A phrase for the error message about a corrupt log. It says what happens if the operator moves the log away,
     /// such as "lose the jobs".
     const COST_TEXT: &'static str;
+    /// Whether `mutirao admin salvage` can rebuild this log from its intact frames.
+    const CAN_BE_SALVAGED: bool = false;
 
     /// The frame at the beginning of `bytes`, if it is complete and valid.
     fn parse(bytes: &[u8]) -> Option<LogFrame<'_>>;

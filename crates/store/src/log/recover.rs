@@ -3,6 +3,8 @@
 
 use std::borrow::Cow;
 
+use mutirao_wire::shell::quoted_line;
+
 use super::append::BatchBoundary;
 use super::disk::LogDisk;
 use super::{LogFormat, LogFrame};
@@ -118,6 +120,18 @@ pub(crate) fn read_all(disk: &impl LogDisk, file: u32) -> Result<Vec<u8>, StateE
 
 /// Creates an error that reports corruption at offset `at` of a file.
 pub(crate) fn damaged<F: LogFormat>(disk: &impl LogDisk, file: u32, at: usize, what: &str) -> StateError {
+    if !F::CAN_BE_SALVAGED {
+        return unusable::<F>(disk, file, at, what);
+    }
+    let file = disk.path(file);
+    let dir = quoted_line(&[file.ancestors().nth(2).unwrap_or(&file).to_string_lossy()]);
+    let what =
+        format!("at byte {at}: {what}; to recover the intact jobs, run `mutirao admin salvage --data-dir {dir}`");
+    StateError::Damaged { file, what }
+}
+
+/// Creates an error for a file that no salvage can make usable.
+pub(crate) fn unusable<F: LogFormat>(disk: &impl LogDisk, file: u32, at: usize, what: &str) -> StateError {
     let file = disk.path(file);
     let dir = file.parent().unwrap_or(&file).display();
     let what = format!("at byte {at}: {what} (to keep this node's id but {}, move {dir} away)", F::COST_TEXT);

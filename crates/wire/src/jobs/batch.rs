@@ -33,6 +33,9 @@ declare! {
         pub expired: u64 = "EXPIRED" as Sparse,
         /// `EXPIRED_OK`: the number of expired jobs that were OK.
         pub expired_ok: u64 = "EXPIRED_OK" as Sparse,
+        /// `SALVAGED`: jobs may have been lost in a damaged job log. They count as one job in `EXPIRED`.
+        #[doc(hidden)]
+        pub is_salvaged: bool = "SALVAGED" as Sparse,
         /// `CUT`: the number of jobs that are OK, but whose printed output was truncated or whose files were not all
         /// delivered.
         pub cut: u64 = "CUT" as Sparse,
@@ -274,11 +277,18 @@ impl Gaps {
                 ),
             });
         }
-        if self.expired > 0 {
+        if self.is_salvaged {
             lines.push(format!(
-                "the results of {} jobs of batch `{batch}` have expired ({} succeeded); repeat the batch's command \
-                 with --update, {or_close}",
-                self.expired, self.expired_ok
+                "batch `{batch}` may be missing jobs, because part of the master's job log was lost; repeat the \
+                 batch's command with --update, {or_close}"
+            ));
+        }
+        let expired = self.expired.saturating_sub(self.is_salvaged.into());
+        if expired > 0 {
+            lines.push(format!(
+                "the results of {expired} jobs of batch `{batch}` have expired ({} succeeded); repeat the batch's \
+                 command with --update, {or_close}",
+                self.expired_ok
             ));
         }
         if self.lost > 0 {

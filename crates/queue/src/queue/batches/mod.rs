@@ -17,6 +17,7 @@ pub(super) use dependencies::display_name;
 use mutirao_state_machine::JobNumber;
 pub(super) use outdated::VersionStamp;
 use records::BatchTable;
+pub use records::ExpiredCounts;
 pub(super) use versions::VersionCounts;
 
 use super::ids::JobIds;

@@ -25,6 +25,46 @@ use crate::queue::job::{Job, JobState};
 /// The prefix of the stored reason that holds the counts of expired jobs.
 const EXPIRED_PREFIX: &str = "mutirao.expired:";
 
+/// The suffix of that reason if the batch may have lost jobs in a damaged job log.
+const SALVAGED_SUFFIX: &str = ",salvaged";
+
+/// A batch's missing jobs, as the job log stores them in a placeholder job. The fields are those of [`Gaps`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ExpiredCounts {
+    all: u64,
+    ok: u64,
+    is_salvaged: bool,
+}
+
+impl ExpiredCounts {
+    /// Reads the counts, if this is the state of a placeholder.
+    pub fn from_state(state: &StoredState) -> Option<ExpiredCounts> {
+        let StoredState::Ended(end) = state else { return None };
+        if end.status != JobStatus::Cancelled {
+            return None;
+        }
+        let text = end.reason.as_deref()?.strip_prefix(EXPIRED_PREFIX)?;
+        let (all, ok) = text.trim_end_matches(SALVAGED_SUFFIX).split_once(',')?;
+        let is_salvaged = text.ends_with(SALVAGED_SUFFIX);
+        Some(ExpiredCounts { all: all.parse().unwrap_or(1), ok: ok.parse().unwrap_or(0), is_salvaged })
+    }
+
+    /// The state of the placeholder.
+    pub fn to_state(self) -> StoredState {
+        let suffix = if self.is_salvaged { SALVAGED_SUFFIX } else { "" };
+        let reason = Some(format!("{EXPIRED_PREFIX}{},{}{suffix}", self.all, self.ok).into());
+        let end = JobEnd { status: JobStatus::Cancelled, attempt: 0, worker: None, result: None, reason };
+        StoredState::Ended(Box::new(end))
+    }
+
+    /// Adds that an unknown number of jobs may be lost. They count as one expired job, so that earlier releases also
+    /// treat the batch as incomplete.
+    #[must_use]
+    pub fn after_salvage(self) -> ExpiredCounts {
+        ExpiredCounts { all: self.all.saturating_add((!self.is_salvaged).into()), is_salvaged: true, ..self }
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct BatchRecord {
     pub(super) jobs: BTreeSet<JobNumber>,
@@ -107,14 +147,11 @@ impl Batches {
     /// Restores the counts of expired jobs if this stored job is the placeholder that holds them. Returns whether it
     /// is.
     pub(crate) fn restore(&mut self, number: JobNumber, name: &BatchName, state: &StoredState) -> bool {
-        let StoredState::Ended(end) = state else { return false };
-        let reason = end.reason.as_deref().filter(|_| end.status == JobStatus::Cancelled);
-        let Some((all, ok)) = reason.and_then(|it| it.strip_prefix(EXPIRED_PREFIX)?.split_once(',')) else {
-            return false;
-        };
+        let Some(ExpiredCounts { all, ok, is_salvaged }) = ExpiredCounts::from_state(state) else { return false };
         let batch = self.records.edit(name);
-        batch.gaps.expired = all.parse().unwrap_or(1);
-        batch.gaps.expired_ok = ok.parse().unwrap_or(0);
+        batch.gaps.expired = all;
+        batch.gaps.expired_ok = ok;
+        batch.gaps.is_salvaged = is_salvaged;
         batch.expiry_counter = Some(number);
         true
     }
@@ -122,9 +159,7 @@ impl Batches {
     /// The state to persist for `number`, if it is a placeholder that holds the counts of expired jobs.
     pub(crate) fn counter_state(&self, number: JobNumber) -> Option<StoredState> {
         let gaps = &self.records.all.values().find(|batch| batch.expiry_counter == Some(number))?.gaps;
-        let reason = Some(format!("{EXPIRED_PREFIX}{},{}", gaps.expired, gaps.expired_ok).into());
-        let end = JobEnd { status: JobStatus::Cancelled, attempt: 0, worker: None, result: None, reason };
-        Some(StoredState::Ended(Box::new(end)))
+        Some(ExpiredCounts { all: gaps.expired, ok: gaps.expired_ok, is_salvaged: gaps.is_salvaged }.to_state())
     }
 
     /// Counts removed jobs as expired. Returns the placeholders whose stored counts must be rewritten.
@@ -144,6 +179,7 @@ impl Batches {
         let batch = self.records.edit(name);
         batch.gaps.expired = 0;
         batch.gaps.expired_ok = 0;
+        batch.gaps.is_salvaged = false;
         let placeholder = batch.expiry_counter.take()?;
         self.gates.mark_changed(name);
         Some(placeholder)

@@ -2,6 +2,7 @@
 
 mod bench;
 mod faults;
+mod salvage;
 mod store;
 
 use std::time::Duration;
