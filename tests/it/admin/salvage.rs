@@ -44,7 +44,7 @@ fn zeroes_in_the_job_log_cost_only_their_jobs_and_nothing_runs_again_unasked() {
     wait_until("the retry to run", || job(&before)["STATUS"] == "OK");
     assert!(job(&before)["ATTEMPT"].as_u64().unwrap() > 10_000);
     assert!(![&before, &lost, &after].contains(&&submit(&master, "new")));
-    site.fails(&format!("batch wait b --to {to}"), 1, "may be missing jobs");
+    site.fails(&format!("batch results b --wait --to {to}"), 1, "may be missing jobs");
     site.ok(&format!("batch close b --to {to}"));
-    site.ok(&format!("batch wait b --to {to}"));
+    site.ok(&format!("batch results b --wait --to {to}"));
 }

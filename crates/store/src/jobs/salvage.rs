@@ -7,7 +7,7 @@
 //! | the gap may have held | so |
 //! |---|---|
 //! | the end of a job | An unfinished job with no later state is BURIED, and runs only if somebody retries it. |
-//! | the submission of a job | Every batch counts as incomplete, unless the job numbers prove that no job is missing. |
+//! | the submission of a job, or its removal from a batch | Every batch counts as incomplete. |
 //! | new inputs for a retry | A job that was attempted again loses its identity, so that an update reruns it. |
 //! | job ids and attempt numbers | The boot number skips ahead, as after a restore. |
 //!
@@ -292,7 +292,6 @@ impl SalvagedJobs {
         let mut report = SalvageReport { gaps: self.gaps.clone(), ..SalvageReport::default() };
         let mut own_batches = BTreeMap::new();
         let mut counted_batches = BTreeSet::new();
-        let may_lack_jobs = self.may_lack_jobs || self.jobs.values().any(|job| job.spec.is_none());
         for (number, job) in &mut self.jobs {
             let attempt = job.attempt();
             let Some((spec, _)) = &mut job.spec else {
@@ -305,7 +304,7 @@ impl SalvagedJobs {
             if let Some((state, _)) = &mut job.state
                 && let Some((counts, batch)) = ExpiredCounts::from_state(state).zip(batch.clone())
             {
-                if may_lack_jobs {
+                if gaps > 0 {
                     *state = counts.after_salvage().to_state();
                 }
                 counted_batches.insert(batch);
@@ -328,7 +327,7 @@ impl SalvagedJobs {
                 own_batches.entry(batch).or_insert_with(|| spec.clone());
             }
         }
-        if may_lack_jobs {
+        if gaps > 0 {
             report.incomplete = own_batches.keys().cloned().collect();
             own_batches.retain(|batch, _| !counted_batches.contains(batch));
             for (number, spec) in (JobNumber::first(boot).0..).zip(own_batches.into_values()) {
