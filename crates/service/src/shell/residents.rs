@@ -6,7 +6,7 @@
 //! its own job.
 //!
 //! A job with a checkpoint has a process to itself, so that its [`Checkpoint`] sees a start and an exit as it does for
-//! any command.
+//! any command. So has a job with a GPU, because a process frees GPU memory only by exiting.
 
 #[cfg(target_os = "linux")]
 mod ahead;
@@ -336,6 +336,10 @@ fn has_grant(context: &Context) -> bool {
     context.0.grant.as_ref().is_some_and(|it| it.needs.memory().is_some() || !it.units.is_empty())
 }
 
+fn has_gpu(context: &Context) -> bool {
+    context.0.grant.as_deref().and_then(crate::resources::gpus).is_some()
+}
+
 /// Periodically stops processes whose idle timeout has expired. Returns when no idle process is left.
 fn reap_idle(pool: &Weak<Mutex<ResidentPoolState>>) {
     loop {
@@ -507,11 +511,11 @@ impl ResidentProcess {
                         .concat();
                 self.has_violation =
                     !violations.is_empty() && sandbox.is_some_and(|sandbox| sandbox.reruns_on_violation());
-                if self.has_violation
+                if (self.has_violation || has_gpu(context))
                     && let Some((cause @ Cause::Raised, _)) = &mut reply.failure
                 {
-                    // The sandbox may have caused the exception, so do not report it as `Raised`, which would rule out
-                    // a rerun.
+                    // The sandbox or the GPU may have caused the exception, so do not report it as `Raised`, which
+                    // would rule out a rerun.
                     *cause = Cause::Other;
                 }
                 match outputs.apply_violations(sandbox, denied.as_deref(), &violations) {
@@ -523,7 +527,9 @@ impl ResidentProcess {
                     // There was an OOM kill during the job. End the process, because only its exit report shows whether
                     // the victim was one of its children.
                     None if oom_kills() != kills => (self.stop_and_finish(reply, outputs), ProcessOutcome::Ended),
-                    None if reply.is_last => (result_of_reply(reply, outputs), ProcessOutcome::Ended),
+                    None if reply.is_last || has_gpu(context) => {
+                        (result_of_reply(reply, outputs), ProcessOutcome::Ended)
+                    }
                     None => (result_of_reply(reply, outputs), ProcessOutcome::Ready(self)),
                 }
             }
