@@ -4,11 +4,12 @@
 # PROGRAMS is the directory with `mutirao` and `node`, by default target/dist from `cargo build --locked --profile dist`.
 # They must run on this machine, whose target is the default of TARGET. OUTPUT, by default target/packages, gets:
 #
-#   mutirao-VERSION-TARGET.tar.gz   the programs, the manual and the licences of the libraries; for Windows it is a .zip
+#   mutirao-VERSION-TARGET.tar.gz   the programs, the manual as Markdown and as a site, and the libraries' licences; a .zip on Windows
 #   mutirao_VERSION_ARCH.deb        for Linux, if dpkg-dev is installed
 #   mutirao-VERSION-TARGET.debug    for Linux: the symbols, which the other two lack
 #   mutirao-VERSION-TARGET.sha256   the checksums of these files
 #
+# Building the site needs Python 3.11 or newer.
 # The maintainer of the package is MAINTAINER, as `Name <address>`, or else the author of the last commit.
 set -eu
 umask 022
@@ -97,9 +98,10 @@ debian_package() {
     dpkg-deb --root-owner-group -Zxz --build "$deb" "$made" >/dev/null
 }
 
-git -C "$root" ls-files 'README*' CHANGELOG.md CONTRIBUTING.md protocol.md run_examples.txt docs examples packaging ':!packaging/debian' ':!packaging/pack.sh' ':!packaging/portable.sh' ':!packaging/tune.sh' >"$work/files"
+git -C "$root" ls-files 'README*' CHANGELOG.md CONTRIBUTING.md protocol.md run_examples.txt docs examples packaging ':!packaging/debian' ':!packaging/site' ':!packaging/pack.sh' ':!packaging/portable.sh' ':!packaging/tune.sh' >"$work/files"
 (cd "$root" && tar -cf - -T "$work/files") | (cd "$tree" && tar -xf -)
 cp "$programs/mutirao$exe" "$programs/node$exe" "$tree"
+"$root/.ci/site" "$tree/manual"
 library_licences >"$tree/THIRD-PARTY.txt"
 chmod -R u=rwX,go=rX "$tree"
 case $target in

@@ -1,4 +1,4 @@
-# Makes a release from a tag such as v0.5.0: an archive and a wheel for each system, and Debian packages for Linux.
+# Makes a release from a tag such as v1.2.3: an archive and a wheel for each system, and Debian packages for Linux.
 name: release
 on:
   push:
@@ -29,15 +29,18 @@ jobs:
       CARGO_TARGET_X86_64_PC_WINDOWS_MSVC_RUSTFLAGS: -C target-feature=+crt-static
       MAINTAINER: ${{ vars.MAINTAINER }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       # In a container, the checkout belongs to another user.
       - if: runner.os == 'Linux'
         run: git config --global --add safe.directory "$PWD"
       # It fetches the old C library that the programs are linked with.
       - if: runner.os == 'Linux'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
       - if: runner.os != 'Linux'
         run: rustup toolchain install stable --profile minimal --no-self-update && rustup default stable
+      # The manual's site and the wheel are built in virtual environments.
+      - if: runner.os == 'Linux'
+        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends python3-venv
       - name: Check that the tag is the version
         run: |
           version=$(cargo pkgid --locked -p mutirao | sed 's/.*[#@]//')
@@ -62,12 +65,11 @@ jobs:
           if [ "$RUNNER_OS" = Windows ]; then unzip -q "$packages"/*.zip; else tar -xzf "$packages"/*.tar.gz; fi
           cd mutirao-*
           if [ "$RUNNER_OS" = Linux ]; then "$GITHUB_WORKSPACE/packaging/portable.sh" --check mutirao node; fi
+          test -s manual/search/search_index.js
           ./node demo
       - name: Run the demo from the installed package
         if: runner.os == 'Linux'
         run: dpkg -i target/packages/*.deb && cd / && mutirao demo
-      - if: runner.os == 'Linux'
-        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends python3-venv
       - name: Make the wheel, and run a function with it
         run: |
           packages=$PWD/target/packages
@@ -94,7 +96,7 @@ jobs:
           pip install --quiet "$wheel"
           cd "$work"
           python -c 'import mutirao; assert mutirao.Executor().submit(lambda: 6 * 7).result(120) == 42'
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.system }}
           path: target/packages
@@ -106,7 +108,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           merge-multiple: true
       - run: cat ./*.sha256 >SHA256SUMS && rm ./*.sha256 && sha256sum -c SHA256SUMS

@@ -18,11 +18,11 @@ jobs:
     runs-on: ${{ matrix.system }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       # Each new version of clippy has new warnings, so this is the version that `.ci/run` passes with.
       - run: rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt --no-self-update && rustup default 1.95.0
       - if: runner.os == 'Linux'
-        run: .ci/run format clippy
+        run: .ci/run format clippy site
       # The first command of the README.
       - run: cargo run --locked -- demo
       - if: runner.os == 'Linux'
