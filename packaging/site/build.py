@@ -76,7 +76,8 @@ class Pages:
         self.write(site_path, "")
         source = ROOT / path
         if source.is_dir():
-            entries = [f"{path}/{entry.name}" for entry in sorted(source.iterdir()) if entry.name != "__pycache__"]
+            # Untracked files may be private, and must not end up in a release.
+            entries = subprocess.check_output(["git", "ls-files", path], cwd=ROOT, encoding="utf-8").splitlines()
             body = "".join(f"- [`{entry}`]({self.link(entry, site_path)})\n" for entry in entries)
         elif source.suffix == ".md":
             body = self.convert(path, site_path)
