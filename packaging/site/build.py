@@ -183,8 +183,9 @@ def main() -> None:
     if len(sys.argv) != 2:
         sys.exit("usage: build.py OUTPUT")
     output = Path(sys.argv[1])
-    if output.exists() and any(output.iterdir()) and not (output / "search/search_index.js").exists():
-        sys.exit(f"error: {output} is not empty, and is not an earlier build of the site. Choose another directory.")
+    is_empty = output.is_dir() and not any(output.iterdir())
+    if output.exists() and not is_empty and not (output / "search/search_index.js").exists():
+        sys.exit(f"error: {output} exists, and is not an earlier build of the site. Choose another directory.")
     with tempfile.TemporaryDirectory() as work:
         errors = build(Path(work))
         if errors:
