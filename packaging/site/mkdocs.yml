@@ -79,6 +79,7 @@ nav:
       - Administration:
           - operations.md
           - monitoring.md
+          - usage.md
           - security.md
           - compatibility.md
           - changelog.md
@@ -126,6 +127,7 @@ nav:
           - Sandbox: reference/confinement.md
           - Operations: reference/operations.md
           - Monitoring: reference/monitoring.md
+          - Notifications: reference/events.md
           - Security: reference/security.md
           - Cluster coordination: reference/cluster.md
           - Services: reference/services.md
