@@ -272,9 +272,26 @@ impl Setup {
         Ok(PersistentState { dir, identity: Identity { server_id, name }, dialects, writer })
     }
 
+    /// Lowers the slots of a worker that runs commands to what the limits of this process on open files and processes
+    /// allow. Returns a warning if it has. [`Setup::open`] does this too.
+    #[doc(hidden)]
+    pub fn limit_slots(&mut self) -> Option<String> {
+        let worker = self.config.worker.as_mut()?;
+        if !self.services.allow_exec {
+            return None;
+        }
+        let wanted = worker.slots;
+        let capacity = mutirao_process::limits::capacity_below(wanted.into())?;
+        worker.slots = u32::try_from(capacity.commands).unwrap_or(wanted);
+        Some(format!("this worker offers only {} of its {wanted} slots, because {}", worker.slots, capacity.advice))
+    }
+
     /// Opens a master's stores and assembles the launch configuration.
     #[doc(hidden)]
-    pub fn open(self, listener: Listener, state: PersistentState) -> Result<NodeLaunch, StartError> {
+    pub fn open(mut self, listener: Listener, state: PersistentState) -> Result<NodeLaunch, StartError> {
+        if let Some(warning) = self.limit_slots() {
+            log::warn!("{warning}");
+        }
         let Setup { mut config, mut services, mut protocols, security, .. } = self;
         let PersistentState { dir, identity, mut dialects, writer } = state;
         let storage = storage_config(&security).dir(dir.as_ref().map(StateDir::dir));

@@ -1,6 +1,6 @@
-//! Reads the memory limit and the number of OOM kills from this process's control groups, version 1 or 2.
+//! Reads the limits on memory and tasks, and the number of OOM kills from this process's control groups, version 1 or 2.
 //!
-//! This needs no privileges. On systems other than Linux, both are unknown.
+//! This needs no privileges. On systems other than Linux, all are unknown.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Seek};
@@ -15,6 +15,11 @@ const GROUP_KILL_FILES: [&str; 2] = ["memory.oom.group"; 2];
 /// The lowest memory limit of this process's cgroup and its ancestors, in bytes.
 pub fn memory_limit() -> Option<u64> {
     lowest_limit(own_cgroup_files(LIMIT_FILES))
+}
+
+/// The lowest limit on processes and threads of this process's cgroup and its ancestors.
+pub(crate) fn task_limit() -> Option<u64> {
+    lowest_limit(own_cgroup_files(["pids.max"; 2]))
 }
 
 /// Whether one OOM kill ends all processes of this process's cgroup, as in containers of Kubernetes 1.28 and later.
@@ -44,7 +49,9 @@ fn own_cgroup_files(names: [&str; 2]) -> Vec<PathBuf> {
 fn cgroup_files(groups: &str, root: &Path, [v1_name, v2_name]: [&str; 2]) -> Vec<PathBuf> {
     let hierarchies = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
         ("", group) => Some((root.to_owned(), group, v2_name)),
-        ("memory", group) => Some((root.join("memory"), group, v1_name)),
+        (controller, group) if v1_name.split('.').next() == Some(controller) => {
+            Some((root.join(controller), group, v1_name))
+        }
         _ => None,
     });
     let files = hierarchies.flat_map(|(root, group, name)| {

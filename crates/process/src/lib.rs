@@ -6,12 +6,14 @@
 //!   tree          a process with its descendants, and the watchdog that kills them
 //!   sandbox       isolates a process tree from the machine owner's files and processes
 //!   cgroup        the memory limit of this program, and the number of OOM kills
+//!   limits        how many commands the limits on open files and processes allow
 //!   start_error   explains why a program does not start
 //!   arenas        limits malloc arenas under `ulimit -v`;  loader: re-executes this program
 //! ```
 
 pub mod arenas;
 pub mod cgroup;
+pub mod limits;
 #[cfg(unix)]
 mod loader;
 pub mod sandbox;

@@ -81,6 +81,9 @@ impl WatchdogHandle {
         }
         let started = children::start_watchdog(&mut command);
         let process = started.map_err(|error| {
+            if crate::limits::is_exhaustion(&error) {
+                return error;
+            }
             io::Error::other(format!("cannot start the process that monitors the command: {error}"))
         })?;
         Ok(WatchdogHandle { link, process: Some(process) })

@@ -22,6 +22,7 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_process::limits;
 use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec, SandboxSupport};
 use mutirao_process::start_error::explain_start_error;
 use mutirao_process::tree::{self, Handle, ProcessTree, TreeExit, TreeOptions};
@@ -156,7 +157,15 @@ impl ShellService {
             let prepared = self.prepare_command(build_run_command(spec, context)?, method, spec, context)?;
             run(&prepared, spec.stdin.as_deref(), context)
         };
-        self.with_datasets(method, spec, context, || self.with_conda(method, spec, context, work))
+        let outcome = self.with_datasets(method, spec, context, || self.with_conda(method, spec, context, work));
+        outcome.map_err(|failure| {
+            // Any step before the start may have failed for lack of open files or threads.
+            let may_be_exhausted = context.0.tree().is_none() && !context.is_stopped();
+            may_be_exhausted
+                .then(limits::probe)
+                .and_then(Result::err)
+                .map_or(failure, |error| hand_back(&error, context))
+        })
     }
 
     /// The sandbox policy for commands of this method, or `None` if they are not sandboxed.
@@ -209,8 +218,8 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     outputs.differences.clone_from(&prepared.differences);
     outputs.watch_denials(sandbox, &prepared.violations);
     let end = execute(command, file, input, sandbox, &mut outputs);
-    let end =
-        end.map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some()))?;
+    let end = end
+        .map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some(), context))?;
     let denial =
         outputs.apply_violations(sandbox, end.denied.as_deref(), &[&prepared.violations[..], &end.violations].concat());
     // After a success, the job's failure names the denied path.
@@ -370,7 +379,20 @@ fn execute(
     Ok(end)
 }
 
-fn start_failure(program: &str, error: &io::Error, is_sandboxed: bool) -> Failure {
+/// Returns a job that could not start because this worker is at a limit of its own, so that the attempt does not count.
+fn hand_back(error: &io::Error, context: &Context) -> Failure {
+    if let Some(attempt) = context.attempt() {
+        context.0.report_cause(Cause::HandedBack);
+        // The master may send the job straight back, and stops excusing it after a hundred times. Wait longer each time.
+        context.0.wait(Duration::from_secs(attempt.attempt.min(60).into()));
+    }
+    Failure::broken(limits::explain_exhaustion(error))
+}
+
+fn start_failure(program: &str, error: &io::Error, is_sandboxed: bool, context: &Context) -> Failure {
+    if limits::is_exhaustion(error) {
+        return hand_back(error, context);
+    }
     let detail = match is_sandboxed {
         // Skip the detailed explanation, which could quote a file that the sandboxed command may not read.
         true => format!("{program} cannot be started: {error}"),

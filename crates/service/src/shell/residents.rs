@@ -376,7 +376,7 @@ impl ResidentProcess {
         let program = start.command.get_program().to_string_lossy().into_owned();
         let is_sandboxed = start.sandbox_dirs.is_some();
         ResidentProcess::spawn(key, start, lease, context)
-            .map_err(|error| start_failure(&program, &error, is_sandboxed))
+            .map_err(|error| start_failure(&program, &error, is_sandboxed, context))
     }
 
     fn spawn(
@@ -685,7 +685,7 @@ impl ResidentProcess {
             Err(error) => {
                 let program = self.prepared.command.get_program().to_string_lossy();
                 return (
-                    Err(start_failure(&program, &error, self.prepared.sandbox_dirs.is_some())),
+                    Err(start_failure(&program, &error, self.prepared.sandbox_dirs.is_some(), context)),
                     ProcessOutcome::Ended,
                 );
             }

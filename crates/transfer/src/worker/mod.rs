@@ -33,6 +33,7 @@ use mutirao_files::store::AccessScope;
 use mutirao_files::unread::OpenWatch;
 use mutirao_files::worker::Checkout;
 use mutirao_files::{RECONNECT_TIMEOUT, STALL_TIMEOUT, TreePath, is_transient, stopped};
+use mutirao_process::limits;
 use mutirao_service::setup::{JobCondaEnv, SetupAccess, SetupLease};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
@@ -54,6 +55,9 @@ const BORROWER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a job stays on a worker with a full disk before it is returned to a master of an earlier release, which may
 /// reassign it to the same worker immediately.
 const DISK_FULL_DELAY: Duration = Duration::from_secs(2);
+
+/// The same for a worker that has run out of open files or threads, with a master of any release.
+const EXHAUSTION_DELAY: Duration = Duration::from_secs(5);
 
 /// The maximum number of threads that prefetch the inputs of upcoming jobs.
 const MAX_PREFETCHING: usize = 64;
@@ -311,6 +315,17 @@ impl Transfers<'_> {
                 Ok(provided)
             };
             Ok(provided.and_then(proceed).map_err(|error| {
+                if run_files.check_running().is_ok()
+                    && let Err(exhausted) = limits::probe()
+                {
+                    let _ = run_files.stop.recv_timeout(EXHAUSTION_DELAY);
+                    run_files.shared.mailbox.report_cause(id, Cause::HandedBack);
+                    return Outcome::Failed {
+                        detail: limits::explain_exhaustion(&exhausted),
+                        result: None,
+                        retry: true,
+                    };
+                }
                 if error.kind() == ErrorKind::StorageFull && run_files.instructions.pass.is_none() {
                     let _ = run_files.stop.recv_timeout(DISK_FULL_DELAY);
                 }
