@@ -12,7 +12,7 @@ use super::old_spellings::SPELLINGS;
 /// The commands that do not query a cluster node, because they start one, work on files, or test other programs. Any
 /// command not listed here must follow the conventions for client commands.
 const NON_CLIENT_COMMANDS: &str = "up, down, invite, join, master, worker, demo, make, help, batch undo, job undo, trash, loan pause, loan resume, \
-    admin setup, admin secret, admin token, admin cert, admin restore, admin salvage, \
+    admin setup, admin secret, admin token, admin cert, admin restore, admin salvage, admin test-event, \
     class, tool conda, tool software, tool load, tool simulate, tool cluster, tool webserver, \
     tool completions, tool man, tool python";
 

@@ -21,7 +21,7 @@ pub(super) enum RootCommand {
     Up(lab::up::UpArgs),
     /// Stop this machine's master and worker, keeping their data
     Down(lab::leave::LeaveArgs),
-    /// Create an invitation for a machine, a user or another lab
+    /// Invite a machine, a user or another lab; or add and upgrade over SSH
     Invite(lab::invite::InviteArgs),
     /// Join a lab with an invitation
     Join(lab::join::JoinArgs),
@@ -37,7 +37,7 @@ pub(super) enum RootCommand {
     Top(top::TopArgs),
     /// Explain why a job or batch waits or failed, or a worker is idle
     Why(why::WhyArgs),
-    /// Search finished jobs, loans, elections and failures on all masters
+    /// Search finished jobs, loans and failures, or report who used how much
     History(history::HistoryArgs),
     /// Check connections, credentials, clocks, disks, the sandbox and Slurm
     Doctor(doctor::DoctorArgs),
@@ -215,6 +215,8 @@ pub(super) enum AdminCommand {
     Restore(admin::backup::RestoreArgs),
     /// Recover the intact jobs from a stopped master's damaged job log
     Salvage(admin::salvage::SalvageArgs),
+    /// Try the command of --on-event with a test event
+    TestEvent(super::node::test_event::TestEventArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -272,7 +274,7 @@ impl RootCommand {
     /// Whether the command waits for its own child processes, which other code must then not reap.
     #[cfg(target_os = "linux")]
     pub(super) fn waits_for_children(&self) -> bool {
-        matches!(self, RootCommand::Up(_) | RootCommand::Join(_) | RootCommand::Make(_))
+        matches!(self, RootCommand::Up(_) | RootCommand::Invite(_) | RootCommand::Join(_) | RootCommand::Make(_))
             || matches!(self, RootCommand::Proxy(proxy) if matches!(proxy.command, Some(ProxyCommand::Export(_))))
     }
 
@@ -343,6 +345,7 @@ impl RootCommand {
             RootCommand::Admin(AdminCommand::Backup(args)) => admin::backup::backup(&args),
             RootCommand::Admin(AdminCommand::Restore(args)) => admin::backup::restore(&args),
             RootCommand::Admin(AdminCommand::Salvage(args)) => admin::salvage::run(&args),
+            RootCommand::Admin(AdminCommand::TestEvent(args)) => super::node::test_event::run(&args),
             RootCommand::Class(ClassCommand::Check(args)) => class::check::run(args),
             RootCommand::Class(ClassCommand::Partner(args)) => class::partner::run(args),
             RootCommand::Class(ClassCommand::Manifest(command)) => {

@@ -79,6 +79,8 @@ pub struct ProtocolConfig {
     pub(crate) neighbour_logins: Vec<NeighbourLogin>,
     /// The resources that a worker reports to its master. A memory of 0 stands for all that the process may use.
     pub resources: mutirao_wire::needs::WorkerResources,
+    /// Which GPUs the owner of a worker's machine allows it to use.
+    pub gpu_policy: mutirao_service::gpus::GpuPolicy,
     /// Whether the node belongs to a lab, where each user has their own batch names.
     pub is_lab: bool,
     /// The node's tag. An empty string clears the tag from a previous start, and `None` keeps it.
@@ -91,6 +93,8 @@ pub struct ProtocolConfig {
     pub max_stop_within: Option<std::time::Duration>,
     /// The port on which a worker forwards inputs to others, or 0 for any. `None` turns forwarding off.
     pub forward_port: Option<u16>,
+    /// The shell command that a master runs on events. It must come from the owner of the machine.
+    pub on_event: Option<String>,
 }
 
 impl ProtocolConfig {

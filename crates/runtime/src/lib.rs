@@ -17,6 +17,7 @@
 //!   disk         interfaces to the threads that store jobs, the group, history and values
 //!   work         runs services and app instances, and collects their output
 //!   supervisor   sends a master's reports, on a thread of its own
+//!   hook         runs the command of `--on-event`
 //!   metrics      Prometheus metrics
 //!   host         measures this machine
 //!   limits       all limits, with their reasons
@@ -43,6 +44,7 @@ mod datagrams;
 mod disk;
 mod event_loop;
 pub mod expiry;
+pub mod hook;
 mod host;
 mod launch;
 mod limits;

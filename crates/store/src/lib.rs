@@ -14,6 +14,7 @@
 //!       peers.json                            which master has answered at each address of `--peer`
 //!       favours.json                          slot time lent to and borrowed from each other master
 //!       guests.json                           guest jobs that keep running across a restart
+//!       hook.json                             what `--on-event` watches, and what it has reported
 //!       reserve                               disk space reserved for starting on a full disk
 //!       converting/                           the temporary copy made by a conversion; see `encryption`
 //!       replaced-N/, former/                  the state that a restore has replaced; see `backup`
@@ -47,6 +48,7 @@ pub mod files;
 pub mod group;
 pub mod guests;
 pub mod history;
+pub mod hook;
 mod identity;
 mod in_use_mark;
 pub mod jobs;
@@ -58,6 +60,7 @@ pub mod revocations;
 pub mod sessions;
 mod state_dir;
 pub mod transfer_key;
+pub mod usage;
 pub mod values;
 mod writer;
 

@@ -71,7 +71,7 @@ pub fn differing(machine: &MachineConfig) -> Vec<String> {
 
 /// Sets the stored environment variables on a command. If `inherits` is false, the command inherits only
 /// `ACCOUNT_VARIABLES`, Slurm's variables and `MUTIRAO_*` from this process.
-pub(crate) fn apply(command: &mut Command, machine: &MachineConfig, inherits: bool) {
+pub fn apply(command: &mut Command, machine: &MachineConfig, inherits: bool) {
     // Never clear the environment on Windows, where programs depend on many system variables.
     if !inherits && machine.only_stored_variables && cfg!(unix) {
         // A worker reads the details of its allocation from Slurm's variables.

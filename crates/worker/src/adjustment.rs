@@ -20,15 +20,19 @@ pub(super) const SHORT_GRACE: Duration = Duration::from_secs(2);
 /// A change to the settings or state of a running worker.
 #[derive(Clone, Debug)]
 pub enum WorkerAdjustment {
-    /// New resource limits. Running jobs continue, even if they exceed them. Only `memory`, `named`, `lend_slots` and
-    /// `trusted_circles` are copied from `resources`.
+    /// New resource limits. Running jobs continue, even if they exceed them. Only `memory`, `named`, `lend_slots`,
+    /// `trusted_circles` and `are_gpus_detected` are copied from `resources`.
     Limits { slots: u32, resources: Box<WorkerResources>, grace: Duration },
+    /// A new measurement of the GPUs, by unit. If no count of `gpu` was declared, the worker offers all of them.
+    Gpus(Vec<mutirao_wire::gpus::Gpu>),
     /// Whether the worker refuses new jobs. Unlike a drain, this has no deadline and can be undone.
     Closed(bool),
     /// Stop these runs. Their jobs are requeued, and the attempts do not count.
     HandBack(Vec<RunId>),
     /// New conditions under which the worker exits by itself.
     Lifetime(crate::LifetimeLimits),
+    /// The free bytes on a disk that has become nearly full, or `None` once it has enough space again.
+    LowDisk(Option<u64>),
     /// The worker has received SIGCONT, which Slurm sends to all processes before SIGTERM.
     SignalExpected,
     /// The worker has received a stop signal inside a Slurm allocation.
@@ -49,7 +53,9 @@ impl WorkerMachine {
                     own.named = resources.named;
                     own.lend_slots = resources.lend_slots;
                     own.trusted_circles = resources.trusted_circles;
+                    own.are_gpus_detected = resources.are_gpus_detected;
                 }
+                self.jobs.reservations.update_gpus();
                 // The caller re-evaluates the lending policy after this change. Suspend eviction until then, or a block
                 // from the old policy could evict jobs that only the new policy applies to.
                 if let Some(lending_block) = &mut self.lending_block {
@@ -59,10 +65,18 @@ impl WorkerMachine {
                 // the new limits.
                 unwanted = self.jobs.reservations.waiting();
             }
+            WorkerAdjustment::Gpus(measured) => match self.on_gpus_measured(measured) {
+                Some(displaced) => unwanted = displaced,
+                // The next periodic ALIVE is early enough for values that are only displayed.
+                None => return,
+            },
             WorkerAdjustment::Closed(is_closed) if is_closed == self.is_closed => return,
             WorkerAdjustment::Closed(is_closed) => self.is_closed = is_closed,
             WorkerAdjustment::HandBack(runs) => unwanted = runs,
             WorkerAdjustment::Lifetime(ends) => self.set_lifetime(ends, now),
+            WorkerAdjustment::LowDisk(free) => {
+                self.jobs.reservations.resources.iter_mut().for_each(|own| own.low_disk = free)
+            }
             WorkerAdjustment::SignalExpected => return self.expect_signal(now),
             WorkerAdjustment::Signalled => self.on_stop_signal(now),
         }
@@ -75,6 +89,7 @@ impl WorkerMachine {
             self.out.output(Output::StopRun { run });
             self.hand_back(run, Cause::HandedBack);
         }
+        self.start_waiting_runs();
         self.tick(now);
     }
 

@@ -128,6 +128,9 @@ impl LifetimeState {
 
 impl WorkerMachine {
     pub(super) fn set_lifetime(&mut self, limits: LifetimeLimits, now: Time) {
+        if let Some(resources) = &mut self.jobs.reservations.resources {
+            resources.is_temporary = limits.when_idle.is_some() || limits.after.is_some() || limits.is_in_allocation;
+        }
         let state = self.lifetime.get_or_insert_default();
         state.limits = limits;
         state.since = now;

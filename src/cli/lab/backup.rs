@@ -17,6 +17,8 @@ use mutirao_os::PROGRAM;
 use mutirao_store::backup::{BackupInfo, LabFiles};
 use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::MachineConfig;
+use mutirao_wire::quote;
+use mutirao_wire::shell::shell_word;
 
 use super::join::move_aside;
 use super::up::{self, UpArgs};
@@ -127,11 +129,21 @@ pub(crate) fn restore(
         ))?;
     }
     adapt(&mut machine, port, data_dir)?;
+    // Only the owner of this machine chooses what its master runs.
+    if is_new && let Some(command) = machine.master.remove("on-event") {
+        let command = shell_word(&quote(&command.concat(), usize::MAX));
+        eprintln!(
+            "note: --on-event is not restored. If you want it on this machine: {PROGRAM} up --on-event {command}"
+        );
+    }
     if !is_same_master && home.path(MemberProfile::FILE).exists() {
         print!("{}", move_aside(&home)?);
     }
     restore_state(&LocalLabMaster::new(home.clone(), &machine).dir, machine.bind().port())?;
-    write_missing(&home, &backup.lab)?;
+    // An interrupted restore must not leave the options as they were backed up.
+    let mut files = backup.lab.clone();
+    files.insert(MachineConfig::FILE.to_owned(), serde_json::to_string(&machine)?);
+    write_missing(&home, &files)?;
     // Mark a newly restored machine as up, because `up` would otherwise replace the restored environment variables with
     // this terminal's.
     machine.is_up = is_new;

@@ -25,7 +25,7 @@ const RESERVED_OPTIONS: &str = "secret-file token-file tls-ca tls-cert tls-key t
 
 /// The node options that the help shows.
 const VISIBLE_OPTIONS: &str = "port advertise slots has lend-hours lend-when lend-slots desktop owner share confine guest-network \
-    trust-circle forward end-when-idle end-after";
+    trust-circle detect-gpus use-busy-gpus forward on-event end-when-idle end-after";
 
 /// Of the options that both nodes have, `FOR_MASTER` go only to the master if there is one, and `FOR_WORKER` only to
 /// the worker.
@@ -174,13 +174,22 @@ pub(super) fn check(machine: &MachineConfig) -> LabResult<()> {
         words.extend(machine.node_options(*node));
         words
             .extend((*node == MemberRole::Worker).then(|| format!("--master={}", crate::cli::node_args::DEFAULT_NODE)));
-        run::check_services(&resolve(*node, words)?.setup)?;
+        let mut setup = resolve(*node, words)?.setup;
+        run::check_services(&setup)?;
+        if machine.nodes().contains(node)
+            && let Some(warning) = setup.limit_slots()
+        {
+            eprintln!("warning: under the limits of this terminal, {warning}");
+        }
     }
     Ok(())
 }
 
 pub(super) fn parse_worker(words: Vec<String>) -> LabResult<WorkerOptions> {
-    let NodeOptions { setup, lifetime, .. } = resolve(MemberRole::Worker, words)?;
+    let NodeOptions { mut setup, lifetime, .. } = resolve(MemberRole::Worker, words)?;
+    if let Some(warning) = setup.limit_slots() {
+        log::warn!("{warning}");
+    }
     Ok(WorkerOptions { setup, lifetime })
 }
 

@@ -15,5 +15,6 @@ pub(super) mod run;
 pub(super) mod run_args;
 pub(super) mod screen;
 pub(super) mod shared_options;
+pub(super) mod test_event;
 pub(super) mod view;
 pub(super) mod worker;

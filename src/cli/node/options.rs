@@ -224,6 +224,7 @@ impl NodeOptions {
             ..Setup::new(config, services)
         });
         setup.protocols.tag = Some(args.shared.tag.map(|label| label.0).unwrap_or_default());
+        setup.protocols.on_event = args.on_event.filter(|command| !command.trim().is_empty());
         setup.protocols.set_reporting(reporting);
         setup.protocols.set_slots(SlotConfig { neighbours, ..slots });
         setup.protocols.set_neighbour_logins(logins);

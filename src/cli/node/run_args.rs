@@ -254,6 +254,11 @@ pub(crate) struct RunArgs {
     #[serde(deserialize_with = "path::toml")]
     pub(crate) supervisor_ca: Option<PathBuf>,
 
+    /// Shell command to run on events, such as a finished batch, a lost machine or a nearly full disk; it gets the event
+    /// as JSON on standard input
+    #[arg(long, value_name = "COMMAND", help_heading = "Events", hide_env_values = true)]
+    pub(crate) on_event: Option<String>,
+
     /// MQTT broker for Home Assistant and job submission; as `mqtt://[USER@]HOST[:PORT]`, or `mqtts://` for TLS
     #[arg(long, value_name = "URL", help_heading = "MQTT", hide_env_values = true)]
     pub(crate) mqtt: Option<String>,
@@ -399,7 +404,7 @@ impl RunArgs {
             cpu_threshold, durability, copies, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
             keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
             collector, mqtt, mqtt_password_file, mqtt_ca, mqtt_cert, mqtt_key, mqtt_topic, mqtt_discovery, mqtt_method,
-            mqtt_switches, mqtt_forget, neighbour, max_cache_bytes, match_timeout
+            mqtt_switches, mqtt_forget, neighbour, max_cache_bytes, match_timeout, on_event
         }
     }
 }

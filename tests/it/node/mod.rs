@@ -1,5 +1,9 @@
 //! Tests `node master` and `node worker`: start-up, state directories and terminal output.
 
+#[cfg(unix)]
+mod hook;
+#[cfg(unix)]
+mod limits;
 mod originals;
 mod start;
 #[cfg(unix)]

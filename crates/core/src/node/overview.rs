@@ -3,11 +3,13 @@
 use mutirao_group::group::GroupStanding;
 use mutirao_loans::whole::LoanCounts;
 use mutirao_state_machine::{FarmView, LinkId};
+use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::time::Time;
-use mutirao_wire::{LoanView, NodeEntry, Role};
+use mutirao_wire::{BatchView, LoanView, NodeEntry, Role, ServerId};
 
 use super::Node;
 use super::statistics::Statistics;
+use super::view::CoreView;
 
 impl Node {
     /// A summary of a master's workers. `None` on a worker.
@@ -65,5 +67,35 @@ impl Node {
     /// The known nodes, as `NODES` reports them, ordered by key.
     pub fn registry(&self, now: Time) -> Vec<NodeEntry> {
         self.members().entries(now)
+    }
+}
+
+/// What a master is responsible for, and so reports to its event hook.
+impl<'a> CoreView<'a> {
+    /// The id, name and resources of each worker that is here and belongs to this master.
+    pub fn own_workers(self) -> impl Iterator<Item = (&'a ServerId, &'a str, Option<&'a WorkerResources>)> {
+        let own = self.node().farm.workers().filter(|worker| !worker.is_borrowed());
+        own.map(|worker| (worker.id(), worker.name(), worker.resources()))
+    }
+
+    /// The workers that are lent as a whole.
+    pub fn lent_workers(self) -> impl Iterator<Item = &'a ServerId> {
+        self.node().loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker)
+    }
+
+    /// Whether it is normal for a worker or master to be absent from here: it or this master is drained, or another
+    /// master has adopted it.
+    pub fn may_be_absent(self, id: &ServerId) -> bool {
+        let Node { farm, drains, group, own, .. } = self.node();
+        let adoption = group.as_deref().and_then(|group| group.adoption(id));
+        farm.is_drained(id)
+            || drains.has_master(id)
+            || drains.has_master(&own.identity.server_id)
+            || adoption.is_some_and(|adoption| adoption.owner != own.identity.server_id)
+    }
+
+    /// All batches of which this master has more than replicas.
+    pub fn local_batches(self, now: Time) -> Vec<BatchView> {
+        self.node().queue.batches().local_summaries(now)
     }
 }

@@ -60,6 +60,7 @@ impl Farm {
         if let Some(why) = resources.as_mut().and_then(|resources| resources.not_lent.as_mut()) {
             *why = quote(why, 80);
         }
+        resources.as_deref_mut().into_iter().for_each(super::gpus::normalise_report);
         let NativeWorker { name, slots, services, jobs, epoch, loan_id } = reported;
         let slots = resources.as_mut().and_then(|resources| resources.owner_slots.take()).unwrap_or(slots);
         let mut known = self.key_of(&id);
@@ -125,14 +126,17 @@ impl Farm {
             native.ends_at = self.now + time.left;
             self.next_countdown = self.now;
         }
-        // Update the lending policy's fields before the comparison below. Otherwise a policy change would count as a
-        // change of resources, which revokes unsent assignments.
+        // Update the lending policy's fields and the measurements before the comparison below. Otherwise they would
+        // count as a change of resources, which revokes unsent assignments.
         if let Some((old, new)) = native.resources.as_mut().zip(resources.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
             self.changed |= std::mem::replace(&mut old.lend_slots, new.lend_slots) != new.lend_slots;
             self.changed |= old.trusted_circles != new.trusted_circles;
             old.trusted_circles.clone_from(&new.trusted_circles);
             old.variables.clone_from(&new.variables);
+            self.changed |= super::gpus::update_gpus(old, new);
+            old.is_temporary = new.is_temporary;
+            old.low_disk = new.low_disk;
             self.changed |= std::mem::replace(&mut old.free_cores, new.free_cores) != new.free_cores;
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
             self.changed |= std::mem::replace(&mut old.time, new.time) != new.time;
@@ -203,6 +207,7 @@ impl Farm {
                 is_guest: false,
                 user: None,
                 circle: None,
+                gpus: Default::default(),
             };
             claimant.running.get_or_insert_with(attempt.clone(), running);
         } else {

@@ -1,5 +1,5 @@
 //! Reports a node's events and state to its observers: the `Watcher` that the node was started with, another thread of
-//! this process, and the course's supervisor.
+//! this process, the event hook, and the course's supervisor.
 //!
 //! A *live* watcher displays the current state, so it also gets the registry after each change.
 
@@ -7,11 +7,12 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mutirao_core::CoreView;
+use mutirao_core::{CoreView, WorkerAdjustment};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Event, EventKind, MasterReport};
 
 use super::in_process::InProcessSender;
+use super::reactor::Reactor;
 use super::scheduler::LoopScheduler;
 use super::timers::TimerOwner;
 use crate::host::sampler::Sampler;
@@ -23,6 +24,10 @@ pub(super) struct Observers {
     /// Events to show to the watcher at the end of this loop iteration, each with the log lines that followed it.
     events: Vec<(Event, Vec<(log::Level, String)>)>,
     pub(super) in_process: InProcessSender,
+    /// The ids of the nodes that have said goodbye since the event hook last looked. `None` without a hook.
+    pub(super) departures: Option<Vec<String>>,
+    /// The free bytes on this node's disk, if it is nearly full.
+    low_disk: Option<u64>,
     reporter: Option<SupervisorReporter>,
     /// Samples the machine's load. Like the registry updates, it slows down on an idle node in a large cluster.
     sampler: Sampler,
@@ -55,6 +60,8 @@ impl Observers {
         Ok(Observers {
             events: Vec::new(),
             in_process: InProcessSender::default(),
+            departures: None,
+            low_disk: None,
             reporter,
             sampler,
             interval,
@@ -67,6 +74,9 @@ impl Observers {
 
     pub(super) fn event(&mut self, event: Event) {
         self.in_process.event(&event);
+        if let (Some(departures), EventKind::WorkerLeft | EventKind::PeerLeft) = (&mut self.departures, event.kind) {
+            departures.extend(event.server_id.as_ref().map(ToString::to_string));
+        }
         self.events.push((event, Vec::new()));
     }
 
@@ -157,6 +167,22 @@ impl Observers {
         // Skip enough intervals that an idle node shows as many rows per second in a large cluster as in a small one.
         self.registry_skips =
             if is_idle_in_large_cluster(node) { nodes.len() / mutirao_state_machine::FULL_MESH_LIMIT } else { 0 };
+    }
+}
+
+impl Reactor {
+    pub(crate) fn take_departures(&mut self) -> Vec<String> {
+        self.observers.departures.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    pub(crate) fn low_disk(&self) -> Option<u64> {
+        self.observers.low_disk
+    }
+
+    /// Records that this node's disk has become nearly full, or has recovered. A worker tells its master.
+    pub(crate) fn set_low_disk(&mut self, free: Option<u64>) {
+        self.observers.low_disk = free;
+        self.adjust(WorkerAdjustment::LowDisk(free));
     }
 }
 

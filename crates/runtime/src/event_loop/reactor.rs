@@ -77,24 +77,28 @@ impl Reactor {
         };
         let files = TransferState::new(transfer_config, &settings.config, Arc::new(scheduler.mailbox.clone()));
 
+        let gpu_offer = mutirao_service::gpus::GpuOffer::new(protocols.gpu_policy, &protocols.resources);
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;
         startup.protected(access.authority.is_protected());
-        let mut disk = NodeStores::open(storage.dir, &settings, protocols.course, &mut startup, scheduler.now)?;
+        let mut disk = NodeStores::open(storage.dir.clone(), &settings, protocols.course, &mut startup, scheduler.now)?;
         let datagrams = Datagrams::open(&mut settings, &security, protocols.no_udp, poller.registry())?;
         startup.gossip(random(), datagrams.why_no_gossip().is_none());
         let core = CoreDriver::start(startup, scheduler.now)?;
 
         listener.shutdown_handle().set(scheduler.mailbox.stopper());
-        let observers = Observers::start(&mut settings, protocols.reporting, disk.path(), &mut scheduler)?;
+        let mut observers = Observers::start(&mut settings, protocols.reporting, disk.path(), &mut scheduler)?;
+        observers.departures = protocols.on_event.is_some().then(Vec::new);
         let sockets = Sockets::new(listener, max_accepted, &mut settings, poller.registry(), &scheduler.mailbox)?;
         let mut work = Execution::start(settings.services.take(), launcher, &scheduler.mailbox)?;
         #[cfg(target_os = "linux")]
         work.watch_answers(poller.registry(), tokens::ANSWERS)?;
+        work.gpus.set_offer(gpu_offer, &scheduler.mailbox)?;
         work.enforcer = protocols
             .lending_policy
             .map(|policy| policy.enforce(&settings.identity.name, &scheduler.mailbox))
             .transpose()?;
         disk.start(&mut settings, &scheduler.mailbox)?;
+        crate::hook::start(protocols.on_event, &settings.identity, storage.dir.as_ref(), &scheduler.mailbox)?;
         Ok(Reactor {
             poller,
             scheduler,

@@ -58,7 +58,7 @@ impl Shutdown {
     }
 
     /// Whether a stop has been requested.
-    pub(super) fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         self.stage != ShutdownStage::Running
     }
 

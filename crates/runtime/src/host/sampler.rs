@@ -18,6 +18,10 @@ use crate::limits::SAMPLE_INTERVAL;
 /// The number of sample intervals between measurements in slow mode.
 const SLOW_INTERVALS: u32 = 4;
 
+/// A disk is nearly full below this share of its size, but never with more than `MAX_LOW_BYTES` free.
+const LOW_DISK_PERCENT: u64 = 5;
+const MAX_LOW_BYTES: u64 = 10 << 30;
+
 /// A handle for the thread that samples the load once a second. Dropping it stops the thread.
 pub(crate) struct Sampler {
     /// Closing this channel ends the thread.
@@ -26,7 +30,7 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Starts the thread, which also logs a warning when the disk holding `state` fills up.
+    /// Starts the thread, which also reports when the disk holding `state` fills up.
     pub(crate) fn start(mailbox: MailboxSender, state: Option<PathBuf>) -> io::Result<Sampler> {
         let (alive, ended) = bounded::<()>(0);
         let is_slow = Arc::new(AtomicBool::new(false));
@@ -39,6 +43,7 @@ impl Sampler {
             let mut wait = MINIMUM_CPU_UPDATE_INTERVAL;
             let mut intervals = 1;
             let mut warn_threshold = DISK_LOW_BYTES;
+            let mut is_low = false;
             while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
                 // Send the sample once per elapsed interval, so that the moving average responds equally fast in slow
                 // mode.
@@ -46,9 +51,13 @@ impl Sampler {
                 (0..intervals).for_each(|_| mailbox.send_lossy(LoopMessage::Input(Input::LoadSample(sample))));
                 intervals = if is_slow.load(Ordering::Relaxed) { SLOW_INTERVALS } else { 1 };
                 wait = SAMPLE_INTERVAL * intervals;
-                if let Some((dir, free)) = state.as_ref().and_then(|dir| Some((dir, crate::os::free_bytes(dir)?)))
-                    && let Some(fault) = disk_warning(free, &mut warn_threshold)
-                {
+                let Some(dir) = &state else { continue };
+                let Some((free, size)) = crate::os::disk_space(dir) else { continue };
+                if is_nearly_full(free, size, is_low) != is_low {
+                    is_low = !is_low;
+                    mailbox.run_on_loop(move |reactor| reactor.set_low_disk(is_low.then_some(free)));
+                }
+                if let Some(fault) = disk_warning(free, &mut warn_threshold) {
                     let dir = dir.components().as_path().display();
                     log::warn!(target: crate::LOG, "the disk of {dir} is {fault}: {} KiB are free; free space \
                         there, and the node resumes automatically", free >> 10);
@@ -62,6 +71,13 @@ impl Sampler {
     pub(crate) fn set_slow(&self, is_slow: bool) {
         self.is_slow.store(is_slow, Ordering::Relaxed);
     }
+}
+
+/// Whether to tell the event hook about a disk. That happens before the node rejects files and warns in its log, so that
+/// the owner has time to act. A disk that `was_low` needs half as much again to recover.
+fn is_nearly_full(free: u64, size: u64, was_low: bool) -> bool {
+    let limit = (size / 100 * LOW_DISK_PERCENT).clamp(DISK_LOW_BYTES, MAX_LOW_BYTES);
+    free < if was_low { limit + limit / 2 } else { limit }
 }
 
 /// Warns once when a disk is nearly full and once when it is full, and again only after it has had ample free space.
@@ -99,6 +115,13 @@ mod tests {
         let faults =
             [400, 127, 129, 127, 0, 2, 0, 400, 0].map(|mib| disk_warning(mib << 20, &mut warn_threshold).unwrap_or(""));
         assert_eq!(faults, ["", "nearly full", "", "", "full", "", "", "", "full"]);
+    }
+
+    #[test]
+    fn nearly_full_depends_on_the_size_of_the_disk_and_on_its_last_state() {
+        let is_low = |free: u64, size: u64, was_low| is_nearly_full(free << 20, size << 30, was_low);
+        assert!(is_low(127, 1, false) && is_low(5000, 100, false) && is_low(7000, 100, true));
+        assert!(!is_low(129, 1, false) && !is_low(7000, 100, false) && !is_low(11_000, 10_000, false));
     }
 
     #[test]

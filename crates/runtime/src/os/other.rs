@@ -9,7 +9,7 @@ use socket2::{Socket, TcpKeepalive};
 use super::super::limits::{KEEPALIVE_IDLE, MAX_CONNECTIONS};
 use crate::event_loop::mailbox::Stopper;
 
-pub(crate) fn free_bytes(_directory: &std::path::Path) -> Option<u64> {
+pub(crate) fn disk_space(_directory: &std::path::Path) -> Option<(u64, u64)> {
     None
 }
 

@@ -12,12 +12,13 @@ use socket2::{Socket, TcpKeepalive};
 use super::super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
 use crate::event_loop::mailbox::Stopper;
 
-pub(crate) fn free_bytes(directory: &std::path::Path) -> Option<u64> {
+pub(crate) fn disk_space(directory: &std::path::Path) -> Option<(u64, u64)> {
     let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
     // A disk without free inodes counts as full, because no file can be replaced. Some file systems report no inode
     // counts.
     let lacks_inodes = disk.f_files > 0 && disk.f_favail == 0;
-    Some(if lacks_inodes { 0 } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+    let free = if lacks_inodes { 0 } else { disk.f_bavail.saturating_mul(disk.f_frsize) };
+    Some((free, disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
 /// Linux copies TCP_NODELAY and keepalive from the listener. Other systems do not guarantee that.

@@ -35,13 +35,27 @@ impl BatchReader<'_> {
 
     /// One page of batches. The caller fills in `is_outdated`, `traffic` and `gaps`.
     pub(crate) fn summaries(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
+        self.summaries_up_to(JOBS_PAGE, query, now)
+    }
+
+    /// All batches of which this master has more than replicas, with the gaps that their records hold.
+    pub fn local_summaries(&self, now: Time) -> Vec<BatchView> {
+        let mut batches = self.summaries_up_to(usize::MAX, &NamesQuery::default(), now).batches;
+        batches.retain(|batch| self.local_part_is_replicated(&batch.name).is_some());
+        for batch in &mut batches {
+            batch.gaps = self.records.all.get(&batch.name).map(|record| record.gaps.clone()).unwrap_or_default();
+        }
+        batches
+    }
+
+    fn summaries_up_to(&self, limit: usize, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let asked = self.records.all.iter().filter(|(name, _)| matches_query(query, name));
         let mut rows = asked.filter(|(_, batch)| {
             !batch.jobs.is_empty() || query.name.is_some() && (batch.has_missing_jobs() || !batch.displaced.is_empty())
         });
         let running = self.longest_runs(now);
         let empty = SubtotalRow::new(SignedTime::at(now));
-        let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, batch)| {
+        let batches = rows.by_ref().take(limit).map(|(name, batch)| {
             let row = self.table.subtotals.batches.get(name).unwrap_or(&empty);
             let counts = row.listed();
             let (timed, work) = row.durations;
