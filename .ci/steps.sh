@@ -11,6 +11,7 @@ step first runtime "the tests of the runtime that need IPv6, multicast or a disk
 step background build-optimised "the optimised program, and the tests that use it" build_optimised --test={it,slow,root,simulation}
 step background environments "the wheel, and the environments of the Python tests" python_environments
 step background scripts "lints and types of Python and JavaScript" scripts
+step background site "the manual's site: its links, anchors and navigation" site
 step background clippy "lints of Rust" clippy
 step background documentation "rustdoc, and names that became public by accident" documentation
 step background library "the library of earlier releases" cargo test --test published
@@ -53,9 +54,10 @@ step all conda "R and another Python from conda-forge, at a neighbour that has n
 step all software "--software with pixi, PyTorch and the Pythons of conda-forge" large_software
 step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
+step all ssh "machines added over SSH, and upgraded from 0.5.0 under load" over_ssh
 step all forwarding-mixed "forwarding beside machines with 0.4.0" forwarding b9a1b22d
 step all openapi "/openapi.json, with schemathesis" openapi
-step all recipes "the recipes for SSH and batch systems" recipes
+step all recipes "the recipe for batch systems" recipes
 step all slurm "job scripts with --slurm and with sbatch, on a real Slurm behind a firewall" recipes slurm
 step all windows "types for Windows" other_system x86_64-pc-windows-msvc
 step all macos "types for macOS" other_system aarch64-apple-darwin
@@ -181,6 +183,11 @@ scripts() {
     .ci/lint-scripts || code=1
     .ci/python --lint || code=1
     return "$code"
+}
+
+site() {
+    needs python3 python3-venv
+    .ci/site "$work/site"
 }
 
 clippy() {
@@ -429,6 +436,16 @@ upgrade() {
     build_programs
     build_release $previous
     timeout 1500 .ci/upgrade target/releases/$previous/target/debug/mutirao target/debug/mutirao
+}
+
+over_ssh() {
+    local previous=432211c6
+    needs_namespaces
+    PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 procps openssh-server bindfs tcsh fish
+    [ -c /dev/fuse ] || skip "needs FUSE"
+    build_programs
+    build_release $previous
+    timeout 900 .ci/upgrade target/releases/$previous/target/debug/mutirao target/debug/mutirao ssh
 }
 
 # With a commit, it tests labs in which some machines run that release.
