@@ -122,6 +122,15 @@ class Bridge:
         self.send(request, answer.set_result)
         return answer
 
+    def require(self, feature: str, options: str) -> None:
+        """Raises `ClusterError` unless the master's HELLO has this flag. An older one would ignore `options`."""
+        hello = self.ask({"TASK": "HELLO"}).result()
+        if hello.get("ERROR") == "BROKEN":
+            raise ClusterError(hello["DETAIL"])
+        if not hello.get(feature):
+            older = f"the program {program()}" if self.local else "the master"
+            raise ClusterError(f"{older} is too old for {options}; upgrade it. Nothing was submitted")
+
     def workers(self) -> list[Fields]:
         """Those of the master. It is empty if the token may not list them."""
         workers: list[Fields] = []

@@ -9,7 +9,6 @@ from pathlib import PurePath
 
 from ._bridge import Bridge, Fields
 from ._console import note
-from ._errors import ClusterError
 
 # What a worker must have. It implies `mutirao-resident-outputs`.
 NEED = "mutirao-resident-checkpoints"
@@ -36,8 +35,8 @@ def options_for(bridge: Bridge, paths: list[str], stop_within: float | None) -> 
     first, *others = [_WORK + path for path in paths] or [""]
     members = {"CHECKPOINT": first, "STOP_WITHIN_MS": stop_within and round(stop_within * 1000)}
     options = {name: value for name, value in members.items() if value}
-    if options and not bridge.ask({"TASK": "HELLO"}).result().get("CHECKPOINTS"):
-        raise ClusterError("the master is too old for checkpoint= and stop_within=; upgrade it. Nothing was submitted")
+    if options:
+        bridge.require("CHECKPOINTS", "checkpoint= and stop_within=")
     return options, {"checkpoints": others} if others else {}
 
 

@@ -102,7 +102,10 @@ class Executor(concurrent.futures.Executor):
         update: Whether calls outlive this program, and unchanged ones take over those of earlier runs of `batch`.
         slots: How many slots of one worker each call takes, and so how many threads its libraries start.
         memory: What each call may use, in bytes or as in `"2G"`.
-        needs: What its worker must have, such as `"gpu=1"`.
+        needs: What its worker must have, such as `"gpu=1"` for a whole GPU.
+        gpu_memory: What each call takes of a GPU that it may share with others, in bytes or as in `"10G"`.
+        preemptible: Whether a call may be stopped for a colleague's job, or a more urgent one. It then runs again
+            later, from its `checkpoint` if it has one, and loses no attempt.
         timeout: The time limit of one attempt, in seconds. By default there is none.
         attempts: How often a call is begun at most, if its worker is lost or may be at fault.
         checkpoint: Files and directories in which a call saves its state, and which its next attempt finds again, on
@@ -142,6 +145,8 @@ class Executor(concurrent.futures.Executor):
         slots: int | None = None,
         memory: int | str | None = None,
         needs: Iterable[str] = (),
+        gpu_memory: int | str | None = None,
+        preemptible: bool = False,
         timeout: float | None = None,
         attempts: int | None = None,
         checkpoint: Paths = (),
@@ -162,6 +167,9 @@ class Executor(concurrent.futures.Executor):
             raise ValueError(f"timeout is {timeout}; expected a number of seconds above 0, up to 365 days")
         if stop_within is not None and not 0.1 <= stop_within <= 3600:
             raise ValueError(f"stop_within is {stop_within}; expected 0.1 to 3600 seconds")
+        gpu_bytes = _bytes_of("gpu_memory", gpu_memory)
+        if gpu_bytes is not None and gpu_bytes < 1 << 20:
+            raise ValueError(f"gpu_memory is {gpu_memory!r}; expected at least 1M, as in '512M' or '10G'")
         checkpoint = _checkpoints.paths_of(listed(() if checkpoint is None else checkpoint))
         if batch is not None and not _NAME.fullmatch(batch):
             raise ValueError(f"batch is {batch!r}; expected 1 to 64 letters, digits, _ and -")
@@ -185,7 +193,13 @@ class Executor(concurrent.futures.Executor):
             "SLOTS": 1 if slots is None else slots,
             "TIMEOUT_MS": min(365 * _DAY_MS, limit_ms),
         }
-        optional = {"MEMORY": _bytes_of(memory), "ATTEMPTS": attempts, "LOCAL": local or None}
+        optional = {
+            "MEMORY": _bytes_of("memory", memory),
+            "GPU_MEMORY": gpu_bytes,
+            "PREEMPTIBLE": bool(preemptible) or None,
+            "ATTEMPTS": attempts,
+            "LOCAL": local or None,
+        }
         self._job.update({name: value for name, value in optional.items() if value is not None})
         self._variables = dict(env or {})
         # Workers up to release 0.4.0 would pass it on as if they had set it.
@@ -226,6 +240,8 @@ class Executor(concurrent.futures.Executor):
         self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
         weakref.finalize(self, self._calls.close).atexit = False
         try:
+            if gpu_bytes or preemptible:
+                self._calls.bridge.require("PREEMPTION", "gpu_memory= and preemptible=")
             self._calls.set_limit(max_workers)
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
@@ -286,7 +302,8 @@ class Executor(concurrent.futures.Executor):
         software = {*packages, *([] if requirements is None else [os.fspath(requirements)])}
         outer = os.environ.get("MUTIRAO_CALL_HAS")
         present = set((outer or "").splitlines())
-        is_nested = outer is not None and present.issuperset(needs)
+        lacks_gpu = "GPU_MEMORY" in self._job and "NEEDS_GPU" not in os.environ
+        is_nested = outer is not None and present.issuperset(needs) and not lacks_gpu
         if provided := {*needs, *software, *conda, *(present if is_nested else ())}:
             self._variables["MUTIRAO_CALL_HAS"] = "\n".join(sorted(provided))
         if not is_nested:
@@ -544,10 +561,10 @@ def new_batch() -> str:
     return f"{re.sub('[^A-Za-z0-9]+', '-', script).strip('-')[:16] or 'python'}-{secrets.token_hex(4)}"
 
 
-def _bytes_of(size: int | str | None) -> int | None:
+def _bytes_of(option: str, size: int | str | None) -> int | None:
     if size is None or isinstance(size, int):
         return size
-    found = re.fullmatch(r"(\d+(?:\.\d+)?) ?([KMGT])(?:I?B)?", size.upper())
+    found = re.fullmatch(r"(\d+(?:\.\d+)?) ?([KMGT])(?:I?B)?", str(size).upper())
     if not found:
-        raise ValueError(f"memory is {size!r}; expected bytes, or a size such as '512M' or '2G'")
+        raise ValueError(f"{option} is {size!r}; expected bytes, or a size such as '512M' or '2G'")
     return int(float(found[1]) * 1024 ** ("KMGT".index(found[2]) + 1))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
-_FLAGS = "inherit-env|local|solve-again"
+_FLAGS = "inherit-env|local|preemptible|solve-again"
 _WITH_VALUE = (
-    "attempts|batch|checkpoint|conda|dataset|env|input|job-timeout|memory|needs|output-dir|setup|slots|software|"
-    "stop-within|to"
+    "attempts|batch|checkpoint|conda|dataset|env|gpu-memory|input|job-timeout|memory|needs|output-dir|setup|slots|"
+    "software|stop-within|to"
 )
 
 # Quoted text is a path or a whole command, and stays as it is.

@@ -40,6 +40,8 @@ from ._project import Project
 _QUIET_AFTER = 2
 
 _LIMITS = ("SLOTS", "MEMORY", "NEEDS", "TIMEOUT_MS", "ATTEMPTS", "LOCAL")
+# These count only if they are given, so that the identities of stored calls keep their values.
+_OPTIONAL_LIMITS = ("GPU_MEMORY", "PREEMPTIBLE")
 _UNFINISHED = ("QUEUED", "DELAYED", "RUNNING")
 
 _NEW = "no stored call has the same code, arguments and inputs"
@@ -120,7 +122,8 @@ class ResumedCalls(Calls):
         return project
 
     def _claim(self, call: Call, identity: Identity, options: Fields, check: Callable[[bytes], Verdict]) -> None:
-        limits = digest_of([options.get(name) for name in _LIMITS])[:8]
+        given = [(name, options[name]) for name in _OPTIONAL_LIMITS if name in options]
+        limits = digest_of([*map(options.get, _LIMITS), *given])[:8]
         if cell := _cells.place():
             self._supersede(identity.digest, cell)
         stem = f"{self._caller}-{identity.digest}"

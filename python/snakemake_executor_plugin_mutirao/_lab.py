@@ -25,7 +25,7 @@ from mutirao._platforms import PLATFORM
 
 from . import ExecutorSettings
 from ._library import library_for
-from ._resources import stated_memory
+from ._resources import is_preemptible, stated_gpu_memory, stated_gpus, stated_memory
 from ._software import UnusableSoftware, is_same, without_python
 from ._step import RuleRunsHere, RunsHere, Step
 
@@ -98,8 +98,12 @@ class Lab:
             "TIMEOUT_MS": 365 * _DAY_MS,
             "WAIT_MS": _DAY_MS,
         }
-        if gpus := next(filter(None, map(job.resources.get, ("gpu", "gpus", "nvidia_gpu"))), None):
+        if gpus := stated_gpus(job):
             request["NEEDS"].append(f"gpu={gpus}")
+        sharing = {"GPU_MEMORY": stated_gpu_memory(job), "PREEMPTIBLE": is_preemptible(job)}
+        if any(sharing.values()):
+            self.bridge.require("PREEMPTION", f"the GPU memory or preemption of rule {job.rule.name}")
+            request.update({name: value for name, value in sharing.items() if value})
         if step.seconds:
             request["TIMEOUT_MS"] = step.seconds * 1000 + (_SETUP_MS if step.environment else 0)
         self._add_variables(request, frozenset(step.private_variables))
@@ -179,7 +183,7 @@ class Lab:
         amounts = {"SLOTS": slots, "MEMORY": memory} if memory > 0 else {"SLOTS": slots}
         answer = self.bridge.ask({**request, "ID": key, "KEY": key, **amounts})
         pause = 2.0
-        kind = (slots, memory, request["LOCAL"], *request["NEEDS"])
+        kind = (slots, memory, request["LOCAL"], *map(request.get, ("GPU_MEMORY", "PREEMPTIBLE")), *request["NEEDS"])
         stuck_for = 0.0
         while not concurrent.futures.wait([answer], pause).done:
             state = self.bridge.ask({"TASK": "RESULT", "KEY": key}).result()

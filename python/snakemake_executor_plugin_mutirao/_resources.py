@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import copy
 import os
+import re
 import tempfile
 import weakref
 from typing import Any
 
+from humanfriendly import InvalidSize, parse_size
+from snakemake.exceptions import WorkflowError
 from snakemake.jobs import AbstractJob
 
 _SIZES = ("mem_mb", "disk_mb")
@@ -57,6 +60,30 @@ def stated_memory(job: Any) -> int:
     """In bytes, or 0."""
     megabytes = job.resources.get("mem_mb")
     return megabytes * 10**6 if isinstance(megabytes, int) and not _is_guessed(job.rule, "mem_mb") else 0
+
+
+def stated_gpus(job: Any) -> int | str | None:
+    """The number of GPUs. Slurm's plugin also takes it from `gres="gpu:2"` or `gres="gpu:MODEL:2"`."""
+    gres = re.search(r"(?:^|,)gpu(?::[^:,]+)?:([1-9]\d*)(?:,|$)", str(job.resources.get("gres")))
+    counts = [*map(job.resources.get, ("gpu", "gpus", "nvidia_gpu")), gres and gres[1]]
+    return next(filter(None, counts), None)
+
+
+def stated_gpu_memory(job: Any) -> int:
+    """In bytes, or 0. `gpu_mem_mb` and `gpu_mem` have the units of `mem_mb` and `mem`. Raises `WorkflowError`."""
+    name = "gpu_mem_mb" if job.resources.get("gpu_mem_mb") else "gpu_mem"
+    stated = str(job.resources.get(name) or 0).strip("'\"")
+    try:
+        return int(stated) * 10**6 if stated.isdecimal() else int(parse_size(stated))
+    except InvalidSize:
+        expected = 'expected gpu_mem_mb=10000 or gpu_mem="10GB"'
+        raise WorkflowError(f"mutirao: {name} is {stated!r}; {expected}", rule=job.rule) from None
+
+
+def is_preemptible(job: Any) -> bool:
+    """Whether the step has the resource `preemptible`, or `--preemptible-rules` names its rule."""
+    stated = str(job.resources.get("preemptible")).lower() in ("1", "true", "yes")
+    return stated or job.dag.workflow.remote_execution_settings.preemptible_rules.is_preemptible(job.rule.name)
 
 
 def stated_tmpdir(job: Any) -> str | None:

@@ -217,6 +217,28 @@ rule train:
     assert [float(row["s"]) >= 0.2 for row in rows] == [True, True]
 
 
+def test_gpu_memory_and_preemption_are_requested_as_for_other_executors(lab):
+    snakefile = """
+rule by_flag:
+    input: "first"
+    output: "second"
+    resources: gres="gpu:a100:1"
+    shell: "echo $CUDA_VISIBLE_DEVICES > {output}"
+rule by_resource:
+    output: "first"
+    resources: preemptible=True
+    shell: "touch {output}"
+rule shared:
+    output: "third"
+    resources: gpu_mem=config.get("size")
+    shell: "touch {output}"
+"""
+    log = run(snakefile, "--preemptible-rules", "by_flag")
+    assert [job.get("PREEMPTIBLE") for job in lab.jobs(log)] == [True, True] and Path("second").read_text() == "0\n"
+    assert "gpu_mem is 'much'" in run(snakefile, "third", "--config", "size=much", code=1)
+    assert "no worker can run it" in run(snakefile, "third", "--config", "size=900GB")
+
+
 def test_a_failed_step_leaves_its_log_and_no_output():
     snakefile = """
 rule all:

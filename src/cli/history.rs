@@ -1,4 +1,6 @@
-//! `node history`: searches the finished jobs and past events of all masters.
+//! `node history`: searches the finished jobs and past events of all masters, or reports their usage.
+
+mod usage;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -49,7 +51,10 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
 
-    /// Print the raw JSON responses, one line per page
+    #[command(flatten)]
+    report: usage::UsageArgs,
+
+    /// Print the raw JSON responses, one line per page; with --usage, one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -79,7 +84,10 @@ fn parse_kind(text: &str) -> Result<HistoryKind, String> {
 
 /// Searches the history and prints the entries. Gaps in the results are reported on standard error.
 pub(crate) fn run(args: HistoryArgs) -> u8 {
-    let HistoryArgs { about, node, service, worker, state, kind, limit, json } = args;
+    let HistoryArgs { about, node, service, worker, state, kind, limit, report, json } = args;
+    if report.usage {
+        return usage::run(&report, &node.to(), OutputStyle::for_stdout(json));
+    }
     if let Some(address) = about.as_deref().filter(|word| is_plain_address(word)) {
         eprintln!("note: searching for the text {address}; to query the node at this address, write --to {address}");
     }

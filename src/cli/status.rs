@@ -197,11 +197,8 @@ impl NodeReport {
 fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Duration) -> String {
     let HelloAnswer { presence: who, version, dialects, uptime, heartbeats, .. } = hello;
     let LoadReport { cpu, memory, pending, running, workers, saturated } = own.load;
-    let dialects: Vec<&str> = dialects
-        .iter()
-        .map(String::as_str)
-        .filter(|it| ![mutirao_wire::NEWER_JOBS, mutirao_wire::checkpoint::HELLO_FLAG].contains(it))
-        .collect();
+    let dialects: Vec<&str> =
+        dialects.iter().map(String::as_str).filter(|it| !mutirao_wire::HELLO_FLAGS.contains(it)).collect();
     let percent = |share: Permille| format!("{:.1} %", share.get() as f64 / 10.0);
     let yes_or_no = |flag| if flag { "yes" } else { "no" };
     let hot = match own.cpu_threshold.get() {

@@ -142,3 +142,50 @@ fn a_loan_is_found_on_both_masters_by_its_id_and_its_worker() {
         });
     }
 }
+
+/// The kind, name and jobs of each row of `node history --usage --csv`.
+fn usage(master: &TestMaster) -> Vec<String> {
+    let [out, _] = history(master, &["--usage", "--csv"]);
+    out.lines().skip(1).map(|row| row.split(',').take(3).collect::<Vec<_>>().join(" ")).collect()
+}
+
+#[test]
+fn usage_survives_a_kill_and_the_removal_of_its_batch() {
+    let mut master = TestMaster::start(&[]);
+    let _worker = worker(&master, "w1", &["--slots", "2"]);
+    let submit = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 50}, "BATCH": "b", "OWNER": "ana"});
+    let run = |master: &TestMaster| master.result(master.ask(&submit)["JOB_ID"].as_str().unwrap());
+    let stored = |master: &TestMaster| fs::read_to_string(master.state("history").join("usage.json"));
+    run(&master);
+    wait_until("the snapshot", || stored(&master).is_ok_and(|text| text.contains("ana")));
+    wait_until("the worker's name", || {
+        fs::read_to_string(master.state("history").join("jobs.v1.log")).is_ok_and(|text| text.contains("w1"))
+    });
+    run(&master);
+    master.crash();
+    assert_eq!(usage(&master), ["user ana 2", "machine w1 2"]);
+
+    exits(0, master.node.command("batch rm").arg("b"));
+    wait_until("the snapshot", || stored(&master).is_ok_and(|text| text.contains(r#""ana",[2,"#)));
+    master.crash();
+    let [out, err] = history(&master, &["--usage", "--json", "--by", "user"]);
+    let accounts = &out.parse::<Value>().unwrap()["ACCOUNTS"];
+    assert!(accounts[0]["JOBS"] == 2 && accounts[1].is_null() && err.is_empty(), "{out}{err}");
+    assert!(accounts[0]["SLOT_HOURS"].as_f64().unwrap() * 3600.0 > 0.09, "{out}");
+    assert!(history(&master, &["--usage", "--until", "2020-01"])[0].ends_with("no jobs ran\n"));
+}
+
+#[test]
+fn usage_adds_up_the_masters_and_fails_if_one_is_missing() {
+    let mut far = TestMaster::start(&[]);
+    let _worker = worker(&far, "w1", &[]);
+    let near = peer_of(&far.address());
+    // The job of `near` runs on a slot that `far` lends.
+    for master in [&far, &near] {
+        master.result(&master.submit("sleep", json!(0)));
+    }
+    wait_until("both masters", || usage(&near) == ["user  2", "machine w1 2"]);
+    far.node.process.kill();
+    let [out, err] = exits(1, near.node.command("history").args(["--usage", "--csv"])).into();
+    assert!(out.contains("machine,w1,1,") && err.contains("the totals lack a master"), "{out}{err}");
+}

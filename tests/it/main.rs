@@ -27,6 +27,7 @@ mod each_memory;
 mod each_merge;
 mod each_parallel;
 mod ends;
+mod gpus;
 mod harness;
 #[cfg(unix)]
 mod history;
@@ -37,6 +38,7 @@ mod lab_circles;
 mod lab_members;
 mod lab_people;
 mod lab_recovery;
+mod lab_ssh;
 mod library;
 mod loan;
 mod lock;

@@ -390,7 +390,7 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
     };
     let mut options = defaults.clone();
     destructure! {
-        let JobOptions { batch, queue, retry_on_exit, copies, local, checkpoint, stop_within, needs, after } =
+        let JobOptions { batch, queue, retry_on_exit, copies, local, checkpoint, stop_within, needs, after, preemptible } =
             &mut options;
         // The client's batch engine or the master sets the ignored fields. Every other field needs its key in `FIELDS`.
         ignore batch_owner, files, tree, row, owner, identity, variables
@@ -400,6 +400,7 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
     *retry_on_exit = fields.read("RETRY_ON_EXIT", "true or false")?.unwrap_or(*retry_on_exit);
     *copies = fields.number("COPIES", 1, 2)?.or(*copies);
     *local = fields.read("LOCAL", "true or false")?.unwrap_or(*local);
+    *preemptible = fields.read("PREEMPTIBLE", "true or false")?.unwrap_or(*preemptible);
     if let Some(path) = fields.text("CHECKPOINT")? {
         *checkpoint = Some(crate::fields::parse_checkpoint(&path).map_err(|why| format!("`CHECKPOINT`: {why}"))?);
     }
@@ -411,6 +412,10 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
     if let Some(size) = fields.0.get("MEMORY") {
         let bytes = crate::fields::parse_memory(size.get().trim_matches('"'));
         *needs = needs.clone().with_memory(bytes.map_err(|expected| format!("`MEMORY`: {expected}"))?);
+    }
+    if let Some(size) = fields.0.get("GPU_MEMORY") {
+        let bytes = crate::fields::parse_memory(size.get().trim_matches('"'));
+        *needs = needs.clone().with_gpu_memory(bytes.map_err(|expected| format!("`GPU_MEMORY`: {expected}"))?);
     }
     if let Some(named) = fields.read::<Vec<String>>("NEEDS", "a list such as [\"gpu=1\"]")? {
         *needs = needs.clone().with_named(named).map_err(|why| format!("`NEEDS`: {why}"))?;
@@ -429,7 +434,7 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
 }
 
 /// The fields that a job may have. Unknown ones are refused, because a misspelt `PARAMS` would start the wrong work.
-const FIELDS: [&str; 21] = [
+const FIELDS: [&str; 23] = [
     "SERVICE",
     "METHOD",
     "PARAMS",
@@ -449,6 +454,8 @@ const FIELDS: [&str; 21] = [
     "AFTER_ANY",
     "CHECKPOINT",
     "STOP_WITHIN_MS",
+    "GPU_MEMORY",
+    "PREEMPTIBLE",
     "KEY",
     "TASK",
 ];

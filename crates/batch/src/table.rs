@@ -180,13 +180,18 @@ impl CsvResultTable {
             text.replace_range(end.., " [cut]");
             self.shortened += 1;
         }
-        let is_number = text.ends_with(|last: char| last.is_ascii_digit()) && text.trim_start().parse::<f64>().is_ok();
-        if text.trim_start().starts_with(['=', '+', '-', '@']) && !is_number {
-            text.insert(0, '\'');
-        }
-        // Some spreadsheets also split at semicolons and tabs.
-        if text.contains([',', '"', '\n', ';', '\t']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+        csv_field(text)
     }
+}
+
+/// Quotes printable text as a CSV field, so that a spreadsheet does not take it for a formula.
+pub fn csv_field(mut text: String) -> String {
+    let is_number = text.ends_with(|last: char| last.is_ascii_digit()) && text.trim_start().parse::<f64>().is_ok();
+    if text.trim_start().starts_with(['=', '+', '-', '@']) && !is_number {
+        text.insert(0, '\'');
+    }
+    // Some spreadsheets also split at semicolons and tabs.
+    if text.contains([',', '"', '\n', ';', '\t']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
 }
 
 /// The members of a JSON object, in order. Non-string values are kept as JSON text, so that numbers keep all their

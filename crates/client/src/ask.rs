@@ -221,6 +221,8 @@ pub(crate) fn is_idempotent(body: &Body) -> bool {
         Body::Submit(submit) => submit.key.is_some(),
         Body::SubmitWith(with) => with.submit.key.is_some(),
         Body::FleetChange(change) => change.is_dry_run(),
+        // A second one would stop the job's next attempt.
+        Body::Requeue(_) => false,
         Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Retry(_) | Body::Publish(_) | Body::Query { .. } => {
             false
         }

@@ -140,6 +140,7 @@ struct OpenStream {
     /// `NEWER_JOBS`.
     has_checkpoints: bool,
     has_batch_records: bool,
+    has_preemption: bool,
     /// Whether the answer to a probe is still to come.
     is_probe_pending: bool,
     closed_mid_line: bool,
@@ -438,6 +439,7 @@ impl Connection {
             has_newer_options: false,
             has_checkpoints: false,
             has_batch_records: false,
+            has_preemption: false,
             is_probe_pending: false,
             closed_mid_line: false,
             stalled_since: None,

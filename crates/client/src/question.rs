@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::FailingAnswer;
+use mutirao_wire::accounting::AccountingAnswer;
 use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
 use mutirao_wire::batch::BatchAnswer;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
@@ -34,7 +35,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
-    JobView: RetryAnswer, GuestsAnswer: GuestsAnswer,
+    JobView: RetryAnswer, GuestsAnswer: GuestsAnswer, AccountingAnswer: AccountingAnswer,
     BatchAnswer: BatchAnswer, DiskAnswer: DiskAnswer, FailingAnswer: FailingAnswer, MembersAnswer: MembersAnswer,
     DoctorAnswer: DoctorAnswer, AppsAnswer: FleetAnswer, AppChanged: FleetChanged, AppLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
@@ -68,6 +69,14 @@ pages! {
     WorkersAnswer: workers by worker: ServerId, KeyPage: keys by key: String,
     AppsAnswer: services by name: ServiceName, BatchAnswer: jobs by job_id: JobId,
     BatchesAnswer: batches by name: ServiceName, QueuesAnswer: queues by name: ServiceName
+}
+
+impl PagedAnswer for AccountingAnswer {
+    type Key = String;
+
+    fn next(&self) -> Option<String> {
+        self.next.clone()
+    }
 }
 
 impl PagedAnswer for GuestsAnswer {

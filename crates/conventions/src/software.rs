@@ -36,6 +36,10 @@ pub fn mismatch(resources: Option<&WorkerResources>, needs: &Needs) -> Option<St
     let names = || resources.named.all().iter().map(|(name, _)| name.as_str());
     let has = |needed: &str| match needed {
         checkpoint::NEED => resources.checkpoints,
+        // GPUs meet this need, not software. A worker is outdated only if it has some and does not describe them.
+        mutirao_wire::preemption::NEED => {
+            !resources.gpus.is_empty() || names().all(|name| name != mutirao_wire::gpus::GPU)
+        }
         _ => names().any(|name| name == needed || is_later_glibc(name, needed)),
     };
     let lacking = || needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !has(name));

@@ -11,6 +11,7 @@ use mutirao_wire::credit::{CreditTotals, TotalsQuery};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
+use super::GpuOverview;
 use super::LabPresence;
 use super::events::EventLog;
 use super::survey::{MasterSurvey, SurveyFindings};
@@ -25,6 +26,8 @@ pub(super) struct RoundResults {
     pub(super) time: Duration,
     pub(super) load: Option<LoadAnswer>,
     pub(super) workers: Vec<WorkerView>,
+    /// The cards of the workers that have any.
+    pub(super) gpus: SortedMap<ServerId, SortedMap<u32, GpuOverview>>,
     pub(super) loans: Vec<LoanView>,
     /// The structured details that the master sent with its lists of workers and loans.
     pub(super) facts: Vec<Facts>,
@@ -86,6 +89,13 @@ impl ClusterCollector {
         let totals = |after| Body::Totals(Box::new(TotalsQuery::after(after)));
         let mut answer = answer?;
         let facts = answer.facts().to_vec();
+        if let Body::WorkersAnswer(page) = answer.bare() {
+            for (worker, resources) in page.workers.iter().zip(answer.worker_resources()) {
+                if let Some(resources) = resources.as_ref().filter(|resources| !resources.gpus.is_empty()) {
+                    report.gpus.insert(worker.worker.clone(), GpuOverview::all(&resources.gpus));
+                }
+            }
+        }
         answer.take_extra();
         if matches!(step, RoundStep::Workers | RoundStep::Loans) {
             report.facts.extend_from_slice(&facts);

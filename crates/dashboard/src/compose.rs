@@ -249,6 +249,7 @@ fn add_workers(state: &mut ClusterState, at: &str, report: &RoundResults, away: 
             slots: view.slots,
             not_lent,
             host,
+            gpus: report.gpus.get(&view.worker).cloned().unwrap_or_default(),
             ..WorkerOverview::default()
         };
         state.workers.insert(key, worker);

@@ -6,6 +6,8 @@
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
+use super::GpuOverview;
+
 /// Seconds that one entry of [`ClusterState::throughput`] covers.
 pub const THROUGHPUT_STEP: u64 = 5;
 
@@ -304,6 +306,9 @@ pub struct WorkerOverview {
     /// The worker's host, if it has no name.
     pub host: Option<String>,
     pub tag: Option<String>,
+    /// The worker's GPUs, by their position in its list.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub gpus: SortedMap<u32, GpuOverview>,
 }
 
 impl WorkerOverview {

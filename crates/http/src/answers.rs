@@ -111,6 +111,7 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
         Body::LoansAnswer(_) => ("LOANS", "LOAN_ID", "after"),
         Body::TotalsAnswer(_) => ("TOTALS", "PEER", "after"),
         Body::WhyAnswer(_) => ("DECISIONS", "SEQ", "before"),
+        Body::AccountingAnswer(answer) if answer.next.is_some() => ("", "NEXT", "after"),
         Body::HistoryAnswer(answer) if answer.next.is_some() => ("", "NEXT", "before"),
         _ => return None,
     };

@@ -20,9 +20,9 @@ use super::{PendingAction, Response, tokens};
 
 /// The tasks that can be relayed to another master with the `at` query parameter. Each has a single answer and keeps no
 /// per-connection state.
-pub(super) const RELAYED: [&str; 15] = [
+pub(super) const RELAYED: [&str; 16] = [
     "SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "RECORDS", "BATCHES", "QUEUES", "WHY", "WORKERS", "LOANS",
-    "CONTROL", "TIMELINE", "RETRY",
+    "CONTROL", "TIMELINE", "RETRY", "REQUEUE",
 ];
 
 /// How long a relayed request may wait for its job. It is limited because the other master does not notice if the

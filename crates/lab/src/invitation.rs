@@ -9,12 +9,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use data_encoding::{BASE32_NOPAD, HEXLOWER};
+use mutirao_auth::fingerprint;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, InvalidInput, Iso8601};
 use serde::{Deserialize, Serialize};
 
+use crate::LabResult;
 use crate::circles::{CircleInvitation, CircleView};
-use crate::home::LabFile;
+use crate::home::{LabFile, LabHome};
 use crate::roster::MemberRole;
 
 #[derive(Clone, PartialEq)]
@@ -33,6 +35,15 @@ impl Invitation {
     pub fn addresses(&self) -> Vec<String> {
         let others = self.ips.iter().map(|ip| SocketAddr::new(*ip, self.address.port).to_string());
         [self.address.to_string()].into_iter().chain(others).collect()
+    }
+
+    /// Makes the master that issued this invitation forget it. A machine that has used it stays a member. It has no
+    /// effect on an invitation to a circle.
+    pub fn withdraw(&self, home: &LabHome) -> LabResult<()> {
+        let _lock = home.lock_for_edit()?;
+        let mut issued: IssuedInvitations = home.load()?;
+        issued.invitations.remove(&fingerprint(self.secret.as_bytes()));
+        home.save(&issued)
     }
 
     fn decode(address: Address, code: &str) -> Option<Invitation> {

@@ -19,6 +19,7 @@ mod apps;
 mod calls;
 mod credit;
 mod gossip;
+mod gpus;
 pub mod page;
 
 use std::time::Duration;
@@ -156,6 +157,7 @@ impl Metrics {
             add_jobs(&mut page, node, &statistics);
             self.add_workers(&mut page, &statistics.workers);
             credit::add_to(&mut page, node.credit());
+            gpus::add_to(&mut page, node);
             apps::add_to(&mut page, node);
             self.packets.add_to(&mut page, node);
         }

@@ -19,15 +19,21 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, ServerId};
 
 use crate::Scheduler;
+use crate::gpus::sites_on;
 use crate::matching::Matcher;
-use crate::worker_health::{FailureKind, FailureSite};
+use crate::worker_health::{FailureKind, FailureSite, Site};
 use crate::workloads::WorkloadStats;
+
+/// A job that fails this quickly on a GPU is retried on another, even if the GPU has worked before.
+const QUICK_GPU_FAILURE: Duration = Duration::from_secs(60);
 
 /// The other workers that could run the jobs of a class, busy or not.
 #[derive(Clone, Debug, Default)]
 pub struct AlternativeWorkers {
     /// The workers that belong to this master.
     pub local: Vec<ServerId>,
+    /// The same workers, or their usable GPUs if failures are blamed per GPU.
+    pub sites: Vec<Site>,
     /// Whether workers might be borrowed from other masters.
     pub may_borrow: bool,
 }
@@ -38,7 +44,8 @@ impl Matcher<'_> {
         let required = self.requirements(class);
         let (borrowed, own): (Vec<_>, Vec<_>) = self.suitable(&required).partition(|worker| worker.is_borrowed());
         let may_borrow = !required.is_local && (!borrowed.is_empty() || has_lender());
-        AlternativeWorkers { local: own.into_iter().map(|worker| worker.id().clone()).collect(), may_borrow }
+        let sites = own.iter().flat_map(|worker| sites_on(worker, required.needs)).collect();
+        AlternativeWorkers { local: own.into_iter().map(|worker| worker.id().clone()).collect(), sites, may_borrow }
     }
 }
 
@@ -59,11 +66,11 @@ fn retry_in(queue: &mut Queue, number: JobNumber, scope: PlacementScope, why: St
 }
 
 impl Scheduler {
-    /// Records that a job of this class has just been assigned to `worker`.
+    /// Records that a job of this class has just been assigned to `site`.
     #[inline]
-    pub(crate) fn on_placed(&mut self, class: JobClassId, worker: &ServerId, is_borrowed: bool) {
+    pub(crate) fn on_placed(&mut self, class: JobClassId, site: impl FnOnce() -> Site, is_borrowed: bool) {
         if class.scope() == PlacementScope::AfterFailure {
-            self.constraints.workloads[class].health.record_trial(worker, is_borrowed);
+            self.constraints.workloads[class].health.record_trial(&site(), is_borrowed);
         }
     }
 
@@ -83,9 +90,15 @@ impl Scheduler {
         let Some(job) = queue.job(number) else { return FinishResult::Late };
         let class = job.class();
         let stats = &mut self.constraints.workloads[class];
-        let mut blames_jobs = false;
+        let mut cleared = Vec::new();
         if matches!(outcome, Outcome::Ok(_)) && stats.health.is_tracked() {
-            blames_jobs = stats.health.record_success(worker, job.run_time(now), now);
+            // A success on a GPU also speaks for its worker.
+            let site = Site::of_attempt(Some(job), attempt.attempt, worker);
+            for site in site.gpu.map(|_| Site::of(worker)).into_iter().chain([site]) {
+                if stats.health.record_success(&site, job.run_time(now), now) {
+                    cleared.push(site);
+                }
+            }
             stats.uploads.record_success();
             stats.done_by_guests += u64::from(queue.speculation().is_guest(number));
             // Ignore the duration of a job with a checkpoint, because it may have resumed and done only part of its
@@ -98,8 +111,8 @@ impl Scheduler {
             self.constraints.workloads.record_memory_usage(queue, number, &outcome, cause);
         }
         let finish = queue.finish(number, attempt, worker, outcome, cause, now);
-        if blames_jobs {
-            self.blame_jobs(queue, class.workload(), std::slice::from_ref(worker), now);
+        if !cleared.is_empty() {
+            self.blame_jobs(queue, class.workload(), &cleared, now);
         }
         finish
     }
@@ -148,6 +161,8 @@ impl Scheduler {
             self.on_worker_unfit(queue, attempt, site, cause, detail, now);
             return FinishResult::Recorded(number);
         }
+        let key = Site::of_attempt(Some(job), nth, site.worker);
+        let site = &FailureSite { gpu: key.gpu, ..site.clone() };
         let is_borrowed = site.lender.is_some();
         let health = &self.constraints.workloads[class].health;
         let is_compared = health.is_batch || health.is_unbatched && is_borrowed && !retry && !others.local.is_empty();
@@ -161,21 +176,28 @@ impl Scheduler {
             (true, false) => is_compared,
             (_, retry) => retry,
         };
-        let has_others = others.may_borrow || others.local.iter().any(|other| other != site.worker);
+        let is_other = |other: &Site| other.worker != key.worker || key.gpu.is_some() && other.gpu != key.gpu;
+        let has_others = others.may_borrow || others.sites.iter().any(is_other);
         let undecided_count = job.retry_history().map_or(0, |it| it.undecided_count);
         let may_retry = job.max_attempts() > 1 && (is_borrowed || undecided_count + 1 < job.max_attempts());
-        let failed_before_on = earlier.filter(|it| it.attempt + 1 == nth).map(|it| it.worker.clone());
+        let failed_before_on = earlier.filter(|it| it.attempt + 1 == nth).map(Site::of_failure);
         if may_be_worker_fault && has_others {
+            if key.gpu.is_some() && took < QUICK_GPU_FAILURE && failed_before_on.is_none() && is_compared && may_retry {
+                self.constraints.workloads[class].health.doubt(&key);
+            }
             self.record_failure(queue, class, site, (FailureKind::Ambiguous, &error), took, now);
             let health = &mut self.constraints.workloads[class].health;
-            if health.proven_duration(site.worker).is_some() {
+            if health.proven_duration(&key).is_some() {
                 failed_before_on.iter().for_each(|worker| health.retract_failure(worker));
             } else if is_compared && may_retry {
-                health.mark_undecided(site.worker);
+                health.mark_undecided(&key);
                 let worker = site.worker.clone();
-                let undecided = UndecidedFailure { attempt: nth, worker, took, cause, detail: detail.clone(), retry };
+                let undecided =
+                    UndecidedFailure { attempt: nth, worker, gpu: key.gpu, took, cause, detail: detail.clone(), retry };
                 queue.keep_undecided(number, undecided, result.clone());
-                queue.update_history(number, |history| history.undecided_count += u32::from(!is_borrowed));
+                // Do not count a second GPU of the same worker, so that a broken worker cannot use up the comparisons.
+                let is_counted = !is_borrowed && failed_before_on.is_none_or(|it| it == key || it.worker != key.worker);
+                queue.update_history(number, |history| history.undecided_count += u32::from(is_counted));
                 return retry_in(queue, number, PlacementScope::AfterFailure, site.describe(&error), now);
             }
         }
@@ -269,7 +291,7 @@ impl Scheduler {
     }
 
     pub(crate) fn can_run_locally(&self, class: JobClassId, others: &AlternativeWorkers) -> bool {
-        self.constraints.workloads[class].health.accepts_any(&others.local)
+        self.constraints.workloads[class].health.accepts_any(&others.sites)
     }
 }
 
@@ -299,15 +321,17 @@ impl WorkloadStats {
         };
         let is_candidate = |worker: &ServerId| match &lacking {
             Some(lacking) => !lacking.contains(worker),
-            None => worker != failed_on && health.failure_on(worker).is_none_or(|it| it.kind != fault),
+            None => worker != failed_on && health.failure_on(&Site::of(worker)).is_none_or(|it| it.kind != fault),
         };
         let runs_elsewhere = || {
             let mut same = queue.running_jobs().filter(|(_, other)| other.class().workload() == job.class().workload());
             same.any(|(_, other)| other.running().is_some_and(|(_, worker)| is_candidate(worker)))
         };
         // Assume that a lender may still offer a better worker until the failed worker's first backoff has ended.
-        let is_early = health.failure_on(failed_on).is_none_or(|it| it.kind != fault || it.paused_until.is_some());
-        let lender_may_help = || is_early || health.proven_workers().any(is_candidate) || runs_elsewhere();
+        let is_early =
+            health.failure_on(&Site::of(failed_on)).is_none_or(|it| it.kind != fault || it.paused_until.is_some());
+        let lender_may_help =
+            || is_early || health.proven_workers().any(|site| is_candidate(&site.worker)) || runs_elsewhere();
         Some(others.local.iter().any(is_candidate) || others.may_borrow && lender_may_help())
     }
 }

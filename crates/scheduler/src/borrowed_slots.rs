@@ -11,9 +11,10 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, Watch};
 
 use crate::Scheduler;
-use crate::fair_share::user_share_of;
+use crate::fair_share::{FairSharePick, user_share_of};
 use crate::matching::Matcher;
 use crate::speculation::may_duplicate;
+use crate::worker_health::Site;
 
 /// Describes a job class's ready queue for the slot-lending state machine.
 pub fn queue_info_of(queue: &Queue, class: JobClassId) -> ReadyQueueInfo {
@@ -116,7 +117,7 @@ impl Scheduler {
                 continue;
             };
             order.output = watch(job);
-            self.on_placed(class, offer.worker(), true);
+            self.on_placed(class, || Site::of(offer.worker()), true);
             queue.on_assigned_to_lender(job);
             if offer.is_isolated() && queue.job(job).is_some_and(|job| may_duplicate(job, &order)) {
                 queue.allow_speculation(job);
@@ -143,13 +144,18 @@ impl Scheduler {
         let heads = offer.methods().iter().flat_map(|offered| {
             queue.ready().heads_of(&offered.service).filter(|(method, _)| **method == offered.method)
         });
-        let fitting = heads.filter_map(|(_, urgency @ (_, job))| {
+        let place = |job| {
             let class = queue.job(job)?.class();
             let fits = matcher.suits_offer(slots, offer, job, class, now)
                 && !matcher.would_exceed_ceiling(class, offer.worker());
-            fits.then_some((urgency, (job, ())))
-        });
+            fits.then_some(())
+        };
+        let fitting = heads.filter_map(|(_, urgency @ (_, job))| Some((urgency, (job, place(job)?))));
         let turn = matcher.fair_share.pick(queue, fitting)?;
+        let is_offered =
+            |job| offer.methods().contains(&queue_info_of(queue, queue.job(job)?.class()).method).then_some(job);
+        let turn =
+            matcher.better_claim(turn.job, |job| place(is_offered(job)?), now).map_or(turn, FairSharePick::by_urgency);
         let prefetched = self.prefetches.choose(queue, turn.job, offer.worker(), now);
         let may_substitute = prefetched != turn.job && matcher.pythons(slots).admits(prefetched, offer.worker(), now);
         self.constraints.charge(queue, &turn);

@@ -5,13 +5,14 @@ use mutirao_farm::farm::{Farm, WorkerKey};
 use mutirao_loans::slots::SlotLoans;
 use mutirao_queue::queue::{Queue, SchedulingKey};
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::slots::UserShare;
 use mutirao_wire::time::Time;
 
 use crate::Scheduler;
 use crate::fair_share::{FairShare, FairSharePick, user_share_of};
 use crate::matching::{Constraints, Matcher};
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum PlacementDecision {
     /// Start a waiting job. The same worker is also the best choice for the next `repeats` jobs of its class.
     Start { job: JobNumber, worker: WorkerKey, repeats: usize },
@@ -22,6 +23,11 @@ pub(crate) enum PlacementDecision {
     Lend(WorkerKey),
     /// Stop this job's speculative attempt, because a waiting job can use its slot.
     Preempt(JobNumber),
+    /// Stop these preemptible jobs, and start `job` in their place.
+    Replace { victims: Vec<JobNumber>, job: JobNumber, worker: WorkerKey },
+    /// Stop these preemptible jobs for a job of `user`, which gets their capacity through another master of the lab.
+    /// `worker` is set if they run on one of this master's workers, which must then be offered to that master.
+    HandOver { victims: Vec<JobNumber>, user: String, worker: Option<WorkerKey> },
     /// Keep the free slot until this time, for a job whose inputs its worker has cached.
     WaitUntil(Time),
     /// No job can start. [`Matcher::wait_reason`] says why.
@@ -48,6 +54,14 @@ impl OtherMasters<'_> {
         !self.is_retiring && slots.offer_for_fair_share(&spare, &next, healthy, now)
     }
 
+    /// Offers a worker's free capacity to the master of the lab whose next user has the fewest slots. Returns whether it
+    /// did.
+    pub(crate) fn hand_over(&mut self, farm: &Farm, worker: WorkerKey, now: Time) -> bool {
+        let Some((slots, spare)) = self.slots.as_deref_mut().zip(farm.spare_worker(worker)) else { return false };
+        let last = UserShare { user: String::new(), slots: u32::MAX, weight: 1 };
+        slots.offer_for_fair_share(&spare, &last, farm.healthy_count(), now)
+    }
+
     fn are_trading(&self) -> bool {
         self.slots.iter().any(|slots| slots.next_offer().is_some() || slots.wanted_methods().next().is_some())
     }
@@ -67,14 +81,22 @@ impl Scheduler {
         // among the jobs that fit, and large jobs that are passed over get reservations.
         let starved = self.constraints.starved_turn(queue, farm);
         let Some(turn) = starved.or_else(|| self.constraints.next_turn(queue, farm)) else {
-            return self.matcher(queue, farm).use_spare_slots(now);
+            return self.make_room(queue, farm, others, now);
         };
         // 2. A user at another master of the lab may have a better claim to the slot.
         if others.take_turn(queue, farm, &turn, now) {
             return PlacementDecision::Lend(turn.worker);
         }
-        // 3. Data locality may choose another worker or job of the batch, or wait if nobody else wants the slot.
+        // 3. A preemptible job gives way to a job that would preempt it.
         let matcher = self.constraints.matcher(queue, farm);
+        let place = |job| matcher.pick(job, &matcher.requirements_of_job(job)?, &|_| true);
+        if starved.is_none()
+            && let Some((job, worker)) = matcher.better_claim(turn.job, place, now)
+        {
+            self.constraints.charge(queue, &FairSharePick::by_urgency((job, worker)));
+            return PlacementDecision::Start { job, worker, repeats: 0 };
+        }
+        // 4. Data locality may choose another worker or job of the batch, or wait if nobody else wants the slot.
         let nearby = self.locality.place(matcher, &mut self.prefetches, turn.job, turn.worker, now);
         if let Some(until) = nearby.and_then(|choice| choice.wait_until)
             && !(others.are_trading() || self.needs_review() || matcher.startable_heads().nth(1).is_some())
@@ -82,12 +104,32 @@ impl Scheduler {
             return PlacementDecision::WaitUntil(until);
         }
         let (job, worker) = nearby.map_or((turn.job, turn.worker), |choice| (choice.job, choice.worker));
-        // 4. The first job of a program prefers a worker that has its software.
+        // 5. The first job of a program prefers a worker that has its software.
         let worker = self.installations.worker_for(matcher, job).unwrap_or(worker);
         let repeats = if nearby.is_none() { matcher.repeats(job, worker) } else { 0 };
         self.constraints.charge(queue, &turn);
-        // 5. The worker may get another job of the batch instead: an overdue one, or one that it has prefetched.
+        // 6. The worker may get another job of the batch instead: an overdue one, or one that it has prefetched.
         self.substitute(queue, farm, (job, worker), repeats, now)
+    }
+
+    /// Decides what to do when no waiting job fits anywhere.
+    #[inline]
+    fn make_room(&mut self, queue: &Queue, farm: &Farm, others: &OtherMasters<'_>, now: Time) -> PlacementDecision {
+        let matcher = self.constraints.matcher(queue, farm);
+        // 1. A speculative attempt gives up its slot, which costs nothing.
+        if let Some(job) = matcher.speculation_to_preempt() {
+            return PlacementDecision::Preempt(job);
+        }
+        // 2. Preemptible jobs give way to a better claim.
+        let slots = others.slots.as_deref();
+        if self.may_preempt(queue, slots)
+            && let Some(decision) = self.preemption.search(matcher, slots, others.is_retiring, now)
+        {
+            return decision;
+        }
+        // 3. An idle worker takes over a job whose files are slow to arrive at another.
+        let take_over = |(job, worker)| PlacementDecision::TakeOver { revoked: job, job, worker };
+        matcher.find_takeover(now).map_or(PlacementDecision::Idle, take_over)
     }
 
     /// Decides which job of `next`'s batch starts on the worker that was chosen for `next`.
@@ -167,16 +209,6 @@ impl Matcher<'_> {
         heads.filter_map(|(_, urgency @ (_, job))| Some((urgency, (job, self.find_worker(job)?))))
     }
 
-    /// Decides what to do when no waiting job fits anywhere.
-    #[inline]
-    fn use_spare_slots(&self, now: Time) -> PlacementDecision {
-        if let Some(job) = self.speculation_to_preempt() {
-            return PlacementDecision::Preempt(job);
-        }
-        let take_over = |(job, worker)| PlacementDecision::TakeOver { revoked: job, job, worker };
-        self.find_takeover(now).map_or(PlacementDecision::Idle, take_over)
-    }
-
     /// How many further jobs of this job's class would certainly go to the same worker.
     fn repeats(&self, job: JobNumber, worker: WorkerKey) -> usize {
         // Repeating a choice is valid only if each job takes one slot and nothing can change the order. Fair share,
@@ -184,8 +216,9 @@ impl Matcher<'_> {
         if FairShare::applies(self.queue) || !self.reservations.is_empty() || !self.large_heads().is_empty() {
             return 0;
         }
-        let unfiltered =
-            self.queue.job(job).map(|job| self.requirements(job.class())).filter(|required| required.filter.is_none());
+        // A preemptible job may have to give way to one that is not the most urgent.
+        let job = self.queue.job(job).filter(|job| !job.is_preemptible());
+        let unfiltered = job.map(|job| self.requirements(job.class())).filter(|required| required.filter.is_none());
         unfiltered.map_or(0, |required| self.farm.consecutive_picks(worker, required.service, required.method) - 1)
     }
 }

@@ -6,12 +6,25 @@ use std::sync::Arc;
 use mutirao_farm::farm::{Farm, WorkerKey};
 use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_state_machine::attempts::DispatchGate;
+use mutirao_state_machine::free_gpus::GpuSet;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobOrder, Watch};
 
 use crate::Scheduler;
 use crate::decision::{OtherMasters, PlacementDecision};
+use crate::fair_share::FairSharePick;
+use crate::gpus::record_choice;
+use crate::preemption::stop_victims;
+use crate::worker_health::Site;
+
+/// Keeps this master's jobs off the capacity of a worker that has just been offered to another master.
+fn reserve_offers(farm: &mut Farm, others: &OtherMasters<'_>, worker: WorkerKey, now: Time) -> Option<()> {
+    let worker = farm.id_of(worker)?.clone();
+    let (jobs, needs) = others.slots.as_deref()?.reserved_on(&worker);
+    farm.reserve_slots(&worker, jobs, needs, now);
+    Some(())
+}
 
 impl Scheduler {
     /// Brings the workers' lifetimes and the reservations up to date. Returns whether capacity may have become free
@@ -62,10 +75,21 @@ impl Scheduler {
                     queue.revoke_attempt(revoked, now);
                     self.start_on((queue, farm), (job, worker), watch(job), send, now);
                 }
-                PlacementDecision::Lend(worker) => {
-                    let worker = farm.id_of(worker)?.clone();
-                    let (jobs, needs) = others.slots.as_deref()?.reserved_on(&worker);
-                    farm.reserve_slots(&worker, jobs, needs, now);
+                PlacementDecision::Lend(worker) => reserve_offers(farm, &others, worker, now)?,
+                PlacementDecision::Replace { victims, job, worker } => {
+                    let user = queue.classes().owner(queue.job(job)?.class()).to_owned();
+                    queue.allow_time_to_stop(job, &victims);
+                    stop_victims((queue, farm), &victims, &user, now);
+                    self.constraints.charge(queue, &FairSharePick::by_urgency((job, worker)));
+                    self.start_on((queue, farm), (job, worker), watch(job), send, now)?;
+                }
+                PlacementDecision::HandOver { victims, user, worker } => {
+                    stop_victims((queue, farm), &victims, &user, now);
+                    if let Some(worker) = worker
+                        && others.hand_over(farm, worker, now)
+                    {
+                        reserve_offers(farm, &others, worker, now)?;
+                    }
                 }
                 PlacementDecision::Preempt(job) => {
                     let (attempt, worker) = queue.preempt_speculative(job)?;
@@ -94,16 +118,22 @@ impl Scheduler {
         now: Time,
     ) -> Option<(JobClassId, DispatchGate)> {
         let worker = farm.worker(key)?;
+        let has_gpus = !worker.gpus().is_empty();
+        let gpus = if has_gpus { self.matcher(queue, farm).choose_gpus(job, key) } else { GpuSet::default() };
         let mut order = queue.start(job, worker.id(), now)?;
+        if has_gpus {
+            record_choice(queue, (job, order.attempt.attempt), worker, gpus);
+        }
         order.output = output;
         let order = Arc::new(order);
         let class = queue.job(job)?.class();
         self.locality.record_start(queue, job, worker.id());
-        self.on_placed(class, worker.id(), worker.is_borrowed());
+        let site = || Site::of_attempt(queue.job(job), order.attempt.attempt, worker.id());
+        self.on_placed(class, site, worker.is_borrowed());
         let gate = queue.start_gate(job);
         let needs = queue.classes().needs(class);
         if !gate.is_open() || needs.is_large() || worker.is_desktop() {
-            farm.assign_for_user(queue.classes().owner(class), key, &order, needs, gate, now);
+            farm.assign_for_user(queue.classes().owner(class), key, &order, (needs, gpus), gate, now);
         } else if let Some(link) = farm.assign(key, &order, now) {
             send(link, order);
         }

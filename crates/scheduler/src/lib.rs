@@ -6,10 +6,10 @@
 //!
 //! | question | module | policies |
 //! |---|---|---|
-//! | What happens next? | `decision`, carried out by `dispatch` and `borrowed_slots` | `starvation`, `fair_share`, `reservations`, `locality`, `prefetch`, `installations`, `takeovers`, `speculation` |
-//! | Where may a job run? | `matching` | `memory`, `time_left`, `worker_health`, `slow_links`, `software` |
+//! | What happens next? | `decision`, carried out by `dispatch` and `borrowed_slots` | `starvation`, `fair_share`, `reservations`, `locality`, `prefetch`, `installations`, `takeovers`, `speculation`, `preemption`, `gpus` |
+//! | Where may a job run? | `matching` | `memory`, `time_left`, `worker_health`, `slow_links`, `software`, `gpus` |
 //! | Why does a job wait? | `wait_reason`, worded by `wait_text` | those of `matching` |
-//! | Is a failure the job's fault? | `attribution`, `lost_guests`, `reviews` | `worker_health`, `datasets` |
+//! | Is a failure the job's fault? | `attribution`, `lost_guests`, `reviews` | `worker_health`, `datasets`, `gpus` |
 
 mod attribution;
 mod borrowed_slots;
@@ -17,11 +17,13 @@ mod datasets;
 mod decision;
 mod dispatch;
 mod fair_share;
+mod gpus;
 mod installations;
 mod locality;
 mod lost_guests;
 mod matching;
 mod memory;
+mod preemption;
 mod prefetch;
 mod reservations;
 mod reviews;
@@ -51,7 +53,7 @@ use mutirao_wire::time::Time;
 pub use prefetch::has_own_inputs;
 pub use software::{software_mismatches, why_unmet};
 pub use wait_reason::WaitReason;
-pub use worker_health::FailureSite;
+pub use worker_health::{FailureSite, Site};
 
 /// The state of all scheduling policies.
 #[derive(Clone, Debug, Default)]
@@ -64,6 +66,7 @@ pub struct Scheduler {
     installations: installations::Installations,
     slow_links: slow_links::SlowLinks,
     reviews: reviews::ReviewSchedule,
+    preemption: preemption::Preemption,
     /// When to next search for guests to duplicate. `None` means as soon as there is a guest.
     next_speculation: Option<Time>,
 }
@@ -107,11 +110,12 @@ impl StateMachine for Scheduler {
     type Notice = ();
 
     fn deadline(&self) -> Option<Time> {
-        earlier(self.reviews.due, self.next_speculation)
+        earlier(earlier(self.reviews.due, self.next_speculation), self.preemption.next_search)
     }
 
     fn tick(&mut self, now: Time) {
         self.reviews.tick(now);
+        self.preemption.next_search.take_if(|due| *due <= now);
         self.next_speculation.take_if(|due| *due <= now);
     }
 

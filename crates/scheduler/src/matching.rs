@@ -14,6 +14,7 @@ use mutirao_wire::{Needs, ServerId, ServiceName};
 use crate::fair_share::FairShare;
 use crate::reservations::{Reservation, Reservations};
 use crate::starvation::Starvation;
+use crate::worker_health::Site;
 use crate::workloads::{WorkloadStats, Workloads};
 
 /// A condition that a worker must meet to start a job.
@@ -25,6 +26,8 @@ pub(crate) enum Constraint {
     OwnerPolicy,
     /// The worker is not avoided because of failures or a slow link.
     Health,
+    /// Other programs leave enough of the worker's GPUs.
+    OutsideUse,
     /// The job's estimated memory fits beside the worker's other jobs.
     Memory,
     /// The job's needs fit in what is neither used nor reserved.
@@ -51,15 +54,17 @@ pub(crate) enum Stage {
 
 impl Constraint {
     /// All constraints. If several keep a job waiting, the first one is reported.
-    pub(crate) const ALL: [Constraint; 9] = {
+    pub(crate) const ALL: [Constraint; 10] = {
         use Constraint::*;
-        [Lifetime, OwnerPolicy, Health, Memory, Capacity, Size, Ownership, Service, Connection]
+        [Lifetime, OwnerPolicy, Health, OutsideUse, Memory, Capacity, Size, Ownership, Service, Connection]
     };
 
     const fn stage(self) -> Stage {
         match self {
             Constraint::Lifetime | Constraint::OwnerPolicy | Constraint::Size | Constraint::Service => Stage::Suitable,
-            Constraint::Health | Constraint::Ownership | Constraint::Connection => Stage::Eligible,
+            Constraint::Health | Constraint::OutsideUse | Constraint::Ownership | Constraint::Connection => {
+                Stage::Eligible
+            }
             Constraint::Memory | Constraint::Capacity => Stage::Free,
         }
     }
@@ -105,10 +110,7 @@ impl<'a> JobRequirements<'a> {
         match self.filter {
             None => true,
             Some(WorkerFilter::Only(accepts)) => accepts(worker, is_borrowed),
-            Some(WorkerFilter::Healthy(stats, scope)) => {
-                let is_slow = scope == PlacementScope::Anywhere && stats.uploads.excluded_workers.contains(worker);
-                !is_slow && stats.health.admits(scope, worker, is_borrowed)
-            }
+            Some(WorkerFilter::Healthy(stats, scope)) => stats.admits(scope, &Site::of(worker), is_borrowed),
         }
     }
 
@@ -118,6 +120,14 @@ impl<'a> JobRequirements<'a> {
     fn is_plain(&self) -> bool {
         let JobRequirements { service: _, method: _, user: _, needs, time, is_local, filter, estimated } = self;
         needs.is_plain() && !is_local && *time == TimeRequirement::default() && filter.is_none() && estimated.is_none()
+    }
+}
+
+impl WorkloadStats {
+    /// Whether a job with this placement scope may start at a site, given the workload's failures and slow links.
+    pub(crate) fn admits(&self, scope: PlacementScope, site: &Site, is_borrowed: bool) -> bool {
+        let is_slow = scope == PlacementScope::Anywhere && self.uploads.excluded_workers.contains(&site.worker);
+        !is_slow && self.health.admits(scope, site, is_borrowed)
     }
 }
 
@@ -194,10 +204,21 @@ impl<'a> Matcher<'a> {
                 .resources()
                 .zip(required.user)
                 .is_none_or(|(has, user)| has.not_lent.is_none() || !has.covers(user)),
+            Constraint::Health if required.admitted_gpus(worker).is_some() => {
+                // If no GPU fits anyway, another constraint says why.
+                let idle = worker.idle_resources();
+                required.usable(worker, idle).gpus.fits(required.needs) || !idle.gpus.fits(required.needs)
+            }
             Constraint::Health => required.admits(worker.id(), worker.is_borrowed()),
+            Constraint::OutsideUse => {
+                worker.gpus().is_empty()
+                    || worker.idle_resources().gpus.fits(required.needs)
+                    || !worker.total_resources().gpus.fits(required.needs)
+            }
             Constraint::Memory => self.has_memory_for(worker, required, reserved),
             Constraint::Capacity => {
-                reserved.iter().fold(worker.free_resources(), |free, it| it.subtract(free)).fits(required.needs)
+                let free = reserved.iter().fold(worker.free_resources(), |free, it| it.subtract(free));
+                required.usable(worker, free).fits(required.needs)
             }
             Constraint::Size => worker.total_resources().fits(required.needs),
             Constraint::Ownership => !(required.is_local && worker.is_borrowed()),

@@ -14,7 +14,7 @@ use mutirao_wire::{Attempt, FailingWorker, ServerId};
 use crate::Scheduler;
 use crate::attribution::AlternativeWorkers;
 use crate::matching::Matcher;
-use crate::worker_health::{FailureKind, ReviewContext};
+use crate::worker_health::{FailureKind, ReviewContext, Site};
 
 /// The interval between reviews while workers are paused or jobs are restricted to certain workers.
 pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -58,10 +58,11 @@ impl Scheduler {
     ) {
         self.sync(queue);
         let workloads = std::mem::take(&mut self.reviews.workloads);
-        let mut running: SortedMap<WorkloadId, SortedMap<ServerId, Duration>> = SortedMap::new();
+        let mut running: SortedMap<WorkloadId, SortedMap<Site, Duration>> = SortedMap::new();
         for (number, job) in queue.running_jobs().filter(|(_, job)| workloads.contains(&job.class().workload())) {
-            let Some((worker, age)) = job.assigned(now) else { continue };
-            let oldest = running.entry(job.class().workload()).or_default().entry(worker.clone()).or_default();
+            let Some(((nth, worker), (_, age))) = job.running().zip(job.assigned(now)) else { continue };
+            let site = Site::of_attempt(Some(job), nth, worker);
+            let oldest = running.entry(job.class().workload()).or_default().entry(site).or_default();
             if queue.fetch_of(number).is_none() {
                 *oldest = age.max(*oldest);
             }
@@ -86,7 +87,7 @@ impl Scheduler {
         &mut self,
         queue: &mut Queue,
         workload: WorkloadId,
-        running: &SortedMap<ServerId, Duration>,
+        running: &SortedMap<Site, Duration>,
         others: &AlternativeWorkers,
         now: Time,
     ) -> bool {
@@ -97,9 +98,14 @@ impl Scheduler {
         // have changed a job since its failure, in which case it may run anywhere again.
         let mut has_undecided = false;
         while !has_undecided && let [first] = queue.ready().most_urgent(failed, 1)[..] {
-            match queue.job(first).and_then(Job::undecided).filter(|it| health.failure_on(&it.worker).is_some()) {
-                Some(undecided) => {
-                    health.mark_undecided(&undecided.worker);
+            match queue
+                .job(first)
+                .and_then(Job::undecided)
+                .map(Site::of_failure)
+                .filter(|site| health.failure_on(site).is_some())
+            {
+                Some(site) => {
+                    health.mark_undecided(&site);
                     has_undecided = true;
                 }
                 None => queue.set_scope(first, PlacementScope::Anywhere),
@@ -107,9 +113,9 @@ impl Scheduler {
         }
         let is_pending = health.expire_pauses(now);
         let context =
-            ReviewContext { running, local_workers: &others.local, may_borrow: others.may_borrow, has_undecided };
+            ReviewContext { running, local_workers: &others.sites, may_borrow: others.may_borrow, has_undecided };
         let cleared = health.review(&context, now);
-        if !health.accepts_any(&others.local) {
+        if !health.accepts_any(&others.sites) {
             for number in queue.ready().most_urgent(local_only, usize::MAX) {
                 queue.set_scope(number, PlacementScope::Anywhere);
             }
@@ -121,9 +127,10 @@ impl Scheduler {
     }
 
     /// Blames the jobs, rather than the workers, for the failures on these workers whose cause was still undecided.
-    pub(crate) fn blame_jobs(&mut self, queue: &mut Queue, workload: WorkloadId, workers: &[ServerId], now: Time) {
+    pub(crate) fn blame_jobs(&mut self, queue: &mut Queue, workload: WorkloadId, workers: &[Site], now: Time) {
         for number in queue.ready().most_urgent(workload.class(PlacementScope::AfterFailure), usize::MAX) {
-            let undecided = queue.job(number).and_then(Job::undecided).filter(|it| workers.contains(&it.worker));
+            let undecided =
+                queue.job(number).and_then(Job::undecided).filter(|it| workers.contains(&Site::of_failure(it)));
             if let Some(UndecidedFailure { attempt, worker, cause, .. }) = undecided.cloned()
                 && let Some(outcome) = queue.resume_undecided(number, now)
             {
@@ -161,7 +168,7 @@ impl Scheduler {
         now: Time,
     ) -> impl Iterator<Item = FailingWorker> {
         let has_jobs = queue.classes().unfinished(class.workload()) > 0;
-        self.constraints.workloads[class].health.broken_workers(now).map(move |(worker, failure)| {
+        self.constraints.workloads[class].health.broken_workers(now).map(move |(site, failure)| {
             let verb = if failure.kind == FailureKind::Ambiguous { "failed" } else { "could not start" };
             let jobs = if failure.streak == 1 { "1 job".to_owned() } else { format!("{} jobs", failure.streak) };
             let workload = queue.classes().describe(class);
@@ -169,7 +176,7 @@ impl Scheduler {
             let pause = rest.map(|until| format!(", and gets no more such jobs for {} s", Seconds(until.since(now))));
             let pause = pause.unwrap_or_default();
             let reason = format!("worker {} {verb} {jobs} of {workload}{pause}: {}", failure.label, failure.error);
-            FailingWorker { worker: worker.clone(), name: failure.name.clone(), reason }
+            FailingWorker { worker: site.worker.clone(), name: failure.name.clone(), reason }
         })
     }
 

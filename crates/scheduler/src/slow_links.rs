@@ -17,6 +17,7 @@ use mutirao_wire::{Attempt, JobOptions, ServerId};
 use crate::Scheduler;
 use crate::matching::{Matcher, Stage};
 use crate::reviews::REVIEW_INTERVAL;
+use crate::worker_health::Site;
 
 /// An upload shorter than this is no evidence of a slow link.
 const MIN_SLOW_UPLOAD: Duration = Duration::from_secs(2);
@@ -141,7 +142,7 @@ impl SlowLinks {
         let mut job_time = quiet_for;
         for (worker, jobs) in busy.chain(idle).filter(|(worker, _)| !slow.contains_key(*worker)) {
             concurrency += u64::from(jobs);
-            job_time = job_time.max(stats.health.proven_duration(worker).unwrap_or_default());
+            job_time = job_time.max(stats.health.proven_duration(&Site::of(worker)).unwrap_or_default());
         }
         if concurrency == 0 {
             return Vec::new();

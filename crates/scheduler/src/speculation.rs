@@ -14,6 +14,7 @@ use mutirao_wire::{JobOrder, ServerId, is_shell};
 
 use crate::Scheduler;
 use crate::matching::{JobRequirements, Matcher};
+use crate::worker_health::Site;
 
 /// How long a guest must run before a speculative attempt may start. Also the margin by which it may exceed its
 /// expected duration.
@@ -49,7 +50,8 @@ impl Scheduler {
             {
                 let user = queue.classes().owner(class);
                 let needs = queue.classes().needs(class);
-                farm.assign_for_user(user, worker, &Arc::new(order), needs, DispatchGate::default(), now);
+                let gpus = self.matcher(queue, farm).choose_gpus(number, worker);
+                farm.assign_for_user(user, worker, &Arc::new(order), (needs, gpus), DispatchGate::default(), now);
             }
         }
     }
@@ -91,9 +93,9 @@ impl Matcher<'_> {
     fn is_worth_racing(&self, job: &Job, worker: &ServerId, now: Time) -> bool {
         let Some((guest, age)) = job.assigned(now).filter(|(_, age)| *age >= SPECULATION_DELAY) else { return false };
         let stats = &self.workloads[job.class()];
-        let Some(expected) = stats.health.proven_duration(guest) else { return true };
+        let Some(expected) = stats.health.proven_duration(&Site::of(guest)) else { return true };
         let will_be_first = age < expected + SPECULATION_DELAY
-            && stats.health.proven_duration(worker).is_none_or(|local| expected < age + local);
+            && stats.health.proven_duration(&Site::of(worker)).is_none_or(|local| expected < age + local);
         let required = self.requirements(job.class());
         let local_slots = self.suitable(&required).filter_map(|it| self.farm.slots_of(it.id())).map(u64::from).sum();
         // The borrowed worker may be lost at the last moment, and the job must then be rerun locally. The batch can

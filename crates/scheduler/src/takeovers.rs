@@ -9,6 +9,7 @@ use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 
 use crate::matching::{JobRequirements, Matcher};
+use crate::worker_health::Site;
 
 /// A local worker takes over a job once a borrowed worker has been fetching its files for this long, plus a tenth of
 /// the time that the job was queued.
@@ -38,7 +39,7 @@ impl Matcher<'_> {
         }
         // Between workers of the same kind, the transfer may be slow for both. Take over only if this worker would have
         // finished the job by now.
-        self.workloads[job.class()].health.proven_duration(worker).is_some_and(|took| took < waited)
+        self.workloads[job.class()].health.proven_duration(&Site::of(worker)).is_some_and(|took| took < waited)
             && !job.retry_history().is_some_and(|it| it.was_taken_over)
             && !self.queue.fetches().any(|(_, other, _)| other.running().is_some_and(|(_, holder)| holder == worker))
     }

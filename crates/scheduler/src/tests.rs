@@ -3,8 +3,10 @@
 
 mod attribution;
 mod fair_share;
+mod gpus;
 mod locality;
 mod memory;
+mod preemption;
 mod properties;
 mod reservations;
 mod speculation;
@@ -107,7 +109,7 @@ impl Bench {
 
     fn record(&mut self, FinishedAttempt { attempt, outcome, ack }: FinishedAttempt, cause: Cause) {
         let Bench { scheduler, queue, farm, now, .. } = self;
-        let site = FailureSite { worker: &ack.worker, name: ack.worker.to_string(), lender: None };
+        let site = FailureSite { worker: &ack.worker, name: ack.worker.to_string(), lender: None, gpu: None };
         let class = queue.job_running(&attempt).unwrap().1.class();
         let others = scheduler.matcher(queue, farm).alternatives(class, || false);
         match &outcome {
@@ -145,7 +147,10 @@ impl Bench {
 
     fn pass_notices(&mut self, sent: &mut Vec<(LinkId, Arc<JobOrder>)>) {
         while let Some(effect) = self.queue.poll_effect() {
-            if let Effect::Notice(QueueNotice::Unwanted { attempt, worker, reason }) = effect {
+            if let Effect::Notice(
+                QueueNotice::Unwanted { attempt, worker, reason } | QueueNotice::Preempted { attempt, worker, reason },
+            ) = effect
+            {
                 self.running.retain(|(_, running, _)| *running != attempt);
                 self.farm.stop_attempt(&worker, &attempt, reason, self.now);
             }
@@ -167,11 +172,11 @@ impl Bench {
     }
 
     /// Fires the timers of the queue and the scheduler. The farm gets no tick, so workers need send no heartbeats.
-    fn tick(&mut self, now: Time) {
+    fn tick(&mut self, now: Time) -> Vec<String> {
         self.now = now;
         self.queue.tick(now);
         self.scheduler.tick(now);
-        self.settle();
+        self.settle()
     }
 
     fn submit(&mut self, name: &str, mut fields: Value) -> Vec<String> {

@@ -7,6 +7,7 @@ use mutirao_loans::slots::SlotLoans;
 use mutirao_queue::queue::{JobClassId, PastWait, Queue};
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::PlacementScope;
+use mutirao_wire::gpus::Gpu;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobStatus, ServiceName};
 
@@ -32,6 +33,8 @@ pub enum WaitReason<'a> {
     SlowLinks,
     /// Some workers are avoided, because jobs of the same workload fail on them.
     FailingWorkers { is_busy: bool },
+    /// Programs that are not jobs leave too little of the GPUs of the worker `name`, and of `more` others.
+    GpusInUseByOthers { name: &'a str, more: usize, is_busy: bool },
     /// The free slots lack memory. `estimate` is in bytes, and 0 if the job declares its memory.
     TooLittleMemory { estimate: u64 },
     /// The free slots are reserved for a larger job.
@@ -143,9 +146,24 @@ impl<'a> Matcher<'a> {
                 if self.suitable(required).any(|worker| slow.contains(worker.id())) {
                     return Some(WaitReason::SlowLinks);
                 }
-                let applies = self.suitable(required).any(|it| !required.admits(it.id(), it.is_borrowed()))
+                let is_avoided = |worker: &FarmWorker| match required.admitted_gpus(worker) {
+                    Some(admitted) => admitted.units().count() < worker.gpus().len(),
+                    None => !required.admits(worker.id(), worker.is_borrowed()),
+                };
+                let applies = self.suitable(required).any(is_avoided)
                     || slots.is_some_and(|slots| slots.offered_workers().any(|it| !required.admits(it, true)));
                 applies.then(|| WaitReason::FailingWorkers { is_busy: is_busy() })
+            }
+            Constraint::OutsideUse => {
+                // Also name a worker on which only some of the suitable GPUs are used by other programs.
+                let is_blocked = |worker: &&FarmWorker| {
+                    let is_used_by_others =
+                        |(unit, gpu): (u32, &Gpu)| gpu.is_busy && !worker.free_resources().gpus.taken().contains(unit);
+                    required.needs.gpu_count() > 0
+                        && worker.total_resources().gpus.fitting(required.needs).any(is_used_by_others)
+                };
+                let worker = excluded.next().or_else(|| self.suitable(required).find(is_blocked))?;
+                Some(WaitReason::GpusInUseByOthers { name: worker.name(), more: excluded.count(), is_busy: is_busy() })
             }
             Constraint::Memory => {
                 required.estimated?;

@@ -31,6 +31,7 @@ impl WaitReason<'_> {
             Self::NeedsUnavailable | Self::Unavailable(_) => Cause::Other,
             Self::AwaitsComparison(_) | Self::SlowLinks | Self::TooLittleMemory { .. } => Cause::Busy,
             Self::ReservedForOthers | Self::NeedsInUse { .. } | Self::Busy(_) => Cause::Busy,
+            Self::GpusInUseByOthers { .. } => Cause::Busy,
             Self::Starting => Cause::Starting,
         }
     }
@@ -58,6 +59,14 @@ impl Matcher<'_> {
             }
             AwaitsComparison(failure) => &format!("another worker is to try it, because it has failed {failure}"),
             SlowLinks => "the workers on which it would finish soonest are busy, and the others have slow connections",
+            GpusInUseByOthers { name, more, is_busy } => {
+                let others = if more > 0 { format!(" and {more} more") } else { String::new() };
+                let rest = if is_busy { ", and the other GPUs are busy" } else { "" };
+                &format!("it needs {needs}, but other programs are using GPUs of worker {name}{others}{rest}")
+            }
+            FailingWorkers { is_busy: true } if needs.gpu_count() > 0 => {
+                "it needs a GPU, and those on which such jobs do not fail are busy"
+            }
             FailingWorkers { is_busy: true } => "the workers on which such jobs do not fail are busy",
             FailingWorkers { is_busy: false } => {
                 "no worker of this master can run it for now, because such jobs keep failing on them"
@@ -80,8 +89,9 @@ impl Matcher<'_> {
             NeedsUnmet => {
                 let (exact, pythons) = why_unmet(self.farm, needs);
                 cause = exact;
+                let gpus = self.why_no_gpu(needs).map(|why| format!("; {why}")).unwrap_or_default();
                 &format!(
-                    "{no_worker} can run it, because none that offers `{service}` has what it needs: {needs}{pythons}"
+                    "{no_worker} can run it, because none that offers `{service}` has what it needs: {needs}{pythons}{gpus}"
                 )
             }
             NeedsUnavailable => {

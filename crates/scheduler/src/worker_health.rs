@@ -15,6 +15,9 @@
 //! ```
 //!
 //! A worker that cannot start a job at all is *unfit*. It is avoided without any comparison, and is never cleared.
+//!
+//! For jobs that take one GPU, each GPU of a worker goes through these states by itself, and counts as a worker here.
+//! Only a whole worker can be unfit.
 
 use std::time::Duration;
 
@@ -93,6 +96,21 @@ impl FailureKind {
     }
 }
 
+/// What can be at fault for a failure instead of the job: a worker, or one of its GPUs.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Site {
+    pub worker: ServerId,
+    /// The index by which users know the GPU.
+    pub gpu: Option<u32>,
+}
+
+impl Site {
+    /// A whole worker.
+    pub fn of(worker: &ServerId) -> Site {
+        Site { worker: worker.clone(), gpu: None }
+    }
+}
+
 /// Identifies the worker on which an attempt failed.
 #[derive(Clone, Debug)]
 pub struct FailureSite<'a> {
@@ -100,6 +118,8 @@ pub struct FailureSite<'a> {
     pub name: String,
     /// The name of the lender, if the worker is borrowed.
     pub lender: Option<String>,
+    /// The GPU to blame. The scheduler fills this in.
+    pub gpu: Option<u32>,
 }
 
 impl FailureSite<'_> {
@@ -108,9 +128,15 @@ impl FailureSite<'_> {
         format!("on worker {}: {error}", self.label())
     }
 
-    /// The worker's display name: `w1`, or `w1 of beta` if it is borrowed from `beta`.
+    /// The worker's display name: `w1`, `w1 (GPU 0)`, or `w1 of beta` if it is borrowed from `beta`.
     pub(crate) fn label(&self) -> String {
-        self.lender.as_ref().map_or_else(|| self.name.clone(), |lender| format!("{} of {lender}", self.name))
+        let lender = self.lender.as_ref().map(|lender| format!(" of {lender}")).unwrap_or_default();
+        let gpu = self.gpu.map(|gpu| format!(" (GPU {gpu})")).unwrap_or_default();
+        format!("{}{lender}{gpu}", self.name)
+    }
+
+    pub(crate) fn key(&self) -> Site {
+        Site { worker: self.worker.clone(), gpu: self.gpu }
     }
 }
 
@@ -158,9 +184,9 @@ impl WorkerRecord {
 /// The state of the rest of the node that a review of failures takes into account.
 pub(crate) struct ReviewContext<'a> {
     /// The workers that are running jobs of this workload, each with the age of its oldest attempt.
-    pub(crate) running: &'a SortedMap<ServerId, Duration>,
+    pub(crate) running: &'a SortedMap<Site, Duration>,
     /// The local workers that could run the workload.
-    pub(crate) local_workers: &'a [ServerId],
+    pub(crate) local_workers: &'a [Site],
     pub(crate) may_borrow: bool,
     pub(crate) has_undecided: bool,
 }
@@ -172,15 +198,15 @@ pub(crate) struct WorkerHealth {
     pub(crate) is_batch: bool,
     /// Whether the jobs are commands that were submitted without a batch.
     pub(crate) is_unbatched: bool,
-    workers: SortedMap<ServerId, WorkerRecord>,
+    workers: SortedMap<Site, WorkerRecord>,
     pub(crate) has_failures: bool,
     /// Whether a job has succeeded, or has been running much longer than any failed attempt did.
     appears_runnable: bool,
     /// The first previously successful worker on which a job failed, and whether the same has happened on a second one.
-    proven_failure: Option<(ServerId, bool)>,
+    proven_failure: Option<(Site, bool)>,
     /// The untested workers (those without a success yet) that are retrying a failed job, and in `failed_trials` how
     /// many such retries have failed. Index 0 is for local workers and index 1 for borrowed ones, as in [`MAX_TRIALS`].
-    trials: [Vec<ServerId>; 2],
+    trials: [Vec<Site>; 2],
     failed_trials: [usize; 2],
     /// When the workload's last attempt finished.
     active_at: Time,
@@ -208,10 +234,10 @@ impl WorkerHealth {
     }
 
     /// Whether a job with this placement scope may start on the worker.
-    pub(crate) fn admits(&self, scope: PlacementScope, worker: &ServerId, is_borrowed: bool) -> bool {
-        let failure = self.failure_on(worker);
+    pub(crate) fn admits(&self, scope: PlacementScope, worker: &Site, is_borrowed: bool) -> bool {
+        let failure = self.failure_on(&Site::of(&worker.worker));
         match scope {
-            _ if failure.is_some_and(|it| it.is_avoided) => false,
+            _ if self.is_avoided(worker) => false,
             PlacementScope::Anywhere | PlacementScope::LocalOnly => true,
             PlacementScope::AfterStartFailure => failure.is_none_or(|it| it.paused_until.is_none()),
             PlacementScope::AfterFailure => self.can_diagnose(worker, is_borrowed),
@@ -219,8 +245,17 @@ impl WorkerHealth {
     }
 
     /// Whether any of these workers is not being avoided.
-    pub(crate) fn accepts_any(&self, workers: &[ServerId]) -> bool {
-        workers.iter().any(|worker| self.failure_on(worker).is_none_or(|it| !it.is_avoided))
+    pub(crate) fn accepts_any(&self, workers: &[Site]) -> bool {
+        workers.iter().any(|worker| !self.is_avoided(worker))
+    }
+
+    fn is_avoided(&self, site: &Site) -> bool {
+        [site, &Site::of(&site.worker)].into_iter().any(|site| self.failure_on(site).is_some_and(|it| it.is_avoided))
+    }
+
+    /// Stops treating a GPU as proven. Unlike a worker, it can turn bad at any time, when another program fills it.
+    pub(crate) fn doubt(&mut self, site: &Site) {
+        self.record_mut(site).is_proven = false;
     }
 
     /// Whether successes are worth recording. They are for batches and commands. For other jobs, they matter only once
@@ -230,33 +265,35 @@ impl WorkerHealth {
         self.is_batch || self.is_unbatched || self.has_failures
     }
 
-    pub(crate) fn failure_on(&self, worker: &ServerId) -> Option<&FailureRecord> {
+    pub(crate) fn failure_on(&self, worker: &Site) -> Option<&FailureRecord> {
         self.workers.get(worker)?.failure.as_deref()
     }
 
-    fn failures(&self) -> impl Iterator<Item = (&ServerId, &WorkerRecord, &FailureRecord)> {
+    fn failures(&self) -> impl Iterator<Item = (&Site, &WorkerRecord, &FailureRecord)> {
         self.workers.iter().filter_map(|(worker, record)| Some((worker, record, record.failure.as_deref()?)))
     }
 
-    fn failures_mut(&mut self) -> impl Iterator<Item = (&ServerId, &mut FailureRecord)> {
+    fn failures_mut(&mut self) -> impl Iterator<Item = (&Site, &mut FailureRecord)> {
         self.workers.iter_mut().filter_map(|(worker, record)| Some((worker, record.failure.as_deref_mut()?)))
     }
 
     /// The duration of a worker's last attempt, if the worker is proven (has succeeded at this workload).
-    pub(crate) fn proven_duration(&self, worker: &ServerId) -> Option<Duration> {
+    pub(crate) fn proven_duration(&self, worker: &Site) -> Option<Duration> {
         self.workers.get(worker).filter(|record| record.is_proven).map(|record| record.last_duration)
     }
 
     /// The latest failure on these workers, if the workload has failed on at least two of them and succeeded on none.
     pub(crate) fn common_failure(&self, workers: &[ServerId]) -> Option<&FailureRecord> {
-        let failures = workers.iter().filter_map(|worker| self.failure_on(worker));
-        let failing = failures.filter(|it| it.streak > 0 && !(it.kind == FailureKind::Ambiguous && it.is_cleared));
-        let is_common =
-            failing.clone().count() >= 2 && workers.iter().all(|worker| self.proven_duration(worker).is_none());
-        if is_common { failing.max_by_key(|it| it.failed_at) } else { None }
+        let failures = self.failures().filter(|(site, ..)| workers.contains(&site.worker));
+        let failing = Vec::from_iter(
+            failures.filter(|(.., it)| it.streak > 0 && !(it.kind == FailureKind::Ambiguous && it.is_cleared)),
+        );
+        let is_common = failing.iter().any(|(site, ..)| site.worker != failing[0].0.worker)
+            && self.proven_workers().all(|site| !workers.contains(&site.worker));
+        if is_common { failing.into_iter().map(|(.., it)| it).max_by_key(|it| it.failed_at) } else { None }
     }
 
-    pub(crate) fn proven_workers(&self) -> impl Iterator<Item = &ServerId> {
+    pub(crate) fn proven_workers(&self) -> impl Iterator<Item = &Site> {
         self.workers.iter().filter(|(_, record)| record.is_proven).map(|(worker, _)| worker)
     }
 
@@ -264,12 +301,12 @@ impl WorkerHealth {
         self.proven_workers().next().is_some()
     }
 
-    fn is_failing(&self, worker: &ServerId) -> bool {
+    fn is_failing(&self, worker: &Site) -> bool {
         self.failure_on(worker).is_some_and(|it| it.streak >= AVOID_THRESHOLD && it.kind == FailureKind::Ambiguous)
     }
 
     /// Whether retrying on this worker would show if a failure elsewhere was caused by the job or by its worker.
-    fn can_diagnose(&self, worker: &ServerId, is_borrowed: bool) -> bool {
+    fn can_diagnose(&self, worker: &Site, is_borrowed: bool) -> bool {
         if !self.is_batch {
             // An unbatched command that failed on a borrowed worker is retried on a local one, where it would have run
             // without lending.
@@ -284,14 +321,14 @@ impl WorkerHealth {
     }
 
     /// Records that a failed job is being retried on this worker for comparison.
-    pub(crate) fn record_trial(&mut self, worker: &ServerId, is_borrowed: bool) {
+    pub(crate) fn record_trial(&mut self, worker: &Site, is_borrowed: bool) {
         let kind = usize::from(is_borrowed);
         if self.proven_duration(worker).is_none() && !self.trials[kind].contains(worker) {
             self.trials[kind].push(worker.clone());
         }
     }
 
-    fn record_mut(&mut self, worker: &ServerId) -> &mut WorkerRecord {
+    fn record_mut(&mut self, worker: &Site) -> &mut WorkerRecord {
         if self.workers.len() >= MAX_TRACKED_WORKERS {
             self.workers
                 .retain(|_, record| record.failure.as_ref().is_some_and(|it| it.is_avoided || it.has_undecided_jobs));
@@ -300,7 +337,7 @@ impl WorkerHealth {
     }
 
     /// Records a success. Returns whether it shows that the undecided failures on this worker were caused by the jobs.
-    pub(crate) fn record_success(&mut self, worker: &ServerId, took: Duration, now: Time) -> bool {
+    pub(crate) fn record_success(&mut self, worker: &Site, took: Duration, now: Time) -> bool {
         self.active_at = now;
         self.appears_runnable = true;
         let record = self.record_mut(worker);
@@ -335,19 +372,20 @@ impl WorkerHealth {
     ) -> bool {
         self.active_at = now;
         self.has_failures = true;
+        let key = &site.key();
         let is_ambiguous = fault == FailureKind::Ambiguous;
         for (trials, failed) in self.trials.iter_mut().zip(&mut self.failed_trials) {
-            let ended = trials.extract_if(.., |it| it == site.worker).count();
+            let ended = trials.extract_if(.., |it| it == key || !is_ambiguous && it.worker == key.worker).count();
             *failed += if is_ambiguous { ended } else { 0 };
         }
         let mut may_relapse = false;
-        if is_ambiguous && self.proven_duration(site.worker).is_some() {
-            let (first, has_second) = self.proven_failure.get_or_insert_with(|| (site.worker.clone(), false));
-            *has_second |= first != site.worker;
+        if is_ambiguous && self.proven_duration(key).is_some() {
+            let (first, has_second) = self.proven_failure.get_or_insert_with(|| (key.clone(), false));
+            *has_second |= first != key;
             may_relapse = !*has_second;
         }
         let is_batch = self.is_batch;
-        let record = self.record_mut(site.worker);
+        let record = self.record_mut(key);
         record.last_duration = took;
         let failure = record.failure.get_or_insert_default();
         failure.name.clone_from(&site.name);
@@ -377,13 +415,13 @@ impl WorkerHealth {
     }
 
     /// Records that a job has failed on this worker, and that it is not yet known which of the two is at fault.
-    pub(crate) fn mark_undecided(&mut self, worker: &ServerId) {
+    pub(crate) fn mark_undecided(&mut self, worker: &Site) {
         self.record_mut(worker).failure.get_or_insert_default().has_undecided_jobs = true;
     }
 
     /// Stops counting one failure against this worker. The same job has now also failed on a previously successful
     /// worker, so the job was at fault.
-    pub(crate) fn retract_failure(&mut self, worker: &ServerId) {
+    pub(crate) fn retract_failure(&mut self, worker: &Site) {
         let failure = self.workers.get_mut(worker).and_then(|record| record.failure.as_deref_mut());
         if let Some(failure) = failure.filter(|it| it.kind == FailureKind::Ambiguous) {
             failure.streak = failure.streak.saturating_sub(1);
@@ -393,7 +431,8 @@ impl WorkerHealth {
 
     /// Clears a worker's failure record. Returns whether it had one.
     pub(crate) fn reset_worker(&mut self, worker: &ServerId) -> bool {
-        let had_any = self.workers.get_mut(worker).and_then(|record| record.failure.take()).is_some();
+        let records = self.workers.iter_mut().filter(|(site, _)| site.worker == *worker);
+        let had_any = records.filter_map(|(_, record)| record.failure.take()).count() > 0;
         if had_any {
             self.failed_trials = [0; 2];
         }
@@ -413,7 +452,7 @@ impl WorkerHealth {
 
     /// Finds the suspected workers whose failed jobs cannot be retried on another worker in time. Stops suspecting
     /// them, and returns them so that the caller can blame the jobs.
-    pub(crate) fn review(&mut self, context: &ReviewContext<'_>, now: Time) -> Vec<ServerId> {
+    pub(crate) fn review(&mut self, context: &ReviewContext<'_>, now: Time) -> Vec<Site> {
         self.trials.iter_mut().for_each(|trials| trials.retain(|worker| context.running.contains_key(worker)));
         self.failures_mut().for_each(|(_, failure)| failure.has_undecided_jobs &= context.has_undecided);
         let longest = self.failures().map(|(_, record, _)| record.last_duration).max().unwrap_or_default();
@@ -448,7 +487,7 @@ impl WorkerHealth {
     /// another worker has a result.
     fn decision_timeout(
         &self,
-        worker: &ServerId,
+        worker: &Site,
         failure: &FailureRecord,
         longest: Duration,
         ReviewContext { running, local_workers, may_borrow, .. }: &ReviewContext<'_>,
@@ -458,7 +497,7 @@ impl WorkerHealth {
         if !failure.is_borrowed && running.get(worker).is_some_and(|age| *age > 2 * longest + BUSY_WORKER_TIMEOUT) {
             return Some(Duration::ZERO);
         }
-        let is_proven = |other: &ServerId| self.proven_duration(other).is_some();
+        let is_proven = |other: &Site| self.proven_duration(other).is_some();
         if running.keys().any(|other| other != worker && (is_proven(other) || !self.is_failing(other))) {
             return None;
         }
@@ -482,7 +521,7 @@ impl WorkerHealth {
     }
 
     /// The workers on which this workload fails although it does, or might, succeed elsewhere.
-    pub(crate) fn broken_workers(&self, now: Time) -> impl Iterator<Item = (&ServerId, &FailureRecord)> {
+    pub(crate) fn broken_workers(&self, now: Time) -> impl Iterator<Item = (&Site, &FailureRecord)> {
         let has_proven_worker = self.is_batch && self.has_failures && self.has_proven_worker();
         let is_broken = move |record: &WorkerRecord, it: &FailureRecord| match it.kind {
             FailureKind::Ambiguous => {

@@ -29,6 +29,7 @@ pub mod checkpoint;
 mod context;
 mod executor;
 mod files;
+pub mod gpus;
 mod inner_call;
 mod interface;
 pub mod locale;

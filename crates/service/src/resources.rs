@@ -1,14 +1,29 @@
 //! Detects this machine's resources, and tells a job which of them it has been granted.
 
 use std::env;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use mutirao_wire::gpus::GPU;
 use mutirao_wire::needs::{ResourceGrant, WorkerResources};
 use mutirao_wire::{InvalidInput, ServiceName};
 use serde_json::{Map, Value};
 
-/// The resource name for the devices in [`DEVICES`].
-const GPU: &str = "gpu";
 pub(super) const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+pub(super) const DEVICE_ORDER: &str = "CUDA_DEVICE_ORDER";
+pub(super) const SLOTS_VARIABLE: &str = "JOB_SLOTS";
+pub(super) const GPU_MEMORY_VARIABLE: &str = "JOB_GPU_MEMORY";
+
+/// The id of each unit of `gpu`, in bus order, if the cards are measured. Like the variables that select the cards, it
+/// belongs to the whole process.
+static MEASURED_DEVICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+fn measured_devices() -> MutexGuard<'static, Vec<String>> {
+    MEASURED_DEVICES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn set_measured_devices(devices: Vec<String>) {
+    *measured_devices() = devices;
+}
 
 /// The memory available to this process in bytes: the machine's total, or the lowest cgroup limit if that is less.
 pub fn usable_memory() -> u64 {
@@ -18,7 +33,7 @@ pub fn usable_memory() -> u64 {
 }
 
 /// The GPUs that this process is restricted to. `None` if it may use all of them.
-fn visible_devices() -> Option<Vec<String>> {
+pub(super) fn visible_devices() -> Option<Vec<String>> {
     match crate::SlurmAllocation::current() {
         Some(allocation) if !allocation.gpus.is_empty() => Some(allocation.gpus.clone()),
         _ => Some(parse_devices(&env::var(DEVICES).ok()?)),
@@ -46,27 +61,39 @@ pub fn check_devices(resources: &WorkerResources) -> Result<(), InvalidInput> {
     }
 }
 
-/// The ids of the granted units of each counted resource. GPU indices are translated to the ids of the devices that are
-/// visible to this process.
+/// The ids of the granted units of each counted resource. GPU indices are translated to the ids of the measured devices, or
+/// else of those that are visible to this process.
 fn units(grant: &ResourceGrant) -> impl Iterator<Item = (&ServiceName, Vec<String>)> {
     grant.units.iter().map(|(name, units)| {
-        let devices = if name.as_str() == GPU { visible_devices().unwrap_or_default() } else { Vec::new() };
+        let devices = if name.as_str() == GPU { device_ids() } else { Vec::new() };
         let device_id = |unit: &u32| devices.get(*unit as usize).cloned().unwrap_or_else(|| unit.to_string());
         (name, units.iter().map(device_id).collect())
     })
 }
 
+fn device_ids() -> Vec<String> {
+    let measured = measured_devices().clone();
+    if measured.is_empty() { visible_devices().unwrap_or_default() } else { measured }
+}
+
 /// The environment variables that describe a resource grant to a job's command or an app instance.
 pub fn variables(grant: Option<&ResourceGrant>) -> Vec<(String, String)> {
-    let mut variables = vec![("JOB_SLOTS".to_owned(), grant.map_or(1, |it| it.needs.slots()).to_string())];
+    let mut variables = vec![(SLOTS_VARIABLE.to_owned(), grant.map_or(1, |it| it.needs.slots()).to_string())];
     if crate::SlurmAllocation::current().is_some() {
         variables.push(("SLURM_CPUS_PER_TASK".to_owned(), variables[0].1.clone()));
     }
     let Some(grant) = grant else { return variables };
     variables.extend(grant.needs.memory().map(|bytes| ("JOB_MEMORY".to_owned(), bytes.to_string())));
+    variables.extend(grant.needs.gpu_memory().map(|bytes| (GPU_MEMORY_VARIABLE.to_owned(), bytes.to_string())));
     for (name, units) in units(grant) {
         variables.push((format!("NEEDS_{}", name.as_str().to_ascii_uppercase().replace('-', "_")), units.join(",")));
-        variables.extend((name.as_str() == GPU).then(|| (DEVICES.to_owned(), units.join(","))));
+        if name.as_str() == GPU {
+            variables.push((DEVICES.to_owned(), units.join(",")));
+            // CUDA would otherwise number the fastest card first, and the job might not get the one that was measured.
+            if !measured_devices().is_empty() {
+                variables.push((DEVICE_ORDER.to_owned(), "PCI_BUS_ID".to_owned()));
+            }
+        }
     }
     variables
 }
@@ -75,13 +102,28 @@ pub fn variables(grant: Option<&ResourceGrant>) -> Vec<(String, String)> {
 /// not allocate GPUs individually, and is not restricted to a subset.
 pub(super) fn gpus(grant: &ResourceGrant) -> Option<Option<Vec<String>>> {
     let counted = units(grant).find(|(name, units)| name.as_str() == GPU && !units.is_empty());
-    let is_needed = grant.needs.named().iter().any(|(name, _)| name.as_str() == GPU);
+    let is_needed = grant.needs.gpu_count() > 0;
     is_needed.then(|| counted.map(|(_, units)| units).or_else(visible_devices))
 }
 
 /// The JSON fields that describe the grant in a request to a service program, each preceded by a comma.
 pub(super) fn json_fields(grant: &ResourceGrant) -> String {
     let memory = grant.needs.memory().map(|bytes| format!(",\"MEMORY\":{bytes}")).unwrap_or_default();
+    let gpu_memory = grant.needs.gpu_memory().map(|bytes| format!(",\"GPU_MEMORY\":{bytes}")).unwrap_or_default();
     let named: Map<String, Value> = units(grant).map(|(name, units)| (name.to_string(), units.into())).collect();
-    format!(",\"SLOTS\":{}{memory},\"NEEDS\":{}", grant.needs.slots(), Value::Object(named))
+    format!(",\"SLOTS\":{}{memory}{gpu_memory},\"NEEDS\":{}", grant.needs.slots(), Value::Object(named))
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_wire::Needs;
+
+    use super::*;
+
+    #[test]
+    fn a_job_that_asks_only_for_gpu_memory_has_a_device_in_the_sandbox() {
+        let units = vec![(ServiceName::new(GPU).unwrap(), vec![0])];
+        let grant = ResourceGrant { needs: Needs::default().with_gpu_memory(1), units, ..ResourceGrant::default() };
+        assert_eq!(gpus(&grant).flatten().map(|devices| devices.len()), Some(1));
+    }
 }

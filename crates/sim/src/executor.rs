@@ -12,7 +12,7 @@ use super::jobs::JobPlan;
 use super::rng::SimRng;
 
 /// The maximum time that a run takes to stop. A real process is asked to exit, and killed after two seconds.
-const MAX_STOP_TIME: Duration = Duration::from_secs(2);
+pub(super) const MAX_STOP_TIME: Duration = Duration::from_secs(2);
 
 /// A run on the simulated executor.
 #[derive(Clone, Debug)]
@@ -69,6 +69,13 @@ impl SimExecutor {
         let running = SimRun { attempt: run.attempt.clone(), computed, outcome: Some(outcome), stopped: false };
         self.runs.insert(run.run, running);
         duration.min(run.timeout)
+    }
+
+    /// Makes a run fail like a command that exits with an error.
+    pub(super) fn fail(&mut self, run: RunId, detail: &str) {
+        if let Some(running) = self.runs.get_mut(&run) {
+            running.outcome = Some(Outcome::Failed { detail: detail.to_owned(), result: None, retry: false });
+        }
     }
 
     /// Tells a run to stop. Returns the delay after which it ends at the latest, or `None` if it is not running.

@@ -24,9 +24,10 @@
 //!
 //! Gossip, shared values and drains have no kind of their own. They run alongside the other scenarios, and their
 //! invariants are in `membership`, `values` and `drains`. The same goes for slot lending (`slots`), although some loan
-//! worlds are dedicated to it. Half of those add jobs with resource requirements (`needs`). The module `gossip` runs
-//! the gossip state machine without a node, to measure large clusters. `scale` measures lending with whole nodes, and
-//! `faulty_lenders` compares a batch that borrows from broken lenders with the same batch run alone.
+//! worlds are dedicated to it. Others add jobs with resource requirements (`needs`), or shared GPUs and preemption
+//! (`gpus`). The module `gossip` runs the gossip state machine without a node, to measure large clusters. `scale`
+//! measures lending with whole nodes, and `faulty_lenders` compares a batch that borrows from broken lenders with the
+//! same batch run alone.
 //!
 //! `outages` checks a lab's guarantees for long-running jobs.
 //!
@@ -45,6 +46,7 @@ mod faults;
 #[cfg(test)]
 mod faulty_lenders;
 pub mod gossip;
+mod gpus;
 mod host;
 mod injected_faults;
 mod jobs;

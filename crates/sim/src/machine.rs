@@ -24,6 +24,7 @@ use super::context::SimContext;
 use super::disk::{DiskSnapshot, SimDisk};
 use super::drains::DrainClient;
 use super::executor::SimExecutor;
+use super::gpus::UsageSnapshot;
 use super::host::{NativeHost, address};
 use super::jobs::JobClient;
 use super::network::{HostId, NetworkEvent};
@@ -84,9 +85,12 @@ pub(super) struct SimMachine {
     pub(super) guests: Option<Vec<mutirao_wire::slots::StoredGuest>>,
     /// The master last seen at each peer address.
     pub(super) expected_masters: Vec<(Address, ExpectedMaster)>,
+    pub(super) usage: UsageSnapshot,
     /// How often this master has archived a group.
     pub(super) archives: u64,
     pub(super) executor: SimExecutor,
+    /// When the worker was last told the state of its GPUs.
+    pub(super) gpus_measured_at: Time,
     /// The app processes, keyed by the incarnation that started them and their number.
     pub(super) instances: SortedMap<(u64, u64), crate::apps::SimInstance>,
     /// The last incarnation in which the node was told to stop.
@@ -114,8 +118,10 @@ impl SimMachine {
             pending_course_state: None,
             guests: None,
             expected_masters: Vec::new(),
+            usage: UsageSnapshot::default(),
             archives: 0,
             executor: SimExecutor::default(),
+            gpus_measured_at: Time::ZERO,
             instances: SortedMap::new(),
             stop_requested_in: 0,
             stays_down: false,
@@ -239,6 +245,9 @@ impl SimMachine {
         if is_master && plan.grace_policy == GracePolicy::Growing {
             startup.credit(Vec::new());
             self.guests.get_or_insert_default();
+        }
+        if is_master && plan.gpus.is_some() {
+            startup.history(self.usage.restore());
         }
         if plan.has_gossip {
             startup.gossip(seed.rotate_left(8), plan.has_udp);

@@ -1,6 +1,6 @@
 //! Simulates jobs with resource needs (several slots, memory or GPUs) that compete with a steady stream of small jobs.
 //!
-//! Every eighth loan world, starting at seed 5, is a `slots` world with these additions. Some workers act like older
+//! Every sixteenth loan world, starting at seed 5, is a `slots` world with these additions. Some workers act like older
 //! releases that do not support needs. Each job fits on its master's relief worker (which starts after the faults) or,
 //! if it needs a licence, only on workers of the last master.
 //!
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::client::{ClientAction, ClientRequest, SentRequest, SimClient};
 use crate::context::{InvariantResult, SimContext};
+use crate::gpus::granted_cards;
 use crate::network::HostId;
 use crate::oracle::{Oracle, WorldView};
 use crate::plan::{Plan, SimProgram};
@@ -47,6 +48,11 @@ pub(super) struct SimResources {
 }
 
 impl SimResources {
+    /// The resources of a worker in a world with measured cards.
+    pub(super) fn with_cards(slots: u64, gpus: u64) -> SimResources {
+        SimResources { slots, gpus, ..SimResources::default() }
+    }
+
     /// The resources that a job needs. Clients repeat them in PARAMS, so that the oracle does not rely on what the
     /// nodes pass on.
     fn of(run: &Run) -> SimResources {
@@ -62,7 +68,7 @@ impl SimResources {
 
     /// These resources as a worker reports them to its master.
     pub(super) fn to_worker_resources(self) -> WorkerResources {
-        let mut resources = WorkerResources { memory: self.memory, ..WorkerResources::default() };
+        let mut resources = WorkerResources { memory: self.memory, checkpoints: true, ..WorkerResources::default() };
         for text in self.named().iter() {
             resources.named.add(text).expect("the name and its count are valid");
         }
@@ -193,8 +199,7 @@ impl Oracle for OverbookingOracle {
                 Err(format!("the older worker {worker} runs a job with {needed:?}"))
             };
         };
-        let units = machine.node().and_then(|node| node.resource_grant(run.run)).into_iter().flat_map(|it| &it.units);
-        let gpus: Vec<u32> = units.filter(|(name, _)| name.as_str() == "gpu").flat_map(|it| it.1.clone()).collect();
+        let gpus = granted_cards(machine, run.run);
         let runs = self.runs.entry(worker).or_default();
         runs.retain(|(run, ..)| machine.executor.is_stopped(*run).is_some());
         let mut sum = needed;

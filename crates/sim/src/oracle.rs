@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Run;
 use mutirao_wire::time::Time;
 
 use super::agreement::AgreementOracle;
 use super::context::InvariantResult;
 use super::drains::DrainOracle;
+use super::gpus::{CardOracle, PreemptionOracle, UsageOracle};
 use super::host::NodeObservation;
 use super::jobs::JobsOracle;
 use super::loans::{FairnessOracle, LoansOracle, course};
@@ -31,6 +33,25 @@ pub(super) struct WorldView<'w> {
     pub(super) faults_stopped_at: Option<Time>,
     /// The number of faults injected so far.
     pub(super) faults: u64,
+}
+
+/// How often worlds have reached each situation that an oracle is about.
+#[derive(Debug, Default)]
+pub(super) struct Coverage(SortedMap<&'static str, u64>);
+
+impl Coverage {
+    pub(super) fn count(&mut self, situation: &'static str, is_reached: bool) {
+        *self.0.entry(situation).or_default() += u64::from(is_reached);
+    }
+
+    pub(super) fn add(&mut self, other: &Coverage) {
+        other.0.iter().for_each(|(situation, count)| *self.0.entry(situation).or_default() += count);
+    }
+
+    #[cfg(test)]
+    pub(super) fn has(&self, situation: &str) -> bool {
+        self.0.get(situation).is_some_and(|count| *count > 0)
+    }
 }
 
 /// Checks the invariants of one scenario. The world calls these methods for every node. Clients report to their oracle
@@ -68,6 +89,9 @@ pub(super) trait Oracle {
 
     /// Adds this oracle's counters to those of the run.
     fn add_stats(&self, _stats: &mut Tally) {}
+
+    /// Adds the counters for which the published [`Tally`] has no field.
+    fn add_coverage(&self, _total: &mut Coverage) {}
 }
 
 /// All invariant checkers of a simulation.
@@ -126,9 +150,14 @@ impl Oracles {
             others.push(Box::new(GuestOracle::default()));
             // When jobs have needs, a free slot may be too small for a job or reserved for a larger one, so waiting
             // times are not checked.
-            match plan.resources.is_empty() {
-                true => others.push(Box::new(WaitOracle::default())),
-                false => others.push(Box::new(super::needs::OverbookingOracle::default())),
+            if plan.resources.is_empty() {
+                others.push(Box::new(WaitOracle::default()));
+            } else if plan.gpus.is_none() {
+                others.push(Box::new(super::needs::OverbookingOracle::default()));
+            } else {
+                others.push(Box::new(CardOracle::default()));
+                others.push(Box::new(PreemptionOracle::default()));
+                others.push(Box::new(UsageOracle::default()));
             }
         }
         if plan.is_course {

@@ -8,6 +8,7 @@ use mutirao_state_machine::grace_policy::GracePolicy;
 
 use super::agreement::{self, AgreementPlan};
 use super::disk::DiskLog;
+use super::gpus::GpuPlan;
 use super::jobs::{self, JobPlan};
 use super::loans::{self, LoanPlan};
 use super::needs::SimResources;
@@ -109,6 +110,8 @@ pub struct Plan {
     pub(super) slots: SlotPlan,
     /// The resources of each worker that supports resource requirements. If empty, no job has such requirements.
     pub(super) resources: SortedMap<HostId, SimResources>,
+    /// The workers' cards and their users. `None` if GPUs are only counted.
+    pub(super) gpus: Option<GpuPlan>,
     /// Whether this world is only for measurements. Such worlds are too large for checking the job and loan invariants.
     pub(super) is_benchmark: bool,
     /// Whether the nodes use protocol generation 2026/2.
@@ -167,6 +170,7 @@ impl Plan {
             loans: None,
             slots: SlotPlan::default(),
             resources: SortedMap::new(),
+            gpus: None,
             is_benchmark: false,
             is_course: false,
             is_exercise: false,
@@ -198,8 +202,9 @@ impl Plan {
         if plan.has_gossip && matches!(plan.faults, FaultPlan::Everything) {
             plan.programs.push(SimProgram::ValueClient);
             // Leave drains out of app worlds: a drain moves app instances to other workers, which the app invariants do
-            // not allow for.
-            if !matches!(kind, Kind::Registry | Kind::Fleet) && SimRng::new(seed ^ 0xd7a1).chance(50) {
+            // not allow for. In a world with GPUs, it would look like a preemption.
+            let may_drain = !matches!(kind, Kind::Registry | Kind::Fleet) && plan.gpus.is_none();
+            if may_drain && SimRng::new(seed ^ 0xd7a1).chance(50) {
                 plan.programs.push(SimProgram::DrainClient);
             }
         }

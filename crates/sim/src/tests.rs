@@ -80,7 +80,7 @@ fn labs(seed: u64) -> Plan {
 
 /// Fails unless one of these worlds reports a violation that contains `words`.
 #[track_caller]
-fn assert_violation(words: &str, plan: impl Fn(u64) -> Plan) {
+pub(super) fn assert_violation(words: &str, plan: impl Fn(u64) -> Plan) {
     let mut others = Vec::new();
     for seed in 0..SEEDS {
         match World::new(plan(seed)).run() {

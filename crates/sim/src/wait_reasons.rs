@@ -45,7 +45,10 @@ fn is_true(
     world: &WorldView<'_>,
 ) -> bool {
     let resources = |worker: &WorkerView| {
-        Some(world.plan.resources.get(&worker_of(worker.worker.as_str())?)?.to_worker_resources())
+        let host = worker_of(worker.worker.as_str())?;
+        let mut resources = world.plan.resources.get(&host)?.to_worker_resources();
+        resources.gpus = world.plan.gpus.iter().flat_map(|plan| plan.idle_cards(host)).collect();
+        Some(resources)
     };
     let serving = workers.iter().filter(|worker| matches!(worker.status, WorkerState::Idle | WorkerState::Busy));
     let allowed = serving.clone().filter(|worker| !(job.is_local && worker.owner.is_some()));
@@ -67,6 +70,7 @@ fn is_true(
         // `Starting` is never a valid reason here: the master has finished dispatching, so a job that could start would
         // have started.
         WaitReason::Starting => false,
+        WaitReason::GpusInUseByOthers { .. } => job.needs.gpu_count() > 0 && world.plan.gpus.is_some(),
         // Simulated worlds have no queue limits, time-limited workers, desktops, uploads or memory measurements.
         WaitReason::QueueLimit(_) | WaitReason::Outlasted | WaitReason::TooLittleTime { .. } => false,
         WaitReason::DesktopInUse { .. } | WaitReason::SlowLinks | WaitReason::TooLittleMemory { .. } => false,

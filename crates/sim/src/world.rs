@@ -9,10 +9,11 @@ use mutirao_wire::time::Time;
 
 use super::context::{InvariantResult, SimContext};
 use super::disk::{DiskLog, DiskWrite};
-use super::host::NodeObservation;
+use super::gpus::SimCheckpoints;
+use super::host::{NodeObservation, TARGET};
 use super::machine::{MachineEvent, MachineProcess, SimMachine};
 use super::network::{HostId, NetworkEvent, NetworkStep};
-use super::oracle::{Oracle, WorldView};
+use super::oracle::{Coverage, Oracle, WorldView};
 use super::plan::Plan;
 use super::{Failure, Kind, Planted, Report};
 
@@ -63,6 +64,7 @@ pub(super) struct World {
     pub(super) observed: Option<Vec<(HostId, NodeObservation)>>,
     /// Collects the commands to start and stop runs, for a driver that simulates the executors itself.
     pub(super) run_commands: Option<Vec<(HostId, Output)>>,
+    pub(super) checkpoints: SimCheckpoints,
     done: bool,
 }
 
@@ -71,7 +73,14 @@ impl World {
         let mut context = SimContext::new(plan);
         let SimContext { plan, rng, .. } = &mut context;
         let machines = (0..plan.programs.len()).map(|host| SimMachine::new(host, plan, rng)).collect();
-        World { context, machines, observed: None, run_commands: None, done: false }
+        World {
+            context,
+            machines,
+            observed: None,
+            run_commands: None,
+            checkpoints: SimCheckpoints::default(),
+            done: false,
+        }
     }
 
     /// Schedules the machine starts, the faults and the first periodic check.
@@ -87,6 +96,20 @@ impl World {
 
     /// Runs the simulation to completion.
     pub(super) fn run(mut self) -> Result<Report, Failure> {
+        let report = self.run_to_end();
+        log::debug!(target: TARGET, "{:?}", self.coverage());
+        report
+    }
+
+    /// How often this world has reached the situations that its oracles count.
+    pub(super) fn coverage(&mut self) -> Coverage {
+        let mut total = Coverage::default();
+        self.context.oracles.all().for_each(|oracle| oracle.add_coverage(&mut total));
+        total
+    }
+
+    /// Like [`World::run`], but keeps the world.
+    pub(super) fn run_to_end(&mut self) -> Result<Report, Failure> {
         let kind = self.context.plan.kind;
         let seed = self.context.plan.seed;
         self.begin();
@@ -272,6 +295,8 @@ impl World {
             // Simulations other than classroom exercises need not persist which master is expected at each address,
             // because in them an address is never reused by another cluster.
             CoreOutput::StoreExpectedMasters(_) => Ok(()),
+            // A checkpoint implies a file set.
+            CoreOutput::ReleaseFiles(_) if context.plan.gpus.is_some() => Ok(()),
             other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }
     }
@@ -316,19 +341,18 @@ impl World {
         let machine = &mut self.machines[host];
         let computed = context.oracles.jobs.new_result(run.params.value()["USER"].as_str().unwrap_or_default());
         let duration = machine.executor.start(run, computed, &context.plan.jobs, &mut context.rng);
-        context.schedule_at(
-            context.now + duration,
-            SimStep::RunFinished { host, incarnation: machine.incarnation, run: run.run },
-        );
+        let step = SimStep::RunFinished { host, incarnation: machine.incarnation, run: run.run };
+        let end = context.now + self.remaining_time(host, run, duration);
+        self.context.schedule_at(end, step);
         Ok(())
     }
 
     fn on_run_finished(&mut self, host: HostId, incarnation: u64, run: RunId) -> InvariantResult {
-        let machine = &mut self.machines[host];
-        if machine.incarnation != incarnation {
+        if self.machines[host].incarnation != incarnation {
             return Ok(());
         }
-        let Some((outcome, computed)) = machine.executor.finish(run) else { return Ok(()) };
+        self.save_checkpoint(host, run)?;
+        let Some((outcome, computed)) = self.machines[host].executor.finish(run) else { return Ok(()) };
         // Deliberate fault: sometimes leave the result unrecorded, so that it looks fabricated.
         if self.context.plan.injected != Planted::MadeUpResults || !self.context.rng.chance(10) {
             self.context.oracles.jobs.record_result(computed, false);
@@ -400,7 +424,8 @@ impl World {
         let first = machine.start(host, context)?;
         let (oracles, world) = self.oracles();
         oracles.for_each(|oracle| oracle.on_node_started(host, &world));
-        self.deliver(host, first)
+        self.deliver(host, first)?;
+        self.measure_gpus(host)
     }
 
     fn resume(&mut self, host: HostId) -> InvariantResult {
@@ -416,6 +441,8 @@ impl World {
     }
 
     fn check_periodically(&mut self) -> InvariantResult {
+        (0..self.machines.len()).try_for_each(|host| self.measure_gpus(host))?;
+        self.store_usage();
         let mut missing = Vec::new();
         for (host, machine) in self.machines.iter().enumerate().filter(|_| self.context.faults_stopped_at.is_some()) {
             if let MachineProcess::Actor(it) = &machine.process {

@@ -3,7 +3,10 @@
 
 use mutirao_conventions::software::is_later_glibc;
 use mutirao_wire::Needs;
+use mutirao_wire::gpus::GPU;
 use mutirao_wire::needs::{MAX_WORKER_RESOURCES, WorkerResources};
+
+use crate::free_gpus::{FreeGpus, GpuSet};
 
 /// The free slots, memory and named resources of a worker.
 #[derive(Clone, Copy, Debug)]
@@ -14,16 +17,19 @@ pub struct FreeResources<'a> {
     memory: u64,
     /// The free amount of each named resource, in the order in which the worker lists them.
     named: [u32; MAX_WORKER_RESOURCES],
+    /// The GPUs, if the worker describes them. Their count in `named` is then not used.
+    pub gpus: FreeGpus<'a>,
 }
 
 impl<'a> FreeResources<'a> {
-    /// The free resources of an idle worker.
+    /// The free resources of an idle worker, as if no other program used its GPUs.
     pub fn new(slots: u32, resources: Option<&'a WorkerResources>) -> FreeResources<'a> {
         let mut remaining = FreeResources {
             total: resources,
             slots,
             memory: resources.map_or(0, |resources| resources.memory),
             named: [0; MAX_WORKER_RESOURCES],
+            gpus: FreeGpus::new(resources.map_or(&[], |resources| &resources.gpus)),
         };
         for (free, (_, count)) in
             remaining.named.iter_mut().zip(resources.into_iter().flat_map(|resources| resources.named.all()))
@@ -58,7 +64,15 @@ impl<'a> FreeResources<'a> {
     pub fn demands<'n>(&self, needs: &'n Needs) -> impl Iterator<Item = Option<(usize, u32)>> + use<'a, 'n> {
         let offered = self.total.map_or(&[][..], |resources| resources.named.all());
         let has_checkpoints = self.total.is_some_and(|resources| resources.checkpoints);
+        let has_cards = self.gpus.are_described();
         needs.named().iter().map(move |(name, count)| {
+            if has_cards
+                && (name.as_str() == GPU
+                    || name.as_str() == mutirao_wire::preemption::NEED && needs.gpu_memory().is_some())
+            {
+                // These needs are accounted for per GPU.
+                return Some((0, 0));
+            }
             if name.as_str() == mutirao_wire::checkpoint::NEED {
                 // Checkpoint support is not in the worker's list and is not consumed. Return an amount of 0, for which
                 // the index does not matter.
@@ -72,6 +86,7 @@ impl<'a> FreeResources<'a> {
 
     fn has_named(&self, needs: &Needs) -> bool {
         self.demands(needs).all(|demand| demand.is_some_and(|(at, count)| count <= self.named[at]))
+            && self.gpus.fits(needs)
     }
 
     fn has_memory(&self, needs: &Needs) -> bool {
@@ -84,8 +99,14 @@ impl<'a> FreeResources<'a> {
         is_new_enough && needs.slots() <= self.slots && self.has_memory(needs) && self.has_named(needs)
     }
 
-    /// Subtracts a job's needs, saturating at zero.
+    /// Subtracts a job's needs, saturating at zero. It gets the first GPUs that fit.
     pub fn take(&mut self, needs: &Needs) {
+        self.take_on(needs, GpuSet::default());
+    }
+
+    /// Like [`FreeResources::take`], for a job that has these GPUs.
+    pub fn take_on(&mut self, needs: &Needs, gpus: GpuSet) {
+        self.gpus.take(needs, gpus);
         self.take_slots(needs.slots());
         self.take_memory(needs);
         self.take_named(needs);
@@ -122,6 +143,7 @@ impl<'a> FreeResources<'a> {
             self.take_memory(needs);
         }
         self.take_named(needs);
+        self.gpus.reserve(needs);
     }
 
     /// Whether finishing a job that holds `taken` would free a resource that is missing for `needs`.
@@ -129,6 +151,7 @@ impl<'a> FreeResources<'a> {
         let frees = |at| self.demands(taken).flatten().any(|(it, count)| it == at && count > 0);
         needs.slots() > self.slots
             || !self.has_memory(needs) && taken.memory().is_some()
+            || !self.gpus.fits(needs) && taken.gpu_count() > 0
             || self.demands(needs).flatten().any(|(at, count)| count > self.named[at] && frees(at))
     }
 }

@@ -10,6 +10,7 @@ pub mod attempts;
 pub mod balances;
 pub mod config;
 mod contract;
+pub mod free_gpus;
 pub mod free_resources;
 pub mod grace_policy;
 pub mod histogram;

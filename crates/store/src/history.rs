@@ -112,7 +112,7 @@ pub(super) fn convert(from: &DataDir, to: &DataDir) -> io::Result<()> {
         let copy: Vec<u8> = lines.flat_map(|line| encrypt_line(&to.cipher, ring, line.into_owned())).collect();
         mutirao_os::replace(&to.join(HISTORY), &name, &copy)?;
     }
-    Ok(())
+    super::usage::convert(from, to)
 }
 
 /// The two files, current and old, that store one ring buffer.

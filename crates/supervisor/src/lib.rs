@@ -18,6 +18,7 @@
 //!   lifetime     workers with a limited lifetime;  clones: machines cloned from one disk image
 //!   variables    the job environment;  local_disk: local storage if the home directory is on the network
 //!   slurm        a login node, whose workers run in allocations
+//!   ssh          adds and upgrades other machines
 //! ```
 //!
 //! Errors that callers handle have their own types. All others are messages for the user.
@@ -35,6 +36,7 @@ mod periodic;
 mod planner;
 pub mod readiness;
 pub mod slurm;
+pub mod ssh;
 pub mod supervised;
 pub mod variables;
 pub mod waiting;

@@ -1,7 +1,9 @@
 //! This machine's role in its lab, the options set by its owner, and the node command lines derived from them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+use std::{env, io};
 
 use mutirao_cli_support::option_types::{AdvertiseArg, BindHost};
 use mutirao_lab::LabResult;
@@ -11,6 +13,7 @@ use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{MemberRole, parse_name};
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_transport::tls::server_name;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{Address, Host};
 use serde::{Deserialize, Serialize};
 
@@ -79,6 +82,12 @@ fn value<T: std::str::FromStr>(values: &OptionValues, name: &str) -> Option<T> {
     values.get(name)?.last()?.parse().ok()
 }
 
+/// The value of [`MachineConfig::build`] for an executable.
+fn build_of(program: &Path) -> io::Result<String> {
+    let (size, modified) = mutirao_os::FileStamp::at(program)?.size_and_time();
+    Ok(format_stable("% %", &[&size, &modified.duration_since(UNIX_EPOCH).ok()]).0)
+}
+
 impl MachineConfig {
     pub fn exists(&self) -> bool {
         !self.name.is_empty()
@@ -118,6 +127,18 @@ impl MachineConfig {
 
     pub fn uses_sandbox(&self) -> bool {
         value(&self.worker, "confine").unwrap_or(false)
+    }
+
+    /// Makes the nodes use the executable of this process.
+    pub fn use_current_executable(&mut self) -> io::Result<()> {
+        self.program = env::current_exe()?;
+        self.build = build_of(&self.program)?;
+        Ok(())
+    }
+
+    /// Whether the last `up` was run with the file that is now at `program`.
+    pub fn runs(&self, program: &Path) -> bool {
+        self.program == program && build_of(program).is_ok_and(|build| build == self.build)
     }
 
     pub fn has_same_executable(&self, other: &MachineConfig) -> bool {

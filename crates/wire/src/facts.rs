@@ -8,6 +8,7 @@ use crate::cause::ExtraKeys;
 use crate::declaration::declare::{FieldValue, MAX_TEXT_BYTES, MessageText, Sparse, declare, maybe};
 use crate::declaration::parts::JsonParts;
 use crate::message_text::for_display;
+use crate::needs::WorkerResources;
 use crate::{Body, HistoryEntry, LoanView, NodeEntry, WorkerView};
 
 declare! {
@@ -45,6 +46,21 @@ declare! {
         pub resources: Option<String> = "RESOURCES",
         /// The part of the entry's text that gives the reason.
         pub why: Option<String> = "WHY" as MessageText<MAX_TEXT_BYTES>,
+    }
+
+    /// The part of an entry in the answer to `WORKERS` for which the published [`WorkerView`] has no field.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+    pub struct ListedResources {
+        /// The worker's resources, if it reports any.
+        pub resources: Option<WorkerResources> = "HAS",
+    }
+}
+
+impl ListedResources {
+    /// The resources of each worker in one page of the answer to `WORKERS`, in order. Empty if they are invalid.
+    pub fn from_line(line: &str) -> Vec<Option<WorkerResources>> {
+        let read = || maybe::<Vec<ListedResources>>(&JsonParts::read(line).ok()?, "WORKERS").ok()?;
+        read().into_iter().flatten().map(|listed| listed.resources).collect()
     }
 }
 
@@ -134,6 +150,17 @@ impl Body {
     /// Attaches facts, if there are any. Other extra keys must be attached first.
     pub fn with_facts(self, facts: Vec<Facts>) -> Body {
         if facts.is_empty() { self } else { self.with(ExtraKeys::Facts(facts)) }
+    }
+
+    /// Attaches the resources of each worker in a page, if there are any.
+    pub fn with_worker_resources(self, resources: Vec<Option<WorkerResources>>) -> Body {
+        if resources.is_empty() { self } else { self.with(ExtraKeys::Resources(resources)) }
+    }
+
+    /// The attached resources of each worker in a page.
+    pub fn worker_resources(&self) -> &[Option<WorkerResources>] {
+        let Body::Explained(explained) = self else { return &[] };
+        if let ExtraKeys::Resources(resources) = &explained.1 { resources } else { explained.0.worker_resources() }
     }
 
     /// The attached facts.

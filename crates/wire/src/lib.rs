@@ -81,8 +81,8 @@ pub use jobs::retry::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{
-    batch, batch_names, checkpoint, command, conda, datasets, files, needs, output_cursor, schedule, setup, software,
-    status_words, terminal, time_left, timeline, traffic, usage,
+    accounting, batch, batch_names, checkpoint, command, conda, datasets, files, gpus, needs, output_cursor,
+    preemption, schedule, setup, software, status_words, terminal, time_left, timeline, traffic, usage,
 };
 pub use json::Json;
 pub use message::*;

@@ -122,6 +122,13 @@ cloned_once! {
         /// `RETRY` / `OK`: the current state of the job. It gets no reply.
         #[doc(hidden)]
         RetryAnswer(Box<crate::JobView>),
+        /// `REQUEUE`: stops a running job and puts it at the end of its queue. The attempt does not count. The receiver
+        /// answers [`Body::RequeueAnswer`].
+        #[doc(hidden)]
+        Requeue(JobRef),
+        /// `REQUEUE` / `OK`: the current state of the job. It gets no reply.
+        #[doc(hidden)]
+        RequeueAnswer(Box<crate::JobView>),
         /// `SUBMIT`, `RESULT`, `CANCEL`, `BURY` or `KICK` without other fields: requests usage help. The receiver
         /// answers [`Body::UsageAnswer`].
         Usage(JobTask),
@@ -426,6 +433,12 @@ cloned_once! {
         History(Box<HistoryQuery>),
         /// `HISTORY` / `OK`: a page of the entries that were found. It gets no reply.
         HistoryAnswer(Box<HistoryAnswer>),
+        /// `ACCOUNTING`: requests the usage totals of a period. A master answers [`Body::AccountingAnswer`].
+        #[doc(hidden)]
+        Accounting(Box<crate::accounting::AccountingQuery>),
+        /// `ACCOUNTING` / `OK`: a page of the totals. It gets no reply.
+        #[doc(hidden)]
+        AccountingAnswer(Box<crate::accounting::AccountingAnswer>),
 
         /// `PUBLISH`: set or delete a shared value. A master answers [`Body::PublishAnswer`] once that is durable.
         Publish(Box<crate::cluster::shared::Publish>),
@@ -558,6 +571,10 @@ tasks! {
         ask Retry(retry) needs Submit;
         tell RetryAnswer(job);
     }
+    "REQUEUE" Typed {
+        ask Requeue(job) needs Submit;
+        tell RequeueAnswer(job);
+    }
     "JOBS" Typed {
         ask Jobs(query) needs Read;
         tell JobsAnswer(answer);
@@ -668,6 +685,10 @@ tasks! {
     "HISTORY" Typed {
         ask History(query) needs Read;
         tell HistoryAnswer(answer);
+    }
+    "ACCOUNTING" Typed {
+        ask Accounting(query) needs Read;
+        tell AccountingAnswer(answer);
     }
     "GOSSIP" Quoted {
         ask Gossip(request) needs Node;

@@ -22,13 +22,15 @@ groups! {
     /// marked as open by a shared value whose key contains the batch's name.
     work_request:
         Submit, SubmitWith, Query, Result, Cancel, Bury, Kick, Retry, Jobs, Records, Batches, Batch, BatchChange,
-        Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course, Explained;
+        Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course, Explained,
+        Requeue;
 
     /// Matches the requests that name no job, batch or method, and that a client may safely send twice.
     cluster_request:
         Hello, Login, AuthQuestion, Auth, Nodes, NodesOffering, Load, Events, Usage, Queues, Stats, Failing, Calls,
         WhereTo, Workers, Control, ElectQuestion, LedgerQuestion, MembersQuestion, Exercise, Members, Settings,
-        LeaseQuestion, Lease, Loans, LoanAction, Totals, Guests, Doctor, Disk, Expiry, Keys, Watch, Fleet;
+        LeaseQuestion, Lease, Loans, LoanAction, Totals, Guests, Doctor, Disk, Expiry, Keys, Watch, Fleet,
+        Accounting;
 
     /// Matches the requests and notices that masters and workers send on their own behalf. Any batch names in them are
     /// already the internal, stored names, so they need no translation from a user's names.
@@ -50,5 +52,5 @@ groups! {
         SettingsAnswer, LeasesAnswer, LeaseAnswer, LoanAnswer, ReleaseAnswer, LoansAnswer, LoanDone, TotalsAnswer,
         GuestsAnswer, WhyAnswer, DoctorAnswer, DiskAnswer, ExpiryAnswer, HistoryAnswer, PublishAnswer, ReadAnswer,
         KeysAnswer, WatchAnswer, Change, CopyAnswer, ReplicateAnswer, FleetAnswer, FleetChanged, FleetLines,
-        FleetOrders, AuthProof, AuthAnswer, BroadcastAnswer, Error, PeerLoad;
+        FleetOrders, AuthProof, AuthAnswer, BroadcastAnswer, AccountingAnswer, Error, PeerLoad, RequeueAnswer;
 }

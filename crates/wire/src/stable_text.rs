@@ -86,9 +86,10 @@ fn fields_of(needs: &Needs) -> Option<StableText> {
     if *needs == Needs::default() {
         return None;
     }
-    let NeedsFields { slots, memory, named } = needs.fields();
-    let template = "NeedsFields { slots: %, memory: %, named: Amounts(%) }";
-    Some(format_stable(template, &[&slots, &memory, &named.all().to_vec()]))
+    let NeedsFields { slots, memory, named, gpu_memory } = needs.fields();
+    let gpu_memory = format_stable(if gpu_memory.is_some() { ", gpu_memory: %" } else { "" }, &[&gpu_memory]);
+    let template = "NeedsFields { slots: %, memory: %, named: Amounts(%)% }";
+    Some(format_stable(template, &[&slots, &memory, &named.all().to_vec(), &gpu_memory]))
 }
 
 #[cfg(test)]

@@ -177,7 +177,7 @@ impl WorkerJobs {
     /// Accepts or refuses a job that arrived on `link`. `closed` is the reason if the worker accepts no new jobs.
     pub(super) fn accept(&mut self, order: JobOrder, link: LinkId, closed: Option<(Cause, &str)>) -> AcceptResult {
         let JobOrder { attempt, call, service, method, params, timeout, output, .. } = order;
-        let needs = self.reservations.needs_of(&attempt);
+        let (needs, chosen) = self.reservations.needs_of(&attempt);
         match self.held.get(&attempt).filter(|_| !call) {
             Some(HeldAttempt::Running(_)) => return AcceptResult::AlreadyRunning,
             Some(HeldAttempt::Done(status)) => return AcceptResult::Reply(status.clone()),
@@ -185,6 +185,7 @@ impl WorkerJobs {
             None => {}
         }
         let bytes = attempt.job_id.as_str().len() + ATTEMPT_OVERHEAD_BYTES;
+        let gpus = self.reservations.admit(&needs, chosen, self.slots, self.slot_holders());
         let refusal = if !call && self.retired.contains(&attempt) {
             Some(GIVEN_UP.to_owned())
         } else if let Some((_, why)) = closed {
@@ -194,7 +195,7 @@ impl WorkerJobs {
                 .then(|| format!("this worker is already running {MAX_CALLS} calls, which is the limit"))
         } else if self.slot_holders() >= self.slots as usize {
             Some(format!("all {}{SLOTS_BUSY}", self.slots))
-        } else if !self.reservations.admits(&needs, self.slots, self.slot_holders()) {
+        } else if gpus.is_none() {
             Some(NO_ROOM.to_owned())
         } else {
             let is_full = self.listed_bytes + bytes > MAX_JOBS_BYTES;
@@ -219,7 +220,9 @@ impl WorkerJobs {
         if call {
             AcceptResult::Start(run)
         } else {
-            self.reservations.add(needs, run).map_or(AcceptResult::Reserved, AcceptResult::Start)
+            self.reservations
+                .add(needs, gpus.unwrap_or_default(), run)
+                .map_or(AcceptResult::Reserved, AcceptResult::Start)
         }
     }
 
@@ -620,6 +623,7 @@ mod tests {
         let named = |text| mutirao_wire::Needs::default().with_named([text]).unwrap();
         let mut jobs = jobs(4);
         jobs.reservations.resources.get_or_insert_default().named.add("gpu=2").unwrap();
+        jobs.reservations.update_gpus();
         let take = |jobs: &mut WorkerJobs, job| {
             let needs = mutirao_wire::needs::AttemptNeeds {
                 attempt: attempt(job, 1),
@@ -628,6 +632,7 @@ mod tests {
                 user: None,
                 timeout: None,
                 needs: named("gpu"),
+                gpus: Vec::new(),
             };
             jobs.reservations.announced = Some(Box::new(needs));
             jobs.accept(order(attempt(job, 1), false), LINK, None)

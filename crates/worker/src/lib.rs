@@ -23,6 +23,7 @@ use mutirao_wire::Address;
 mod adjustment;
 mod course;
 mod discovery;
+mod gpus;
 mod jobs;
 mod lending_policy;
 mod lifetime;

@@ -14,19 +14,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::free_gpus::{FreeGpus, GpuSet};
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{Run, RunId};
+use mutirao_wire::gpus::{GPU, Gpu};
 use mutirao_wire::needs::{AttemptNeeds, ResourceGrant, WorkerResources};
 use mutirao_wire::time::Time;
 use mutirao_wire::traffic::SLOTS_RELEASED;
-use mutirao_wire::{Attempt, AttemptProgress, Json, Needs};
+use mutirao_wire::{Attempt, AttemptProgress, Json, Needs, ServiceName};
 
+use super::gpus::gpus_of;
 use super::phases::WorkerMachine;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum RunReservation {
-    /// The run is waiting for stopped runs to end.
-    Waiting(Needs, Box<Run>),
+    /// The run is waiting for stopped runs to end. It will get these GPUs.
+    Waiting(Needs, GpuSet, Box<Run>),
     Started(Arc<ResourceGrant>),
     /// The run was told to stop, and still holds this grant. `None` if it had no needs.
     Stopped(Option<Arc<ResourceGrant>>),
@@ -36,6 +39,10 @@ enum RunReservation {
 pub(super) struct ResourceReservations {
     /// The worker's resources. `None` if it does not report any, and so gets no jobs with needs.
     pub(super) resources: Option<WorkerResources>,
+    /// The worker's GPUs, by unit. They are not kept in `resources`, which must not change with every measurement.
+    pub(super) gpus: Vec<Gpu>,
+    /// The latest measurement of the GPUs, if there has been one.
+    pub(super) measured_gpus: Option<Vec<Gpu>>,
     /// The needs that the master announced for the next job.
     pub(super) announced: Option<Box<AttemptNeeds>>,
     /// The reservation of each run. Running jobs without needs have none.
@@ -54,10 +61,34 @@ pub(super) struct ResourceReservations {
 }
 
 impl ResourceReservations {
-    /// Takes the announced needs of a job that has just arrived.
+    /// Takes the announced needs of a job that has just arrived, and the GPUs that the master chose for it.
     #[inline]
-    pub(super) fn needs_of(&mut self, attempt: &Attempt) -> Needs {
-        self.announced.take().filter(|it| it.attempt == *attempt).map(|it| it.needs).unwrap_or_default()
+    pub(super) fn needs_of(&mut self, attempt: &Attempt) -> (Needs, GpuSet) {
+        let announced = self.announced.take().filter(|it| it.attempt == *attempt);
+        announced.map(|it| (it.needs, it.gpus.into_iter().collect())).unwrap_or_default()
+    }
+
+    /// The resources that the worker has without jobs and app instances.
+    fn idle(&self, slots: u32) -> FreeResources<'_> {
+        let mut available = FreeResources::new(slots, self.resources.as_ref());
+        available.gpus = FreeGpus::new(&self.gpus);
+        available.gpus.subtract_outside_use();
+        available
+    }
+
+    fn take_instances(&self, available: &mut FreeResources<'_>) {
+        for (needs, grant) in self.instances.values() {
+            available.take_on(needs, grant.as_deref().map(gpus_of).unwrap_or_default());
+        }
+    }
+
+    /// The runs with a reservation that have not been told to stop, each with its needs and GPUs.
+    pub(super) fn admitted(&self) -> impl Iterator<Item = (RunId, &Needs, GpuSet)> {
+        self.runs.iter().filter_map(|(run, reservation)| match reservation {
+            RunReservation::Waiting(needs, gpus, _) => Some((*run, needs, *gpus)),
+            RunReservation::Started(grant) => Some((*run, &grant.needs, gpus_of(grant))),
+            RunReservation::Stopped(_) => None,
+        })
     }
 
     /// The resources left after subtracting one slot for each running job without needs, since those jobs have no
@@ -65,39 +96,48 @@ impl ResourceReservations {
     fn free_after_plain_runs(&self, slots: u32, held: usize) -> FreeResources<'_> {
         let reserved =
             self.runs.values().filter(|reservation| !matches!(reservation, RunReservation::Stopped(_))).count();
-        let mut available = FreeResources::new(slots, self.resources.as_ref());
+        let mut available = self.idle(slots);
         available.take_slots(u32::try_from(held.saturating_sub(reserved)).unwrap_or(u32::MAX));
         available
     }
 
-    /// Whether a job fits alongside the current runs. `held` counts the runs that are not stopped.
+    /// If a job fits alongside the current runs, the GPUs that it gets: those that the master has `chosen`, if any.
+    /// `held` counts the runs that are not stopped.
     #[inline]
-    pub(super) fn admits(&self, needs: &Needs, slots: u32, held: usize) -> bool {
+    pub(super) fn admit(&self, needs: &Needs, chosen: GpuSet, slots: u32, held: usize) -> Option<GpuSet> {
         if needs.is_plain() && self.runs.is_empty() && self.instances.is_empty() {
-            return true;
+            return Some(GpuSet::default());
         }
         let mut available = self.free_after_plain_runs(slots, held);
-        self.instances.values().for_each(|(needs, _)| available.take(needs));
-        for reservation in self.runs.values() {
-            match reservation {
-                RunReservation::Waiting(needs, _) => available.take(needs),
-                RunReservation::Started(grant) => available.take(&grant.needs),
-                RunReservation::Stopped(_) => {}
-            }
+        self.admitted().for_each(|(_, needs, gpus)| available.take_on(needs, gpus));
+        self.take_instances(&mut available);
+        if !chosen.is_empty() {
+            available.gpus.restrict_to(chosen);
         }
-        available.fits(needs)
+        available.fits(needs).then(|| available.gpus.first_fit(needs))
+    }
+
+    /// The waiting runs whose GPUs would not be free even after the stopped runs have ended.
+    pub(super) fn waiting_without_gpus(&self) -> Vec<RunId> {
+        let lacks_gpus = |(run, needs, gpus): &(RunId, &Needs, GpuSet)| {
+            let mut available = self.idle(0).gpus;
+            self.admitted().filter(|(other, ..)| other != run).for_each(|(_, needs, gpus)| available.take(needs, gpus));
+            available.restrict_to(*gpus);
+            matches!(self.runs.get(run), Some(RunReservation::Waiting(..))) && !available.fits(needs)
+        };
+        self.admitted().filter(lacks_gpus).map(|(run, ..)| run).collect()
     }
 
     /// Reserves resources for an admitted run. Returns the run if it needs no reservation; otherwise
     /// [`ResourceReservations::next_start`] returns it later.
     #[inline]
-    pub(super) fn add(&mut self, needs: Needs, run: Box<Run>) -> Option<Box<Run>> {
+    pub(super) fn add(&mut self, needs: Needs, gpus: GpuSet, run: Box<Run>) -> Option<Box<Run>> {
         if needs.is_plain()
             && !self.runs.values().any(|reservation| matches!(reservation, RunReservation::Stopped(Some(_))))
         {
             return Some(run);
         }
-        self.runs.insert(run.run, RunReservation::Waiting(needs, run));
+        self.runs.insert(run.run, RunReservation::Waiting(needs, gpus, run));
         None
     }
 
@@ -121,7 +161,7 @@ impl ResourceReservations {
     /// The resources that are not in use now. `held` counts the runs that are not stopped, including waiting ones.
     fn unused(&self, slots: u32, held: usize) -> FreeResources<'_> {
         let mut available = self.free_after_plain_runs(slots, held);
-        self.grants().for_each(|grant| available.take(&grant.needs));
+        self.grants().for_each(|grant| available.take_on(&grant.needs, gpus_of(grant)));
         self.runs
             .values()
             .filter(|reservation| **reservation == RunReservation::Stopped(None))
@@ -131,8 +171,8 @@ impl ResourceReservations {
 
     /// The resources that app instances leave for jobs.
     pub(super) fn free_for_jobs(&self, slots: u32) -> FreeResources<'_> {
-        let mut available = FreeResources::new(slots, self.resources.as_ref());
-        self.instances.values().for_each(|(needs, _)| available.take(needs));
+        let mut available = self.idle(slots);
+        self.take_instances(&mut available);
         available
     }
 
@@ -149,8 +189,10 @@ impl ResourceReservations {
     /// Returns an instance's grant, creating it if the resources are free now.
     pub(super) fn grant_instance(&mut self, fencing_token: u64, slots: u32, held: usize) -> Option<Arc<ResourceGrant>> {
         let (needs, mut grant) = self.instances.get(&fencing_token)?.clone();
-        if grant.is_none() && self.unused(slots, held).fits(&needs) {
-            grant = Some(Arc::new(self.new_grant(needs.clone())));
+        let mut available = self.unused(slots, held);
+        self.admitted().for_each(|(_, needs, gpus)| available.gpus.take(needs, gpus));
+        if grant.is_none() && available.fits(&needs) {
+            grant = Some(Arc::new(self.new_grant(needs.clone(), available.gpus.first_fit(&needs))));
             self.instances.insert(fencing_token, (needs, grant.clone()));
         }
         grant
@@ -164,27 +206,35 @@ impl ResourceReservations {
             return None;
         }
         let available = self.unused(slots, held);
-        let fits = |reservation: &RunReservation| matches!(reservation, RunReservation::Waiting(needs, _) if available.fits(needs));
+        let fits = |reservation: &RunReservation| {
+            let RunReservation::Waiting(needs, gpus, _) = reservation else { return false };
+            let mut available = available;
+            available.gpus.restrict_to(*gpus);
+            available.fits(needs)
+        };
         let id = *self.runs.iter().find(|(_, reservation)| fits(reservation))?.0;
-        let Some(RunReservation::Waiting(needs, run)) = self.runs.remove(&id) else { return None };
+        let Some(RunReservation::Waiting(needs, gpus, run)) = self.runs.remove(&id) else { return None };
         if needs.is_large() {
-            let grant = ResourceGrant { is_low_priority: self.low_priority.contains_key(&id), ..self.new_grant(needs) };
+            let grant =
+                ResourceGrant { is_low_priority: self.low_priority.contains_key(&id), ..self.new_grant(needs, gpus) };
             self.runs.insert(id, RunReservation::Started(Arc::new(grant)));
         }
         Some(run)
     }
 
-    /// Creates a grant with the lowest free unit numbers of each counted resource.
-    fn new_grant(&self, needs: Needs) -> ResourceGrant {
-        let counts = FreeResources::new(0, self.resources.as_ref())
-            .demands(&needs)
-            .map(|demand| demand.map_or(0, |(_, count)| count));
+    /// Creates a grant with these GPUs, and the lowest free unit numbers of each other counted resource.
+    fn new_grant(&self, needs: Needs, gpus: GpuSet) -> ResourceGrant {
+        let counts = self.idle(0).demands(&needs).map(|demand| demand.map_or(0, |(_, count)| count));
         let units = needs.named().iter().zip(counts).filter(|(_, count)| *count > 0).map(|((name, _), count)| {
             let others = self.grants().flat_map(|grant| &grant.units).filter(|(it, _)| it == name);
             let taken: Vec<u32> = others.flat_map(|(_, units)| units).copied().collect();
             (name.clone(), (0..).filter(|unit| !taken.contains(unit)).take(count as usize).collect())
         });
-        ResourceGrant { units: units.collect(), needs, is_low_priority: false }
+        let mut units = Vec::from_iter(units);
+        if !gpus.is_empty() {
+            units.push((ServiceName::new(GPU).expect("a name of letters"), gpus.units().collect()));
+        }
+        ResourceGrant { units, needs, is_low_priority: false }
     }
 
     /// A run's resource grant, if it has needs or runs at low priority.
@@ -201,7 +251,7 @@ impl ResourceReservations {
         self.raised.insert(run, timeout);
         let mut available = self.unused(0, 0);
         for reservation in self.runs.values() {
-            if let RunReservation::Waiting(needs, _) = reservation {
+            if let RunReservation::Waiting(needs, ..) = reservation {
                 available.take(needs);
             }
         }
@@ -251,6 +301,7 @@ impl WorkerMachine {
     /// Sets this worker's resources other than slots. Must be called before the first input.
     pub fn set_resources(&mut self, resources: WorkerResources) {
         self.jobs.reservations.resources = Some(resources);
+        self.jobs.reservations.update_gpus();
     }
 
     /// Frees the slots of a run whose command has ended but whose outputs are still being delivered, and tells the

@@ -322,7 +322,8 @@ impl WorkerMachine {
         }
         let capacity = self.jobs.reservations.free_for_jobs(self.jobs.slots);
         let mut slots = if self.refuses_jobs() { 0 } else { capacity.slots() };
-        if let Some((services, mut resources)) = services.as_mut().zip(capacity.free_resources().clone()) {
+        if let Some((services, mut resources)) = services.as_mut().zip(capacity.free_resources()) {
+            self.report_gpus(&mut resources);
             let is_native = self.is_native_owner() || self.native_link().is_some();
             let is_partial = !is_native && resources.shorten(FIRST_RESOURCES_BYTES);
             if is_partial && let Some(session) = self.session_mut() {
@@ -485,7 +486,7 @@ impl WorkerMachine {
             let text = format!("{job_id}, attempt {attempt}, arrived before this worker was registered and is ignored");
             return self.out.log(LogLevel::Warn, text);
         }
-        let is_admitted = self.admit_circle(&mut order);
+        let is_admitted = self.admit_circle(&mut order) && !self.is_denied_gpus(&order);
         let guest = self.as_guest(&order);
         let user = self.user_of(&order);
         let is_covered = self.policy_covers(guest.is_some(), user.as_deref());
@@ -514,7 +515,13 @@ impl WorkerMachine {
         }
         match taken {
             AcceptResult::Start(run) => self.out.notice(WorkerNotice::Start(run)),
-            AcceptResult::Reply(status) => self.send(link, status.body()),
+            AcceptResult::Reply(status) => {
+                // The master may have chosen a GPU by an outdated report, and must not choose it again.
+                if !self.jobs.reservations.gpus.is_empty() {
+                    self.refresh(now);
+                }
+                self.send(link, status.body());
+            }
             AcceptResult::AlreadyRunning => {
                 self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running"))
             }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
 use mutirao_conventions::expiry::{ExpiryUrgency, remedy, urgency};
-use mutirao_dashboard::LabPresence;
+use mutirao_dashboard::{GpuOverview, LabPresence};
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
 use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES, DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
@@ -314,6 +314,13 @@ pub(super) fn lost_outputs(jobs: u64) -> DoctorFinding {
     problem(
         format!("the outputs of {jobs} jobs are missing from the master's file store"),
         "run them again with --update, or remove their batches, which `mutirao batch ls` names",
+    )
+}
+
+pub(super) fn unavailable_gpu(worker: &str, gpu: &GpuOverview) -> DoctorFinding {
+    warning(
+        format!("GPU {} of {worker} gets no jobs: {}", gpu.index, gpu.fault),
+        "run nvidia-smi on that machine; after a driver update or a lost card, reboot it",
     )
 }
 

@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 
 use crate::cli::exit;
 use crate::cli::lab::{circles, presence};
+use crate::cli::member::gpus;
 use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::CommandOutput;
 
@@ -51,6 +52,10 @@ pub(crate) struct DoctorArgs {
     /// Number of peers to check, up to 200: first those that are not ALIVE, then random ones
     #[arg(long, value_name = "COUNT", default_value = "8", value_parser = clap::value_parser!(u8).range(..=200))]
     peers: u8,
+
+    /// Also exit with code 1 on warnings, such as an absent machine; for cron
+    #[arg(long)]
+    strict: bool,
 
     /// Print the findings as JSON
     #[arg(long)]
@@ -75,7 +80,8 @@ struct Doctor {
     found: Sender<DoctorFinding>,
 }
 
-/// Runs the checks and prints the findings. The exit code is 1 if any finding is a problem.
+/// Runs the checks and prints the findings. The exit code is 1 if any finding is a problem or, with `--strict`, a
+/// warning.
 pub(crate) fn run(args: &DoctorArgs) -> u8 {
     let to = args.node.to();
     let sample = args.peers.into();
@@ -115,7 +121,8 @@ pub(crate) fn run(args: &DoctorArgs) -> u8 {
         let nodes: String = nodes.map(|findings| describe(findings, findings[0].node == target)).collect();
         format!("{nodes}problems: {problems}, warnings: {warnings}")
     };
-    CommandOutput::line(text, if problems == 0 { exit::OK } else { exit::FAILURE }).print()
+    let has_failed = problems > 0 || args.strict && warnings > 0;
+    CommandOutput::line(text, if has_failed { exit::FAILURE } else { exit::OK }).print()
 }
 
 /// Formats the findings for one node. For peers, only warnings and problems are shown.
@@ -188,7 +195,8 @@ impl Doctor {
     fn query_via(&self, target: &Address, peer: Option<&NodeEntry>, question: &str) -> Option<String> {
         let id =
             peer.and_then(|peer| peer.server_id.as_ref()).map(|id| utf8_percent_encode(id.as_str(), NON_ALPHANUMERIC));
-        let url = format!("/tasks/{question}{}", id.map(|id| format!("&at={id}")).unwrap_or_default());
+        let separator = if question.contains('?') { '&' } else { '?' };
+        let url = format!("/tasks/{question}{}", id.map(|id| format!("{separator}at={id}")).unwrap_or_default());
         let mut connection = Connection::new(target.clone(), self.timeout).with_credentials(credentials::current());
         connection.post::<Value>(&url, &json!({})).ok().map(|answer| answer.to_string())
     }
@@ -204,6 +212,27 @@ impl Doctor {
                     findings::failing_worker(worker.reason),
                 );
             }
+        }
+    }
+
+    /// Reports the unavailable GPUs on the workers of the master `target` or its `peer`.
+    fn check_gpus(&self, target: &Address, peer: Option<&NodeEntry>) {
+        let mut question = "workers".to_owned();
+        while let Some(line) = self.query_via(target, peer, &question)
+            && let Ok(Message { body: Body::WorkersAnswer(page), .. }) = decode(line.as_bytes())
+        {
+            for (worker, gpus) in page.workers.iter().zip(gpus::of_workers(&[line], page.workers.len())) {
+                for gpu in gpus.iter().filter(|gpu| !gpu.fault.is_empty()) {
+                    let at = peer.map_or(target, |peer| &peer.address);
+                    self.report(at, "gpus", findings::unavailable_gpu(&worker.name, gpu));
+                }
+            }
+            let Some(last) = page.workers.last() else { return };
+            let next = format!("workers?after={}", utf8_percent_encode(last.worker.as_str(), NON_ALPHANUMERIC));
+            if !page.more || next == question {
+                return;
+            }
+            question = next;
         }
     }
 
@@ -250,6 +279,12 @@ impl Doctor {
     }
 
     fn check_node(&self, at: &Address, sample: usize) {
+        let target = at.clone();
+        self.spawn(move |doctor| {
+            for finding in crate::cli::lab::gpus::findings(doctor.timeout * 2) {
+                doctor.report(&target, "gpus", finding);
+            }
+        });
         let node = match self.probe(at) {
             Ok(node) => node,
             Err(error) => return self.report(at, "tcp", findings::unanswered(&error)),
@@ -273,6 +308,7 @@ impl Doctor {
             self.spawn(move |doctor| {
                 doctor.check_expiry(&at, peer.as_ref());
                 doctor.check_workers(&at, peer.as_ref());
+                doctor.check_gpus(&at, peer.as_ref());
                 doctor.check_neighbours(&at, peer.as_ref());
                 doctor.check_outputs(&at, peer.as_ref());
             });

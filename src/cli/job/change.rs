@@ -1,11 +1,12 @@
-//! `node job cancel`, `bury` and `retry`: cancel a job, dead-letter it, or requeue buried and failed jobs.
+//! `node job cancel`, `bury`, `requeue` and `retry`: cancel a job, dead-letter it, or requeue running, buried and failed
+//! jobs.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use mutirao_batch::fields::parse_key;
-use mutirao_client::ask::{AskError, RequestChannel, ask, encode_line, refusal};
+use mutirao_client::ask::{AskError, RequestChannel, ask, encode_line, job_line, refusal, unexpected};
 use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::pipeline::SubmitOutcome;
 use mutirao_client::failover::ask_about;
@@ -24,7 +25,7 @@ use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle, status_line};
 use crate::cli::submit::work::{JobArgs, parse_job_id};
 
-/// Options of `node job cancel` and `node job bury`.
+/// Options of `node job cancel`, `bury` and `requeue`.
 #[derive(Args, Debug)]
 pub(crate) struct JobChangeArgs {
     #[command(flatten)]
@@ -41,6 +42,8 @@ pub(crate) enum ChangeCommand {
     Cancel(JobChangeArgs),
     /// Hold a waiting job until it is retried
     Bury(JobChangeArgs),
+    /// Stop a running job and put it at the end of its queue; it resumes from its checkpoint, if it has one
+    Requeue(JobChangeArgs),
     /// Retry a failed or buried job, optionally with new limits or inputs
     #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only this master's jobs")))]
     Kick {
@@ -72,6 +75,9 @@ pub(crate) fn run(command: ChangeCommand) -> u8 {
     let (change, job, request): (fn(JobRef) -> Body, _, _) = match command {
         ChangeCommand::Cancel(args) => (Body::Cancel, args.job.job(), args.request),
         ChangeCommand::Bury(args) => (Body::Bury, args.job.job(), args.request),
+        ChangeCommand::Requeue(JobChangeArgs { job, request }) => {
+            return requeue(&mut request.to.open(), &job.job(), OutputStyle::for_stdout(request.json)).print();
+        }
         ChangeCommand::Kick { job_id: Some(id), changes, request, .. } => {
             return changes.retry_one(&JobRef::Id(id), &request).print();
         }
@@ -98,6 +104,15 @@ fn send_change(
     CommandOutput::answer(outcome.map(|(line, answer)| (vec![line], answer)), style, |it: JobAnswer| {
         status_line(&it, style.terminal)
     })
+}
+
+/// Requeues a running job at the master that holds it, and formats the job's new status.
+fn requeue(connection: &mut dyn RequestChannel, job: &JobRef, style: OutputStyle) -> CommandOutput {
+    let outcome = ask_about(connection, job, &Body::Requeue(job.clone())).and_then(|reply| match reply.message.body {
+        Body::RequeueAnswer(job) => Ok((vec![reply.line], *job)),
+        _ => Err(unexpected(connection.address(), &reply.line)),
+    });
+    CommandOutput::answer(outcome, style, |job| job_line(&job, style.terminal))
 }
 
 /// The wording for jobs that were retried.

@@ -145,7 +145,7 @@ impl OutputWriter {
         OutputWriter { has_reports: true, ..OutputWriter::for_existing_job() }
     }
 
-    /// Creates a writer for a new job. `retries` is set with `--retry-on-exit`.
+    /// Creates a writer for a new job. `retries` means that the user expects the output of several attempts.
     pub(crate) fn for_new_job(retries: bool) -> OutputWriter {
         OutputWriter { retries, ..OutputWriter::default() }
     }

@@ -1,6 +1,7 @@
 //! `node invite` and its inverse, `node admin revoke NAME`. Both must run on a master, because they edit its lab
 //! directory.
 
+use std::env;
 use std::time::Duration;
 
 use clap::Args;
@@ -17,6 +18,7 @@ use mutirao_lab::{LabResult, now, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_supervisor::machine::MachineConfig;
+use mutirao_supervisor::ssh::{self, SshInstaller};
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
@@ -31,9 +33,20 @@ use crate::cli::output::table::{TableColumns, grid};
 /// A hint for IPv6-only networks, since a master only listens on IPv4 by default.
 pub(super) const IPV6_HINT: &str = "On a network with only IPv6, the master needs `mutirao up --host ::`";
 
+/// How long an invitation for `--ssh` stays valid if the command is killed before it can withdraw it.
+const SSH_TTL: Duration = Duration::from_secs(600);
+
 /// Options of `node invite`.
 #[derive(Args, Debug)]
 pub(crate) struct InviteArgs {
+    /// Copy this executable to these hosts with `ssh`, and make them join. Hosts that are members are upgraded
+    #[arg(long, value_name = "HOST", num_args = 1.., value_parser = ssh::parse_host)]
+    #[arg(conflicts_with_all = ["neighbour", "circle", "list", "uses", "ttl"])]
+    ssh: Vec<String>,
+
+    #[arg(long, hide = true)]
+    receive: bool,
+
     /// Invite another lab or someone's desktop. Its owner keeps control, and you lend to each other
     #[arg(long, alias = "neighbor", value_name = "NAME", group = "what", value_parser = parse_name)]
     neighbour: Option<String>,
@@ -67,6 +80,19 @@ pub(crate) struct InviteArgs {
     json: bool,
 }
 
+impl InviteArgs {
+    /// The role that an option asks for.
+    fn role(&self) -> Option<MemberRole> {
+        if self.neighbour.is_some() || self.circle.is_some() {
+            Some(MemberRole::Neighbour)
+        } else if self.client.is_some() {
+            Some(MemberRole::Client)
+        } else {
+            self.master.then_some(MemberRole::Master)
+        }
+    }
+}
+
 /// Loads the lab directory and the machine configuration. Fails unless this machine is a lab master.
 fn require_master() -> LabResult<(LabHome, MachineConfig)> {
     let home = LabHome::find()?;
@@ -80,18 +106,15 @@ fn require_master() -> LabResult<(LabHome, MachineConfig)> {
 }
 
 pub(crate) fn run(args: &InviteArgs) -> LabResult<CommandOutput> {
+    if args.receive {
+        return ssh::receive(super::CLI).map(|()| CommandOutput::default());
+    }
     let (home, machine) = require_master()?;
-    let _lock = home.lock_for_edit()?;
-    let roster: LabRoster = home.load()?;
-    let mut issued: IssuedInvitations = home.load()?;
+    let style = OutputStyle::for_stdout(args.json);
     if args.list {
-        return Ok(list(
-            &roster.without_circles(),
-            &overview(&home)?,
-            former_circles(&home)?,
-            &issued,
-            OutputStyle::for_stdout(args.json),
-        ));
+        let _lock = home.lock_for_edit()?;
+        let roster = home.load::<LabRoster>()?.without_circles();
+        return Ok(list(&roster, &overview(&home)?, former_circles(&home)?, &home.load()?, style));
     }
     if !home.is_running("master") {
         Err(format!("the master of this machine is not running, so nobody could join; `{PROGRAM} up` starts it"))?;
@@ -99,43 +122,62 @@ pub(crate) fn run(args: &InviteArgs) -> LabResult<CommandOutput> {
     if !(1..=3650 * DAY).contains(&args.ttl.as_secs()) {
         Err(usage("--ttl: expected 1 s to 3650 days"))?;
     }
-    let secret = nonce();
-    let id = fingerprint(secret.as_bytes());
-    let (role, name) = match (&args.neighbour, &args.client) {
-        (Some(name), _) => (MemberRole::Neighbour, name.clone()),
-        (_, Some(name)) => (MemberRole::Client, name.clone()),
-        _ if args.circle.is_some() => (MemberRole::Neighbour, format!("invitation-{id:.6}")),
-        _ => (if args.master { MemberRole::Master } else { MemberRole::Worker }, format!("invitation-{id:.6}")),
-    };
-    if let Some((_, other)) = roster.names().find(|known| known.0 == name && known.1 >= MemberRole::Worker) {
-        Err(usage(format!("{name} is the name of a {} of this lab; choose another name", other.as_str())))?;
-    }
-    let expires = now() + args.ttl.as_secs() + 1;
-    // Expired invitations are kept for a while, so that a latecomer is told why it is refused.
-    issued.invitations.retain(|_, entry| now() < entry.expires + 30 * DAY);
-    let circle = args.circle.as_ref().map(|circle| create_circle(&home, circle)).transpose()?;
-    let key = if circle.is_some() { invitation_key(&secret) } else { id };
-    issued.invitations.insert(key, IssuedInvitation { role, name: name.clone(), uses: args.uses, expires, circle });
-    home.save(&issued)?;
-
-    let mut addresses = machine.addresses();
-    let address = addresses.remove(0);
+    let address = machine.addresses().remove(0);
     if address.is_loopback() {
         eprintln!(
             "warning: the master has only the address {address}, which other machines cannot reach. {}",
             PROGRAM.substitute(IPV6_HINT)
         );
     }
-    let ips = addresses.iter().filter(|it| it.port == address.port).filter_map(|it| Some(it.socket()?.ip())).collect();
-    let invitation =
-        Invitation { address, ips, role, fingerprint: home.load::<MemberProfile>()?.fingerprint, secret }.to_string();
+    if !args.ssh.is_empty() {
+        if !machine.runs(&env::current_exe()?) {
+            eprintln!("note: this master runs another executable than the hosts get; `{PROGRAM} up` switches it too");
+        }
+        let installer = SshInstaller::new(&home, &machine, args.role())?;
+        let invite = || Ok(issue(&home, &machine, args, SSH_TTL)?.0);
+        return Ok(super::ssh::run(&installer, &args.ssh, &invite, style));
+    }
+    let (invitation, IssuedInvitation { role, name, expires, .. }) = issue(&home, &machine, args, args.ttl)?;
+    let invitation = invitation.to_string();
     let until = Iso8601(Duration::from_secs(expires)).to_string();
     let times = if args.uses == 1 { "once".to_owned() } else { format!("{} times", args.uses) };
     let joiner = args.circle.as_ref().map_or(role.as_str().to_owned(), |circle| format!("member of {circle}"));
     let err = format!("Type this on the new {joiner}. It works {times}, until {until}; keep it private.\n");
     let line = format!("{} join {}", ProgramName::invocation(), shell_word(&invitation));
     let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
-    Ok(CommandOutput { err, ..OutputStyle::for_stdout(args.json).text_or_json(line, &fields) })
+    Ok(CommandOutput { err, ..style.text_or_json(line, &fields) })
+}
+
+/// Creates an invitation. Returns it with the record that the master has stored.
+fn issue(
+    home: &LabHome,
+    machine: &MachineConfig,
+    args: &InviteArgs,
+    ttl: Duration,
+) -> LabResult<(Invitation, IssuedInvitation)> {
+    let _lock = home.lock_for_edit()?;
+    let roster: LabRoster = home.load()?;
+    let mut issued: IssuedInvitations = home.load()?;
+    let secret = nonce();
+    let id = fingerprint(secret.as_bytes());
+    let role = args.role().unwrap_or(MemberRole::Worker);
+    let name = args.neighbour.clone().or(args.client.clone()).unwrap_or_else(|| format!("invitation-{id:.6}"));
+    if let Some((_, other)) = roster.names().find(|known| known.0 == name && known.1 >= MemberRole::Worker) {
+        Err(usage(format!("{name} is the name of a {} of this lab; choose another name", other.as_str())))?;
+    }
+    // Expired invitations are kept for a while, so that a latecomer is told why it is refused.
+    issued.invitations.retain(|_, entry| now() < entry.expires + 30 * DAY);
+    let circle = args.circle.as_ref().map(|circle| create_circle(home, circle)).transpose()?;
+    let key = if circle.is_some() { invitation_key(&secret) } else { id };
+    let record = IssuedInvitation { role, name, uses: args.uses, expires: now() + ttl.as_secs() + 1, circle };
+    issued.invitations.insert(key, record.clone());
+    home.save(&issued)?;
+
+    let mut addresses = machine.addresses();
+    let address = addresses.remove(0);
+    let ips = addresses.iter().filter(|it| it.port == address.port).filter_map(|it| Some(it.socket()?.ip())).collect();
+    let fingerprint = home.load::<MemberProfile>()?.fingerprint;
+    Ok((Invitation { address, ips, role, fingerprint, secret }, record))
 }
 
 fn list(

@@ -153,7 +153,10 @@ fn join_as_member(
     change.prepare(&args.given)?;
     let replaces_own = is_same_lab && !may_be_shared(&change.home);
     let (mut profile, answer) = redeem(change, invitation, replaces_own.then_some(own))?;
-    let mut message = format!("Joined the lab {} as the {} {}.\n", answer.lab, role.as_str(), answer.name);
+    let mut message = String::new();
+    if !args.brief {
+        message += &format!("Joined the lab {} as the {} {}.\n", answer.lab, role.as_str(), answer.name);
+    }
     if starts_fresh || !is_same_lab && !own.key.is_empty() {
         message += &move_aside(&change.home)?;
     }

@@ -4,10 +4,12 @@
 //!
 //! ```text
 //!   up, invite, join   the commands;  options: the master and worker options that they accept
+//!   ssh                prints what `invite --ssh` has done
 //!   leave              leaves the lab;  routes: records a master's new address
 //!   circles            the circle-related parts of these commands and of `doctor`
 //!   stored             lets all other commands find the lab;  login_node: detects a lab on another login node
 //!   presence           lists absent members;  backup: the lab-specific parts of backup and restore
+//!   gpus               the GPU-related parts of `up`, `join` and `doctor`
 //!   health             local checks for `doctor`;  revoked_jobs: the jobs of a revoked member
 //! ```
 //!
@@ -15,6 +17,7 @@
 
 pub(super) mod backup;
 pub(super) mod circles;
+pub(super) mod gpus;
 pub(super) mod health;
 pub(super) mod invite;
 pub(super) mod join;
@@ -24,6 +27,7 @@ mod options;
 pub(super) mod presence;
 mod revoked_jobs;
 mod routes;
+mod ssh;
 pub(super) mod stored;
 pub(super) mod up;
 

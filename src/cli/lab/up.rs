@@ -22,7 +22,6 @@ use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::readiness::{self, NotReady};
 use mutirao_supervisor::{SUPERVISOR, autostart, clones, launch, lifetime, local_disk, slurm, variables, waiting};
 use mutirao_wire::shell::shell_word;
-use mutirao_wire::stable_text::format_stable;
 
 use super::options::{self, GivenNodeOptions};
 use super::{CLI, login_node, usage};
@@ -46,6 +45,10 @@ pub(crate) struct UpArgs {
     /// Store an environment variable for jobs; without =VALUE, use its current value. Can be repeated
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     env: Vec<(String, String)>,
+
+    // For `invite --ssh`, which names the machine itself, and passes the rest of the report on.
+    #[arg(long, hide = true)]
+    pub(super) brief: bool,
 
     #[arg(long, hide = true)]
     supervise: Option<PathBuf>,
@@ -135,9 +138,7 @@ impl MachineChange {
                 machine.up_options.remove("name").and_then(|mut names| names.pop()).unwrap_or_else(host_name);
         }
         machine.is_up = true;
-        machine.program = env::current_exe()?;
-        let (size, modified) = mutirao_os::FileStamp::at(&machine.program)?.size_and_time();
-        machine.build = format_stable("% %", &[&size, &modified.duration_since(std::time::UNIX_EPOCH).ok()]).0;
+        machine.use_current_executable()?;
         machine.look_for_pythons(home.is_running("worker"));
         if !home.is_running(SUPERVISOR) {
             variables::capture_account(machine);
@@ -234,6 +235,7 @@ impl MachineChange {
         }
         let keeps_variables = self.before.is_up && !args.foreground;
         variables::capture(&mut self.machine, &args.env, keeps_variables);
+        let preamble = preamble.to_owned() + &super::gpus::offer_if_new(&self.before, &mut self.machine);
         if let Some(note) = slurm::capture_modules(&mut self.machine, !keeps_variables || args.given.has_slurm_option())
         {
             eprintln!("{note}");
@@ -322,7 +324,8 @@ impl MachineChange {
                 ProgramName::invocation()
             );
         }
-        Ok(format!("{preamble}{}", self.report(&survives, cfg!(windows))?))
+        let report = if args.brief { survives } else { self.report(&survives, cfg!(windows))? };
+        Ok(format!("{preamble}{report}"))
     }
 
     /// Restores the previous options if the machine was already up in the same role, and otherwise shuts its nodes

@@ -9,9 +9,9 @@ use comfy_table::Color;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, elect, list_workers, question};
-use mutirao_dashboard::{ABSENT, LabPresence, LabRole};
+use mutirao_dashboard::{ABSENT, GpuOverview, LabPresence, LabRole};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::{SliceOrder, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::NeighbourView;
@@ -28,7 +28,7 @@ use serde_json::json;
 use super::masters;
 use crate::cli::all_masters::{Gathered, MasterAnswer, MasterScopeArgs};
 use crate::cli::lab::presence;
-use crate::cli::member::{group, workers};
+use crate::cli::member::{gpus, group, workers};
 use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle, report_write_error};
 use crate::cli::output::table::{self, TableColumns, name_and_id};
@@ -64,6 +64,8 @@ pub(crate) struct MemberListArgs {
 struct MasterListing {
     masters: Vec<NodeEntry>,
     workers: Vec<WorkerView>,
+    /// The cards of each worker, in the same order.
+    gpus: Vec<Vec<GpuOverview>>,
     /// The machine-readable details, such as whether a node is drained, for the entries in the lists of masters and
     /// workers.
     facts: Vec<Facts>,
@@ -98,6 +100,8 @@ struct MemberRow {
     last_seen_ms: Option<u64>,
     services: Vec<String>,
     has: String,
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "gpus::serialize")]
+    gpus: Vec<GpuOverview>,
     tag: Option<String>,
     /// The program version, which is only known in a lab.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -164,6 +168,7 @@ fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> 
     let (worker_lines, workers) = list_workers(connection)?;
     let (master_lines, masters) = masters::entries(connection, service)?;
     Ok(MasterListing {
+        gpus: gpus::of_workers(&worker_lines, workers.len()),
         workers,
         masters,
         facts: Facts::from_lines(&[worker_lines, master_lines].concat()),
@@ -206,8 +211,10 @@ fn add_lab(rows: &mut Vec<MemberRow>, lab: &LabPresence) {
             if member.absent && row.in_circle.is_some() && row.status == "AWAY" {
                 row.status = ABSENT;
             }
-            if row.role == "worker" {
+            if row.role != "neighbour" {
                 row.version = member.shown_version().map(str::to_owned);
+            }
+            if row.role == "worker" {
                 reasons.extend(lab.version_mismatch(member));
             }
             reasons.retain(|reason| !reason.is_empty());
@@ -241,9 +248,10 @@ fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) 
     };
     let mut workers = SortedMap::<&ServerId, MemberRow>::new();
     for MasterAnswer { name, answer, .. } in parts {
-        let is_wanted = |worker: &&WorkerView| service.is_none_or(|service| worker.services.contains(service));
-        for view in answer.workers.iter().filter(is_wanted) {
+        let is_wanted = |worker: &WorkerView| service.is_none_or(|service| worker.services.contains(service));
+        for (view, gpus) in answer.workers.iter().zip(&answer.gpus).filter(|(view, _)| is_wanted(view)) {
             let member = MemberRow {
+                gpus: gpus.clone(),
                 farm: Some(view.owner.as_deref().map_or_else(|| name.clone(), name_of)),
                 lent_to: view.owner.as_ref().map(|_| name.clone()),
                 ..worker(view, Facts::of_worker(view, &answer.facts), &answer.loans)
@@ -392,6 +400,16 @@ const MEMBERS: TableColumns = TableColumns {
     coloured: Some((4, colour)),
 };
 
+/// The columns if the members' versions differ.
+const WITH_VERSIONS: TableColumns = TableColumns {
+    titles: &[
+        "NAME/ID", "ROLE", "FARM", "ADDRESS", "STATUS", "RUNNING", "WAITING", "DONE", "FAILED", "SEEN", "SERVICES",
+        "HAS", "VERSION", "TAG",
+    ],
+    droppable: &[11, 9, 10, 8, 7, 2, 13, 3, 6],
+    ..MEMBERS
+};
+
 fn colour(status: &str) -> Color {
     match status {
         "ALIVE" | "IDLE" | "BUSY" => table::HEALTHY,
@@ -407,10 +425,10 @@ impl MemberRow {
         name_and_id(Some(self.name.as_str()).filter(|name| !name.is_empty()), id.as_ref().map(ServerId::tag))
     }
 
-    fn row(&self) -> [String; 13] {
+    fn row(&self, with_version: bool) -> Vec<String> {
         let number = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
         let more = self.group_role.map(str::to_owned).or_else(|| Some(format!("lent to {}", self.lent_to.as_ref()?)));
-        [
+        let mut cells = vec![
             self.title() + &self.kind.map(|kind| format!(" ({kind})")).unwrap_or_default(),
             more.map_or_else(|| self.role.to_owned(), |more| format!("{}, {more}", self.role)),
             self.farm.clone().unwrap_or_default(),
@@ -423,8 +441,10 @@ impl MemberRow {
             self.last_seen_ms.map(Duration::from_millis).map(age_text).unwrap_or_default(),
             self.services.join(" "),
             self.has.clone(),
-            quote(self.tag.as_deref().unwrap_or_default(), MAX_NAME_BYTES),
-        ]
+        ];
+        cells.extend(with_version.then(|| quote(self.version.as_deref().unwrap_or_default(), MAX_NAME_BYTES)));
+        cells.push(quote(self.tag.as_deref().unwrap_or_default(), MAX_NAME_BYTES));
+        cells
     }
 }
 
@@ -436,7 +456,8 @@ fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -
         );
     }
     let others = || all.iter().filter(|member| member.in_circle.is_none());
-    let rows: Vec<_> = others().map(MemberRow::row).collect();
+    let do_versions_differ = SortedSet::from_iter(others().filter_map(|member| member.version.as_ref())).len() > 1;
+    let rows: Vec<_> = others().map(|member| member.row(do_versions_differ)).collect();
     let reason = |member: &MemberRow| {
         let who = member.address.clone().filter(|_| member.name.is_empty()).unwrap_or_else(|| member.title());
         (!member.reason.is_empty()).then(|| one_line(&format!("{who}: {}", member.reason)))
@@ -446,9 +467,11 @@ fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -
         notes.push(format!("no workers yet: start one with {PROGRAM} worker --master HOST:PORT"));
     }
     let has_tags = all.iter().any(|member| member.tag.is_some());
-    let columns = TableColumns { titles: &MEMBERS.titles[..MEMBERS.titles.len() - usize::from(!has_tags)], ..MEMBERS };
+    let columns = if do_versions_differ { WITH_VERSIONS } else { MEMBERS };
+    let columns = TableColumns { titles: &columns.titles[..columns.titles.len() - usize::from(!has_tags)], ..columns };
     let paragraphs =
         [group.map(group::status_lines).unwrap_or_default(), table::grid(&columns, &rows, style.viewport()), notes];
-    let paragraphs = paragraphs.into_iter().chain(circles::paragraphs(all, style));
+    let gpus = gpus::paragraphs(all.iter().map(|member| (member.name.as_str(), &member.gpus[..])), style);
+    let paragraphs = paragraphs.into_iter().chain(gpus).chain(circles::paragraphs(all, style));
     paragraphs.filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
 }

@@ -10,6 +10,7 @@ use mutirao_cli_support::option_types::{
 };
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_process::sandbox::SandboxPolicy;
+use mutirao_service::gpus::GpuPolicy;
 use mutirao_service::{Query, Service, SlowQuery, SlurmAllocation, SumRange, check_devices, sandboxing_shell};
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::needs::WorkerResources;
@@ -44,6 +45,15 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "NAME[=COUNT]", help_heading = "Work")]
     #[serde(deserialize_with = "one_or_more")]
     has: Option<Vec<String>>,
+
+    /// Offer this machine's NVIDIA GPUs to jobs; found with nvidia-smi, and limited by CUDA_VISIBLE_DEVICES. Neighbours
+    /// get only those declared with --has [default: true if the first `mutirao up` or `mutirao join` finds any]
+    #[arg(long, value_name = "BOOL", help_heading = "Work")]
+    detect_gpus: Option<bool>,
+
+    /// Give jobs a GPU even while other programs are using it
+    #[arg(long, value_name = "BOOL", help_heading = "Work")]
+    use_busy_gpus: Option<bool>,
 
     /// Directory of programs to offer as services; each needs a manifest (TOML)
     #[arg(long, value_name = "DIR", help_heading = "Work", value_parser = path::parser())]
@@ -244,7 +254,7 @@ impl WorkerArgs {
         }
         each! {
             confine, share, guest_network, guest_limit, lend_unconfined, trust_circle, lend_slots,
-            end_when_idle, end_after,
+            end_when_idle, end_after, detect_gpus, use_busy_gpus,
             master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
             max_cache_bytes, max_stop_within, lend_hours, lend_when, desktop, owner, forward, forward_port
@@ -323,6 +333,8 @@ impl WorkerArgs {
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.protocols.resources =
             parse_resources(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
+        options.setup.protocols.gpu_policy =
+            GpuPolicy { detects: self.detect_gpus == Some(true), uses_busy: self.use_busy_gpus == Some(true) };
         let memory = options.setup.protocols.resources.memory;
         options.setup.protocols.resources.lend_slots = self.lend_slots;
         options.setup.protocols.resources.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
@@ -440,7 +452,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 58);
+        assert_eq!(count, 60);
     }
 
     #[test]

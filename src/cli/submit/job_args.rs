@@ -68,6 +68,11 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "SECONDS", value_parser = DurationArg::within(Duration::from_millis(100), Duration::from_secs(3600), "100 ms to 1 h"))]
     stop_within: Option<DurationArg>,
 
+    /// Let waiting jobs preempt this one; it gives way to a user who is below their fair share, or to your own job with
+    /// a higher priority, and later runs again or resumes from its --checkpoint
+    #[arg(long)]
+    preemptible: bool,
+
     /// Add the jobs to this batch; you can then follow, retry and collect them with `mutirao batch`
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
     batch: Option<BatchName>,
@@ -255,7 +260,7 @@ impl JobSettings {
         destructure! {
             let JobSettings {
                 priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within, batch, update, env, setup,
-                queue, copies, local, after, after_any, take, needs,
+                queue, copies, local, after, after_any, take, needs, preemptible,
             } = self;
             // `setup_input` enters the key through `run_key_paths`. The other ignored fields are part of each job's
             // identity, which is compared when resuming.
@@ -266,9 +271,10 @@ impl JobSettings {
         let [delay, timeout, stop_within] =
             &durations.map(|duration| duration.map(|duration| format_stable("Span(%)", &[&duration.0])));
         let setup = &format_stable(if setup.is_some() { ", setup: %" } else { "" }, &[setup]);
+        let preemptible = &format_stable(if *preemptible { ", preemptible: true" } else { "" }, &[]);
         let limits = &format_stable(
-            "priority: %, delay: %, timeout: %, attempts: %, retry_on_exit: %, checkpoint: %, stop_within: %",
-            &[priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within],
+            "priority: %, delay: %, timeout: %, attempts: %, retry_on_exit: %, checkpoint: %, stop_within: %%",
+            &[priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within, preemptible],
         );
         format_stable(
             "JobSettings { %, batch: %, update: %, env: %%, queue: %, copies: %, local: %, after: %, after_any: %, \
@@ -323,6 +329,7 @@ impl JobSettings {
             retry_on_exit: self.retry_on_exit,
             copies: self.copies,
             local: self.local,
+            preemptible: self.preemptible,
             checkpoint: self.checkpoint.first().cloned(),
             stop_within: self.stop_within.map(|duration| duration.0),
             after,

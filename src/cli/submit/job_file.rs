@@ -33,7 +33,7 @@ use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::text::{TextDecoder, printable};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName, batch, checkpoint};
+use mutirao_wire::{JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName};
 use tempfile::SpooledTempFile;
 
 use super::SubmitArgs;
@@ -113,8 +113,7 @@ impl JobFileStats {
         let copy = JobDraft::new(submit.clone(), options.clone());
         EncodedJob::new(&plan.record.run, position.to_string(), copy, ()).map_err(|error| error.to_string())?;
         self.total += 1;
-        let newness = |option: &&str| [checkpoint::OPTIONS, batch::OPTIONS].iter().position(|newer| newer == option);
-        plan.newer_option = options.newer_option(&submit).into_iter().chain(plan.newer_option).max_by_key(newness);
+        plan.newer_option = JobOptions::newest_option(options.newer_option(&submit), plan.newer_option);
         if plan.batches.len() < MAX_AFTER {
             plan.batches.extend(options.batch.filter(|batch| !plan.batches.contains(batch)));
         }

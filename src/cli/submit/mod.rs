@@ -77,8 +77,8 @@ pub(crate) struct SubmitArgs {
 
     /// Submit one job for each line of this file; - for standard input. Format: {"SERVICE":..,"METHOD":..,"PARAMS":..},
     /// and PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS, MEMORY,
-    /// NEEDS, AFTER, AFTER_ANY, CHECKPOINT and STOP_WITHIN_MS to override the options. All lines are checked before the
-    /// first job is sent
+    /// NEEDS, AFTER, AFTER_ANY, CHECKPOINT, STOP_WITHIN_MS, GPU_MEMORY and PREEMPTIBLE to override the options. All
+    /// lines are checked before the first job is sent
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "command", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,
 
@@ -222,7 +222,9 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
     args.files.saver(saved).check()?;
     let mut master = plan.prepare_one(&mut draft, args.key.is_some())?;
     args.files.expect_outputs(&mut draft.submit, saved);
-    let mut printed = OutputWriter::for_new_job(draft.options.retry_on_exit);
+    // A preempted job continues from its checkpoint, so the output of each attempt continues that of the one before.
+    let is_resumed = draft.options.preemptible && draft.options.checkpoint.is_some();
+    let mut printed = OutputWriter::for_new_job(draft.options.retry_on_exit || is_resumed);
     if args.cancel_on_interrupt {
         let watched = interruption::cancel_on_interrupt(
             master.duplicate(),

@@ -15,18 +15,23 @@ struct NeedsArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     memory: Option<u64>,
 
+    /// Memory to reserve on a GPU, such as 10G; such jobs can share a GPU, while --needs gpu takes a whole one. It is
+    /// not enforced
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
+    gpu_memory: Option<u64>,
+
     /// Require a worker started with --has NAME; reserves one unit of a counted resource, or COUNT; can be repeated
     #[arg(long, value_name = "NAME[=COUNT]", value_delimiter = ',')]
     needs: Vec<String>,
 }
 
-/// The resource requirements given by `--slots`, `--memory` and `--needs`.
+/// The resource requirements given by `--slots`, `--memory`, `--gpu-memory` and `--needs`.
 #[derive(Debug)]
 pub(super) struct ParsedNeeds(pub(super) Needs);
 
 impl FromArgMatches for ParsedNeeds {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ParsedNeeds, Error> {
-        let NeedsArgs { slots, memory, needs } = NeedsArgs::from_arg_matches(matches)?;
+        let NeedsArgs { slots, memory, gpu_memory, needs } = NeedsArgs::from_arg_matches(matches)?;
         let needs = Needs::default().with_named(needs);
         let mut needs = needs.map_err(|why| Error::raw(ErrorKind::ValueValidation, format!("--needs: {why}\n")))?;
         if let Some(slots) = slots {
@@ -34,6 +39,9 @@ impl FromArgMatches for ParsedNeeds {
         }
         if let Some(memory) = memory {
             needs = needs.with_memory(memory);
+        }
+        if let Some(bytes) = gpu_memory {
+            needs = needs.with_gpu_memory(bytes);
         }
         Ok(ParsedNeeds(needs))
     }

@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use mutirao_dashboard::{
-    ABSENT, ClusterState, JobsOverview, LOST, MasterOverview, OperatorAlert, THROUGHPUT_STEP, WorkerOverview,
+    ABSENT, ClusterState, GpuOverview, JobsOverview, LOST, MasterOverview, OperatorAlert, THROUGHPUT_STEP,
+    WorkerOverview,
 };
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedSet};
@@ -80,7 +81,10 @@ impl RowSource {
                 farms.push(self.master(key, master));
             }
             if open != self.toggled.contains(key) || !self.filter.is_empty() {
-                farms.extend(own.into_iter().map(|(key, worker)| self.worker(key, worker)));
+                for (key, worker) in own {
+                    farms.push(self.worker(key, worker));
+                    farms.extend(worker.gpus.iter().map(|(unit, gpu)| self.gpu(key, worker, *unit, gpu)));
+                }
             }
             for (service, JobsOverview { waiting, running, failed }) in
                 master.services.iter().filter(|(name, _)| matches_filter(name))
@@ -216,6 +220,7 @@ impl RowSource {
             host,
             seen: _,
             tag: _,
+            gpus: _,
         } = worker;
         let is_lent = worker.is_lent();
         let was = if self.state.masters.get(at).is_some_and(|master| self.is_current(master)) { "" } else { "was " };
@@ -241,6 +246,24 @@ impl RowSource {
             text,
             colour,
             why,
+            ..PaneRow::default()
+        }
+    }
+
+    /// The row of a card, below that of its worker with the key `key`.
+    fn gpu(&self, key: &str, worker: &WorkerOverview, unit: u32, gpu: &GpuOverview) -> PaneRow {
+        let is_current = self.state.masters.get(&worker.at).is_some_and(|master| self.is_current(master));
+        let load = gpu.load.map(|percent| format!("{percent}%")).unwrap_or_default();
+        let was = if is_current { "" } else { "was " };
+        let mut text = format!("{load:>12} {:>21} {was}{}", gpu.memory_text(), gpu.status_text());
+        text.extend((!gpu.jobs.is_empty()).then(|| format!(", runs {}", gpu.jobs.join(" "))));
+        text.extend((!gpu.model.is_empty()).then(|| format!(", {}", gpu.model)));
+        PaneRow {
+            key: (worker.home.clone(), format!("{key} {unit}")),
+            name: format!("    GPU {}", gpu.index),
+            colour: if gpu.fault.is_empty() { Color::Reset } else { Color::Red },
+            detail: text.trim().to_owned(),
+            text,
             ..PaneRow::default()
         }
     }

@@ -144,7 +144,8 @@ impl TopView {
         frame.render_widget(self.line(&self.truncate_to(&keys, foot), Color::Reset), foot);
         let ClusterState { masters, workers, attention, .. } = &self.source.state;
         let space = usize::from(body.height);
-        let farms_fit = masters.len() + workers.len() + attention.len() * 2 <= space * 2 / 3;
+        let gpus: usize = workers.values().map(|worker| worker.gpus.len()).sum();
+        let farms_fit = masters.len() + workers.len() + gpus + attention.len() * 2 <= space * 2 / 3;
         let rows = self.source.rows(farms_fit, attention.len() * 2 <= space / 3);
         if !is_shown(self.focus, &rows[self.focus]) {
             self.focus = FARMS;

@@ -129,6 +129,12 @@ fn both_lend_and_stay_separate_clusters() {
             borrower.assert_runs_job();
             wait_for_stderr(&borrower.master.process, "WORKER_BORROWED");
         }
+        for lab in [&alpha, &beta] {
+            let usage = lab.ask("history --usage");
+            let accounts = usage["ACCOUNTS"].as_array().unwrap().iter();
+            let jobs = Vec::from_iter(accounts.map(|it| format!("{} {}", it["KIND"].as_str().unwrap(), it["JOBS"])));
+            assert_eq!(jobs, ["user 1", "machine 1", "lent 1", "borrowed 1"], "{usage}");
+        }
         for (lab, other) in [(&alpha, &beta), (&beta, &alpha)] {
             for list in [lab.ok("members", ""), lab.ok("nodes", "")] {
                 assert!(list.contains(&lab.master.address()) && !list.contains(&other.master.address()), "{list}");

@@ -31,6 +31,7 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("STATS", "", "aclo"),
     ("TIMELINE", "", "aclo"),
     ("HISTORY", "", "aclou"),
+    ("ACCOUNTING", "", "aclou"),
     ("PUBLISH", r#","KEY":"k","VALUE":"v""#, "aclo"),
     ("PUBLISH", r#","KEY":"mutirao.drain:x","VALUE":"v""#, "ao"),
     ("READ", r#","KEY":"k""#, "aclo"),

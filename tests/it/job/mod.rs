@@ -8,5 +8,7 @@ mod farm;
 #[cfg(target_os = "linux")]
 mod inspect;
 mod long;
+#[cfg(target_os = "linux")]
+mod preemption;
 #[cfg(unix)]
 mod retry;

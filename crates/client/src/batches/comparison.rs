@@ -36,7 +36,7 @@ pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
         ignore service, method, params, key, wait, output, follow, hops, ignored
     }
     destructure! {
-        let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within } = options;
+        let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, preemptible } = options;
         // These options are covered by the other parts of the identity, or do not affect how the job runs.
         ignore batch, batch_owner, files, tree, row, after, owner, identity, variables
     }
@@ -44,7 +44,7 @@ pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
         "(%, %, %, %, %, %, %, %, %, %, %)",
         &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
     );
-    digest([settings.0]) as u32
+    digest([settings.0 + if *preemptible { " preemptible" } else { "" }]) as u32
 }
 
 impl JobIdentity {

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use mutirao_auth::{Challenge, ProofSide, marked_nonce, unauthorized, unsigned};
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token, batch, checkpoint};
+use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token, batch, checkpoint, preemption};
 
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
@@ -24,6 +24,7 @@ struct OtherSecret;
 impl super::OpenStream {
     fn supports(&self, option: &str) -> bool {
         match option {
+            preemption::OPTIONS => self.has_preemption,
             batch::OPTIONS => self.has_batch_records,
             checkpoint::OPTIONS => self.has_checkpoints,
             _ => self.has_newer_options,
@@ -51,6 +52,11 @@ impl Connection {
         let Some(option) = newer_option else { return Ok(()) };
         self.link.take_if(|link| !link.supports(option));
         self.connect()
+    }
+
+    /// Whether the connection is open, and its master has not announced this job option.
+    pub(crate) fn lacks_option(&self, option: &str) -> bool {
+        self.link.as_ref().is_some_and(|link| !link.supports(option))
     }
 
     /// Connects to the next reachable master. If there is none, returns false and keeps the current address.
@@ -128,6 +134,7 @@ impl Connection {
                     link.has_newer_options = is_newer;
                     link.has_checkpoints = hello.dialects.iter().any(|word| word == checkpoint::HELLO_FLAG);
                     link.has_batch_records = hello.dialects.iter().any(|word| word == batch::HELLO_FLAG);
+                    link.has_preemption = hello.dialects.iter().any(|word| word == preemption::HELLO_FLAG);
                 }
                 self.masters.on_hello(&self.address, &hello)
             }

@@ -174,7 +174,7 @@ impl BatchRun {
         }
         let update = match (plan.mode, &plan.options.batch) {
             (BatchMode::Update(_), Some(batch)) => {
-                master.require(Some(OPTIONS))?;
+                master.require(JobOptions::newest_option(plan.newer_option, Some(OPTIONS)))?;
                 master.refresh_masters();
                 let update = BatchUpdate::new(&master, batch, None, plan.show)?;
                 update
@@ -230,7 +230,7 @@ impl BatchRun {
         self.sharing = Some(SharedInputs::begin(shared, &record.run, &mut self.master, options)?);
         // Check the master's version again, because an older master cannot take directories as inputs.
         let any_job = Submit::new(ServiceName::run(), ServiceName::run(), Json::null());
-        Ok(self.master.require(newer_option.or(options.newer_option(&any_job)))?)
+        Ok(self.master.require(JobOptions::newest_option(*newer_option, options.newer_option(&any_job)))?)
     }
 
     pub(super) fn mark_open(&mut self) -> Result<(), Error> {

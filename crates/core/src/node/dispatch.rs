@@ -49,7 +49,8 @@ impl JobHandler<'_> {
         if self.own.stopped {
             return;
         }
-        if std::mem::take(&mut self.assignments.may_assign) || has_capacity {
+        let may_preempt = self.scheduler.may_preempt(self.queue, self.slots.as_deref());
+        if std::mem::take(&mut self.assignments.may_assign) || has_capacity || may_preempt {
             self.dispatch(now);
         }
         if let Some(slots) = self.slots.as_deref_mut() {

@@ -35,6 +35,7 @@ impl HistoryHandler<'_> {
                 if is_worker { is_here(node).then(|| self.farm.name_of(node)) } else { self.registry.name_of(node) };
             if let Some(name) = name.or((*node == self.own.identity.server_id).then_some(&self.own.identity.name)) {
                 self.history.record_name(node, name, is_here);
+                self.history.record_lender(node, None);
             }
         }
         self.history.add_event(event.kind, node, loan, &event.detail, Some(facts), self.own.now);

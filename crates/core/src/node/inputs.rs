@@ -20,6 +20,7 @@ impl Node {
     /// wall clock may jump.
     pub fn wall_clock(&mut self, unix: Duration, now: Time) {
         self.course.stamper.wall_clock = (unix, now);
+        self.history.usage.set_wall_clock(unix, now);
         if let Some(values) = &mut self.values {
             values.set_wall_clock(unix, now);
         }

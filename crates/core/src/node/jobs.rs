@@ -83,6 +83,21 @@ impl JobHandler<'_> {
         }
     }
 
+    /// Stops a running job and requeues it. The answer need not wait for the disk: the worker has been told to stop, so
+    /// the job runs again even after a crash.
+    pub(super) fn requeue(&mut self, reply: &Reply, job: &JobRef, now: Time) {
+        let Some(number) = self.find_or_refuse(reply, "REQUEUE", job) else { return };
+        let is_third_party = |worker| self.farm.slots_of(worker).is_some() && !self.farm.is_native(worker);
+        if self.queue.running_attempt(number).is_some_and(|(_, worker)| is_third_party(worker)) {
+            let detail = "the job is running on a third-party worker, which cannot stop it; nothing was changed";
+            return self.outbox.reply_error(reply, ErrorAnswer::new("REQUEUE", ErrorCode::WrongState, detail));
+        }
+        match self.queue.requeue_running(number, now) {
+            Ok(job) => self.outbox.reply(reply, Body::RequeueAnswer(Box::new(job))),
+            Err(error) => self.outbox.reply_error(reply, ErrorAnswer { task: "REQUEUE".to_owned(), ..error }),
+        }
+    }
+
     /// Refuses a retry with changed options if a master that holds the job's replica, or a third-party worker, would
     /// ignore the changes.
     fn check_retry(&self, number: JobNumber, retry: &RetryRequest, now: Time) -> Result<(), ErrorAnswer> {
@@ -305,6 +320,13 @@ impl JobHandler<'_> {
                     slots.cancel_attempt(&attempt, &reason, now);
                 }
                 self.farm.stop_attempt(&worker, &attempt, reason, now);
+                self.assignments.may_assign = true;
+            }
+            QueueNotice::Preempted { attempt, worker, reason } => {
+                if let Some(slots) = self.slots.as_mut() {
+                    slots.cancel_attempt(&attempt, &reason, now);
+                }
+                self.farm.stop_guest(&worker, &attempt, reason, now);
                 self.assignments.may_assign = true;
             }
             QueueNotice::SpeculationLost { attempt, worker } => {

@@ -8,6 +8,7 @@
 //! Other crates use the node through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are part of the
 //! published library API; do not add more.
 
+mod accounting;
 mod apps;
 mod arrivals;
 mod availability;
@@ -597,6 +598,7 @@ impl Node {
         }
         self.accountant().update_account(now);
         self.history_handler().record_jobs();
+        self.history_handler().charge_usage();
         self.value_requests().check_value_sources();
         self.jobs().release_output();
         self.limit_sender().schedule_resend();

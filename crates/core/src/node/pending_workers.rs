@@ -124,11 +124,13 @@ impl PendingWorker {
         if !has_service || is_excluded || !required.time.fits(Some(TimeLeft { left: whole, whole })) {
             return 0;
         }
-        let resources = self.resources_for(required.needs);
+        // The size of its GPUs is not known yet, so assume that each takes one job.
+        let needs = &required.needs.with_whole_gpus();
+        let resources = self.resources_for(needs);
         let mut free = FreeResources::new(self.slots.min(MAX_SLOTS), Some(&resources));
         let mut jobs = 0;
-        while jobs < limit && free.fits(required.needs) {
-            free.take(required.needs);
+        while jobs < limit && free.fits(needs) {
+            free.take(needs);
             jobs += 1;
         }
         jobs

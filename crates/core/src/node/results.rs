@@ -88,11 +88,11 @@ impl JobHandler<'_> {
 
     fn failure_site<'w>(&self, worker: &'w ServerId) -> FailureSite<'w> {
         if let Some((name, lender)) = self.slots.as_deref().and_then(|slots| slots.names_of(worker)) {
-            return FailureSite { worker, name: name.to_owned(), lender: Some(lender.to_owned()) };
+            return FailureSite { worker, name: name.to_owned(), lender: Some(lender.to_owned()), gpu: None };
         }
         let name_of = |lender| ServerId::new(lender).and_then(|id| self.registry.name_of(&id)).unwrap_or(lender);
         let lender = self.farm.owners().find(|(id, _)| *id == worker).map(|(_, lender)| quote(name_of(lender), 64));
-        FailureSite { worker, name: self.farm.name_of(worker).to_owned(), lender }
+        FailureSite { worker, name: self.farm.name_of(worker).to_owned(), lender, gpu: None }
     }
 
     /// Records the outcome of an attempt on a local or borrowed worker. `neighbour` is set if the worker belongs to

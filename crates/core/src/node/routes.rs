@@ -208,6 +208,7 @@ impl Node {
             Body::Cancel(job) => self.jobs().change_job(reply, JobTask::Cancel, &job, now),
             Body::Bury(job) => self.jobs().change_job(reply, JobTask::Bury, &job, now),
             Body::Retry(retry) => self.jobs().retry(reply, &retry, now),
+            Body::Requeue(job) => self.jobs().requeue(&reply, &job, now),
             Body::Kick(job) => self.jobs().change_job(reply, JobTask::Kick, &job, now),
             Body::Jobs(query) => self.jobs().list_jobs(&reply, &query, now),
             Body::Records(_) | Body::Batches(_) | Body::Queues(_) => self.jobs().on_records_request(&reply, &body, now),
@@ -233,6 +234,7 @@ impl Node {
             Body::Workers { after } => self.status_reporter().workers(&reply, after.as_ref(), now),
             Body::Query { user } => self.submit(reply, query_job(&user), None, now),
             Body::History(query) => self.history_handler().search(reply, *query, now),
+            Body::Accounting(query) => self.history_handler().accounting(&reply, &query),
             Body::Control(control) => {
                 if let Some(own_check) = self.control_handler().control(&reply, &control, now) {
                     self.hand_over((), now);
@@ -320,11 +322,11 @@ impl Node {
                 is_worker().or_else(stops)
             }
             Body::Copy(_) if !link.is_outbound() => is_worker().or_else(stops),
-            Body::InnerCall(_) | Body::Batch(_) | Body::BatchChange(_) => is_worker().or_else(stops),
+            Body::InnerCall(_) | Body::Batch(_) | Body::BatchChange(_) | Body::Requeue(_) => is_worker().or_else(stops),
             Body::Control(_) | Body::Broadcast(_) => stops().or_else(is_worker),
             Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Queues(_) | Body::Timeline(_) => is_worker(),
             Body::Workers { .. } | Body::Stats | Body::Failing(_) | Body::History(_) | Body::Totals(_) => is_worker(),
-            Body::Guests(_) => is_worker(),
+            Body::Guests(_) | Body::Accounting(_) => is_worker(),
             Body::Call(_) | Body::Gossip(_) => stops(),
             Body::Why(_) | Body::Publish(_) | Body::Read(_) | Body::FleetChange(_) | Body::FleetLogs(_) => None,
             Body::Course(_) | Body::Explained(_) => None,

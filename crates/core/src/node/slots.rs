@@ -86,7 +86,12 @@ impl JobHandler<'_> {
                 let Some((attempt, why)) = denied else { return };
                 self.on_guest_denied(&attempt, &why, now);
             }
-            SlotNotice::GuestEnded(guest) => return self.history.add_guest(guest, now),
+            SlotNotice::GuestEnded(guest) => {
+                if !guest.is_unconfirmed {
+                    self.history.usage.charge_guest(&guest.view, guest.gpus, now);
+                }
+                return self.history.add_guest(guest.view, now);
+            }
             SlotNotice::InboundNeighbour { id, name, gone } => {
                 self.history.record_name(&id, &name, |id| self.farm.is_borrowed(id).is_some() || slots.has_loan(id));
                 return self.history.add_inbound_neighbour(id, gone.as_deref(), now);
@@ -94,6 +99,7 @@ impl JobHandler<'_> {
             SlotNotice::WorkerName { worker, name } => {
                 let is_here = |id: &ServerId| self.farm.is_borrowed(id).is_some() || slots.has_loan(id);
                 self.history.record_name(&worker, &name, is_here);
+                self.history.record_lender(&worker, slots.neighbour_of(&worker).as_deref());
             }
         }
         self.assignments.may_assign = true;

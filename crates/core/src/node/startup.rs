@@ -253,6 +253,7 @@ impl Startup {
         if let Some(history) = self.history {
             node.history = history;
         }
+        node.history_handler().start_accounting(self.boot > 1, wall);
         node.intake_state.replicates_by_default = self.default_copies > 1;
         if self.is_protected {
             node.own.protected = true;

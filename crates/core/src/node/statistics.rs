@@ -12,8 +12,8 @@ use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, Dialect, ElectAnswer, FailingAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, NEWER_JOBS,
-    ServerId, ServiceStats, StatsAnswer, WorkersAnswer, WorkersReport,
+    Body, Dialect, ElectAnswer, FailingAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, ServerId,
+    ServiceStats, StatsAnswer, WorkersAnswer, WorkersReport,
 };
 
 use super::slots::why_not_offered;
@@ -129,7 +129,8 @@ impl StatusReporter<'_> {
             dialects: Dialect::ALL
                 .iter()
                 .map(|it| it.as_str())
-                .chain(["2026-2", NEWER_JOBS, mutirao_wire::checkpoint::HELLO_FLAG, mutirao_wire::batch::HELLO_FLAG])
+                .chain(["2026-2"])
+                .chain(mutirao_wire::HELLO_FLAGS)
                 .map(str::to_owned)
                 .collect(),
             line_bytes: MAX_LINE_BYTES as u64,
@@ -146,8 +147,7 @@ impl StatusReporter<'_> {
     pub(super) fn workers(&mut self, reply: &Reply, after: Option<&ServerId>, now: Time) {
         let not_offered = |worker: &ServerId| why_not_offered(self.slots.as_ref()?, self.farm, worker, now);
         let (workers, facts, more) = self.farm.view_with_facts(after, &not_offered, now);
-        let resources =
-            workers.iter().map(|view| self.farm.resources_of(&view.worker).map(|it| it.without_variables())).collect();
+        let resources = workers.iter().map(|view| self.farm.listed_resources(&view.worker)).collect();
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
         let body = Body::WorkersAnswer(Box::new(answer)).with(ExtraKeys::Resources(resources));
         self.outbox.reply(reply, body.with_facts(facts));

@@ -153,9 +153,9 @@ subjects! {
             changes: outbox, reports;
             uses: description, directory, roster;
         }
-        /// Writes and searches the history.
+        /// Writes and searches the history, and accounts for usage.
         HistoryHandler as history_handler {
-            reads: own, registry, farm, worker;
+            reads: own, registry, farm, worker, slots;
             changes: outbox, queue, searches, history;
         }
         /// Decides whether to accept, refuse or redirect new jobs.

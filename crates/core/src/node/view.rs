@@ -313,6 +313,11 @@ impl<'a> CoreView<'a> {
         self.node().farm.view(after, now)
     }
 
+    /// The id, name and GPUs of each worker, with the jobs on each card.
+    pub fn gpus(self) -> impl Iterator<Item = (&'a ServerId, &'a str, Vec<mutirao_wire::gpus::Gpu>)> {
+        self.node().farm.workers().map(|worker| (worker.id(), worker.name(), worker.gpus_with_jobs()))
+    }
+
     /// How many attempts hold a slot on this worker, including those whose assignment has not been sent yet.
     pub fn attempt_count(self, worker: &ServerId) -> usize {
         self.node().farm.attempt_count(worker)

@@ -27,6 +27,7 @@ impl FarmWorker {
                 user,
                 timeout: None,
                 needs,
+                gpus: running.gpus.units().collect(),
             })))
         })
     }

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
+use mutirao_state_machine::free_gpus::GpuSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Needs, ServerId};
 
@@ -25,16 +26,17 @@ impl Farm {
         gate: DispatchGate,
         now: Time,
     ) {
-        self.assign_for_user("", key, order, needs, gate, now);
+        let gpus = self.workers.get(&key).map(|worker| worker.free_resources().gpus.first_fit(needs));
+        self.assign_for_user("", key, order, (needs, gpus.unwrap_or_default()), gate, now);
     }
 
-    /// Like `assign_gated`, but also passes the submitting `user` on to a desktop worker.
+    /// Like `assign_gated`, but with a choice of GPUs. Also passes the submitting `user` on to a desktop worker.
     pub fn assign_for_user(
         &mut self,
         user: &str,
         key: WorkerKey,
         order: &Arc<JobOrder>,
-        needs: &Needs,
+        (needs, gpus): (&Needs, GpuSet),
         gate: DispatchGate,
         now: Time,
     ) {
@@ -47,6 +49,7 @@ impl Farm {
         let user = worker.is_desktop().then(|| user.into());
         if let Some(running) = worker.running.get_mut(attempt) {
             running.user = user;
+            running.gpus = gpus;
             running.gate = Some(gate);
         }
         if let Some(native) = worker.native_mut().filter(|_| gate.must_run_alone) {

@@ -49,7 +49,8 @@ impl FarmWorker {
             && self.running.get(attempt).is_some_and(|it| it.is_guest)
     }
 
-    fn as_spare<'a>(&'a self, free: FreeResources<'a>) -> Option<SpareWorker<'a>> {
+    fn as_spare<'a>(&'a self, mut free: FreeResources<'a>) -> Option<SpareWorker<'a>> {
+        free.gpus = free.gpus.for_guests();
         (self.owner.is_none() && self.lends_slots() && self.why_not_lendable().is_none()).then(|| SpareWorker {
             worker: &self.id,
             name: &self.name,
@@ -176,6 +177,7 @@ impl Farm {
             it.owner.is_none()
                 && it.can_take_job(now)
                 && it.free_resources().fits(needs)
+                && it.free_resources().gpus.for_guests().fits(needs)
                 && it.running.get(&order.attempt).is_none()
         };
         let Some(key) = self.get(worker).filter(can_take).filter(|it| it.why_not_lendable().is_none()).map(|it| it.key)
@@ -193,7 +195,9 @@ impl Farm {
         let order = Arc::new(order);
         // Set `is_unstored` to hold the assignment back until the attempt has been marked as a guest. `on_start_stored`
         // below releases it.
-        self.assign_gated(key, &order, needs, DispatchGate { is_unstored: true, must_run_alone }, now);
+        let gate = DispatchGate { is_unstored: true, must_run_alone };
+        let gpus = self.workers.get(&key).map(|worker| worker.free_resources().gpus.for_guests().first_fit(needs));
+        self.assign_for_user("", key, &order, (&needs.with_whole_gpus(), gpus.unwrap_or_default()), gate, now);
         if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(&order.attempt)) {
             running.is_guest = true;
             running.user = user.map(Into::into);
@@ -208,7 +212,7 @@ impl Farm {
     /// guest survives a restart of this master.
     pub fn resume_guest(&mut self, key: super::WorkerKey, attempt: &Attempt, needs: &Needs) {
         self.resolve_claim(key, attempt, true);
-        self.allocate(key, attempt, needs);
+        self.allocate(key, attempt, &needs.with_whole_gpus());
         if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(attempt)) {
             running.is_guest = true;
         }

@@ -21,6 +21,7 @@ mod desktops;
 mod dispatch_gates;
 mod drain;
 mod enrolled;
+mod gpus;
 mod guests;
 mod index;
 mod native;

@@ -33,22 +33,39 @@ impl FarmWorker {
         FreeResources::new(self.native().map_or(1, |native| native.slots), self.resources())
     }
 
+    /// The resources that the worker would have if it were idle, beside the other programs on its GPUs.
+    pub fn idle_resources(&self) -> FreeResources<'_> {
+        let mut free = self.total_resources();
+        free.gpus.subtract_outside_use();
+        free
+    }
+
     /// The resources that are neither in use nor offered to borrowers.
     pub fn free_resources(&self) -> FreeResources<'_> {
-        let mut free = self.total_resources();
-        let offered = self.native().into_iter().flat_map(|native| &native.offered_needs);
-        offered.chain(self.allocations().map(|(_, needs)| needs)).for_each(|needs| free.take(needs));
-        if self.native().is_some() {
-            free.take_slots(free.slots().saturating_sub(self.free_slots()));
+        self.free_without(&[])
+    }
+
+    /// The resources that would be free if these attempts were stopped.
+    pub fn free_without(&self, stopped: &[Attempt]) -> FreeResources<'_> {
+        let mut free = self.idle_resources();
+        let Some(native) = self.native() else { return free };
+        for (attempt, needs) in self.allocations().filter(|(attempt, _)| !stopped.contains(attempt)) {
+            free.take_on(needs, self.gpus_of(attempt));
         }
+        for needs in &native.offered_needs {
+            free.take_on(&needs.with_whole_gpus(), free.gpus.for_guests().first_fit(needs));
+        }
+        let freed: u32 = stopped.iter().map(|attempt| self.needs_of(attempt).slots()).sum();
+        let slots = native.slots.saturating_sub(self.taken_slots().saturating_sub(freed));
+        free.take_slots(free.slots().saturating_sub(slots));
         free
     }
 
     /// The resources that would be free if all guests were stopped.
     pub fn free_without_guests(&self) -> FreeResources<'_> {
-        let mut free = self.total_resources();
+        let mut free = self.idle_resources();
         let own = self.running.iter().filter(|(attempt, running)| !running.is_guest && !self.is_uploading(attempt));
-        own.for_each(|(attempt, _)| free.take(&self.needs_of(attempt)));
+        own.for_each(|(attempt, _)| free.take_on(&self.needs_of(attempt), self.gpus_of(attempt)));
         free
     }
 
@@ -96,8 +113,15 @@ impl Farm {
         }
         let has_memory = needs.memory().unwrap_or(u64::MAX) >= limits.memory.unwrap_or(u64::MAX);
         let attempt = limits.attempt.clone();
-        let raised =
-            AttemptNeeds { attempt, is_guest: false, circle: None, user: None, timeout: Some(limits.timeout), needs };
+        let raised = AttemptNeeds {
+            attempt,
+            is_guest: false,
+            circle: None,
+            user: None,
+            timeout: Some(limits.timeout),
+            needs,
+            gpus: Vec::new(),
+        };
         self.out.send(link, Message::plain(Body::JobNeeds(Box::new(raised))));
         has_memory
     }

@@ -321,6 +321,7 @@ impl Farm {
                 is_guest: false,
                 user: None,
                 circle: None,
+                gpus: Default::default(),
             };
             picked.running.get_or_insert_with(order.attempt.clone(), running);
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate, WorkerProcessHistory};
+use mutirao_state_machine::free_gpus::GpuSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_state_machine::worker_timing::lost_after;
@@ -83,6 +84,8 @@ pub(super) struct AssignedAttempt {
     pub(super) user: Option<Box<str>>,
     /// For a guest job, the circle (federation of labs) of the neighbour that sent it.
     pub(super) circle: Option<Box<str>>,
+    /// The GPUs that this master chose for the attempt.
+    pub(super) gpus: GpuSet,
 }
 
 /// The kind of worker, with the data for that kind.
@@ -323,9 +326,15 @@ impl FarmWorker {
     /// The number of a native worker's slots that are neither in use nor offered to a borrower.
     #[inline]
     pub(super) fn free_slots(&self) -> u32 {
+        self.native().map_or(0, |native| native.slots.saturating_sub(self.taken_slots()))
+    }
+
+    /// The number of a native worker's slots that are in use or offered to a borrower.
+    #[inline]
+    pub(super) fn taken_slots(&self) -> u32 {
         let Some(native) = self.native() else { return 0 };
         let offered = native.offered + native.offered_needs.iter().map(|needs| needs.slots() - 1).sum::<u32>();
-        native.slots.saturating_sub(offered).saturating_sub(self.busy_slots())
+        offered.saturating_add(self.busy_slots())
     }
 
     /// The number of slots that the worker's attempts occupy.
@@ -340,15 +349,20 @@ impl FarmWorker {
         !self.reserved && !self.is_draining() && self.failure_stats.quarantine().is_none()
     }
 
+    /// Whether this is a connected native worker that is neither joining nor kept for a job that must run alone.
+    #[inline]
+    pub fn is_ready_for_jobs(&self) -> bool {
+        self.link.is_some()
+            && self.native().is_some_and(|native| native.welcome.is_none() && native.exclusive.is_none())
+    }
+
     /// Whether the worker can take a job now.
     pub(super) fn can_take_job(&self, now: Time) -> bool {
         if self.reserved || self.is_leaving() || self.drained || self.failure_stats.quarantine().is_some() {
             return false;
         }
         match &self.kind {
-            WorkerKind::Native(native) => {
-                self.link.is_some() && native.welcome.is_none() && native.exclusive.is_none() && self.free_slots() > 0
-            }
+            WorkerKind::Native(_) => self.is_ready_for_jobs() && self.free_slots() > 0,
             WorkerKind::ThirdParty(third_party) => match third_party.stage {
                 ThirdPartyStage::Requesting { .. } => true,
                 _ => self.link.is_some() && third_party.pushable_from().is_some_and(|from| from <= now),

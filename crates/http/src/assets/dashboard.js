@@ -9,6 +9,7 @@ import { drawEvents } from './events.js';
 import { drawFarms } from './farms.js';
 import './favours.js';
 import { count, duration, number } from './format.js';
+import { drawGpus } from './gpus.js';
 import { drawGuests } from './guests.js';
 import './history.js';
 import './jobs.js';
@@ -58,7 +59,7 @@ function drawProxies() {
 }
 
 function drawOverview() {
-  for (const part of [drawFarms, drawCircles, drawGuests, drawProxies, drawQueue, drawEvents, drawSelection]) part();
+  for (const part of [drawFarms, drawGpus, drawCircles, drawGuests, drawProxies, drawQueue, drawEvents, drawSelection]) part();
 }
 
 /** Draws what stands above every view, and then the view. */

@@ -10,7 +10,7 @@ const REOPEN_MS = 15000;
 
 /** Applies a JSON merge patch. The objects have no prototype, because `__proto__` is a valid name of a service. */
 function merge(target, patch) {
-  if (typeof patch !== 'object') return patch;
+  if (typeof patch !== 'object' || Array.isArray(patch)) return patch;
   const merged = typeof target === 'object' ? target : Object.create(null);
   for (const [key, value] of Object.entries(patch)) {
     if (value === null) delete merged[key];

@@ -57,7 +57,7 @@ mod tests;
 pub use borrower::{OfferedPython, SlotOffer};
 pub use config::{LendingRule, NeighbourConfig, NeighbourGrant, SlotConfig, SlotPolicy};
 pub use credit::CreditAccount;
-pub use lender::{GuestOrigin, SpareWorker};
+pub use lender::{GuestOrigin, GuestRun, SpareWorker};
 pub use links::{FileRoute, KnownPeerInfo, LenderCandidate};
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::{LinkId, Outcome};
@@ -132,7 +132,7 @@ pub enum SlotNotice {
     /// A progress report from an attempt on a borrowed slot.
     Progress(mutirao_wire::AttemptProgress),
     /// A neighbour's job has ended on a local worker.
-    GuestEnded(Box<mutirao_wire::guests::GuestView>),
+    GuestEnded(GuestRun),
     /// A neighbour has connected to this master, or has disconnected for the reason in `gone`.
     InboundNeighbour { id: ServerId, name: String, gone: Option<String> },
     /// Reports the name of another master's worker.

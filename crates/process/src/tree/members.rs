@@ -260,7 +260,7 @@ fn signal_one(id: i32, started: u64, signal: Signal) {
 }
 
 /// The children of a process, including those that have ended but have not been reaped.
-pub(super) fn children_of(id: i32) -> Vec<i32> {
+pub fn children_of(id: i32) -> Vec<i32> {
     let list = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
     if !fs::exists("/proc/thread-self/children").unwrap_or(false) {
         // Some kernels are built without the `children` files, so scan all processes.

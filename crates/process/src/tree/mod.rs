@@ -64,6 +64,8 @@ use std::time::Duration;
 pub use children::adopt_orphans;
 #[cfg(unix)]
 pub use children::raise_descriptor_limit;
+#[cfg(unix)]
+pub use members::children_of;
 use mutirao_primitives::time::Time;
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]

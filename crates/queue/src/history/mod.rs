@@ -2,13 +2,14 @@
 //!
 //! Recording is on the hot path of every job, so a [`HistoryRecord`] holds only numbers and shared ids; names and
 //! message texts are added on reading. `page` searches the local history, and `search` merges the pages of all masters.
-//! The event loop persists new records, and restores them at startup.
+//! The event loop persists new records, and restores them at startup. `usage` keeps totals, which outlast the records.
 
 mod neighbours;
 mod page;
 pub mod search;
 #[cfg(test)]
 mod tests;
+pub mod usage;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -110,6 +111,7 @@ pub struct History {
     names: SortedMap<ServerId, Arc<str>>,
     /// The size of `names` after it was last pruned.
     names_in_use: usize,
+    pub usage: usage::UsageMeter,
 }
 
 impl History {

@@ -46,6 +46,9 @@ impl Queue {
                 if job.retry_history().is_some() {
                     job.retry_history_mut().outages.outage_losses = 0;
                 }
+                if job.is_preemptible() {
+                    job.retry_history_mut().preemptions.on_checkpoint(digest, now);
+                }
             });
         }
     }

@@ -148,6 +148,7 @@ impl Queue {
 
     /// Holds back a running job. Its persisted state still shows the attempt as started.
     pub(super) fn hold_running(&mut self, number: JobNumber, worker: &ServerId, until: SignedTime) {
+        self.report_stopped(number);
         self.remove_from_index(number);
         self.table.change(number, |job| {
             self.holds.insert(number, HeldJob { worker: Some(worker.clone()), since: job.since });
@@ -215,6 +216,9 @@ impl Queue {
             job.attempts.saturating_add(EXTRA_ATTEMPTS_IF_MISSING)
         };
         let is_shared = nth <= tolerated || self.holds.multi_job_workers.contains(&worker);
+        if self.holds.restored_attempts.contains_key(&number) {
+            self.report_gap(number, &worker, now);
+        }
         self.resume(number, nth, &worker, now);
         self.fail(number, nth, AttemptFailure::Lost { is_shared }, why, now);
     }

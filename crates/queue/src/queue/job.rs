@@ -482,7 +482,7 @@ impl Job {
             set.is_some_and(|set| options.after.is_some() || !mutirao_wire::files::is_optional(set.as_str()))
         });
         let margin = if has_directory { MARGIN_WITH_FILES } else { TIMEOUT_MARGIN };
-        self.timeout() + margin + self.time_to_stop() + self.time_for_setup()
+        self.timeout() + margin + self.time_to_stop() + self.time_for_setup() + self.preemptions().start_delay
     }
 
     /// The time that the worker allows for the job's setup, if it has one.
@@ -524,7 +524,9 @@ impl Job {
             end.result = end.result.or(progress);
         }
         if let JobState::Running(run) = &self.state {
-            end.set_duration(micros(now.since(run.started)) / 1000);
+            if end.worker.as_ref().is_none_or(|finisher| *finisher == run.worker) {
+                end.set_duration(micros(now.since(run.started)) / 1000);
+            }
             if let Some(why) = &self.failure_reason {
                 self.extras.get_or_insert_default().earlier_failure = Some(abridge(why, 2 * MAX_QUOTE).into());
             }

@@ -105,6 +105,7 @@ impl Queue {
 
     /// Requeues a finished job, which must already have been removed from its index.
     pub(super) fn requeue(&mut self, number: JobNumber, now: Time) {
+        self.report_superseded_end(number);
         let Some(job) = self.table.get(number) else { return };
         let class = job.class.workload().class(PlacementScope::Anywhere);
         self.events.on_job_added(&self.classes, class, now);

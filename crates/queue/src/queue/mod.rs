@@ -47,6 +47,7 @@ mod list;
 #[cfg(test)]
 mod model;
 mod past_waits;
+mod preemption;
 mod progress;
 mod ready_queues;
 mod replicas;
@@ -55,6 +56,7 @@ mod reschedule;
 mod retention;
 mod retry;
 mod retry_history;
+mod runs;
 mod scheduling;
 mod shares;
 mod signed_time;
@@ -86,6 +88,7 @@ pub use ready_queues::{ReadyQueues, SchedulingKey};
 pub(super) use replicas::{AttemptParity, MergeResult};
 pub use report::{DependencyJob, QueueReport};
 pub use retry_history::{OomRetry, RetryHistory, UndecidedFailure};
+pub use runs::{AttemptRun, RunStage};
 pub use scheduling::SchedulingEvent;
 pub use shares::QueueShares;
 pub use speculation::SpeculativeAttempts;
@@ -142,4 +145,6 @@ pub enum QueueNotice {
         /// The reason for stopping, as one sentence without a full stop.
         reason: String,
     },
+    /// Like `Unwanted`, but the attempt makes way for other jobs, so its worker is not at fault.
+    Preempted { attempt: Attempt, worker: ServerId, reason: String },
 }

@@ -221,7 +221,9 @@ impl QueueModel {
                     }
                 }
                 Effect::Notice(QueueNotice::Stored { attempt, .. }) => self.send(attempt),
-                Effect::Notice(QueueNotice::Unwanted { .. } | QueueNotice::SpeculationLost { .. })
+                Effect::Notice(
+                    QueueNotice::Unwanted { .. } | QueueNotice::Preempted { .. } | QueueNotice::SpeculationLost { .. },
+                )
                 | Effect::Event { .. }
                 | Effect::Notice(QueueNotice::Ended { .. })
                 | Effect::Output(Output::Log { .. }) => {}

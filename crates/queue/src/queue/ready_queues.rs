@@ -220,6 +220,11 @@ impl ReadyQueues {
         most_urgent.into_iter().take(limit).map(|(_, number)| number).collect()
     }
 
+    /// The job of a class that has waited longest among those with the highest priority.
+    pub fn highest_priority(&self, class: JobClassId) -> Option<JobNumber> {
+        self.get(class)?.waiting.iter().rev().find_map(|jobs| jobs.first()).map(|(_, number)| *number)
+    }
+
     /// The number of non-empty ready queues.
     pub fn waiting(&self) -> usize {
         self.heads.len()

@@ -362,6 +362,7 @@ impl Queue {
             let reason = "the job has already finished on another master";
             self.out.notice(QueueNotice::Unwanted { attempt, worker, reason: reason.to_owned() });
         }
+        self.report_stopped(number);
         self.end_speculation(number);
         self.remove_from_index(number);
         match (status.is_ended(), replica.status.is_ended()) {

@@ -32,6 +32,9 @@ pub struct RetryHistory {
     pub(super) confirmed_attempt: u32,
     pub was_taken_over: bool,
     pub oom_retry: Option<OomRetry>,
+    pub(super) preemptions: super::preemption::PreemptionHistory,
+    /// The number of the last attempt that got exactly one GPU, and the index of that GPU.
+    pub gpu: Option<(u32, u32)>,
 }
 
 /// A failed attempt for which either the job or the worker may be to blame.
@@ -39,6 +42,8 @@ pub struct RetryHistory {
 pub struct UndecidedFailure {
     pub attempt: u32,
     pub worker: ServerId,
+    /// The index of the attempt's GPU, if it got exactly one.
+    pub gpu: Option<u32>,
     pub took: Duration,
     pub cause: Cause,
     pub detail: String,
@@ -95,6 +100,7 @@ impl Queue {
             job.failure_reason = None;
             job.extras.as_mut()?.progress.take().map(|(_, result)| result)
         })?;
+        self.report_gap(number, &worker, now);
         self.resume(number, attempt, &worker, now);
         self.table.change_untracked(number, |job| {
             if let JobState::Running(run) = &mut job.state {

@@ -15,6 +15,11 @@ impl SignedTime {
         SignedTime(i64::try_from(time.as_micros()).unwrap_or(i64::MAX))
     }
 
+    /// The milliseconds since the origin of the node's clock, rounded down.
+    pub(super) fn millis(self) -> i64 {
+        self.0.div_euclid(1000)
+    }
+
     pub(super) fn before(self, duration: Duration) -> SignedTime {
         SignedTime(self.0.saturating_sub(signed_micros(duration)))
     }

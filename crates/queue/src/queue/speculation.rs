@@ -134,9 +134,16 @@ impl Queue {
         (speculative.attempt == attempt.attempt).then_some((number, &speculative.worker))
     }
 
+    /// Removes a job's speculative attempt, and reports the time that it has run.
+    fn take_speculative(&mut self, number: JobNumber) -> Option<SpeculativeAttempt> {
+        let speculative = self.speculation.running.remove(&number)?;
+        self.report_run(number, &speculative.worker, speculative.started_at);
+        Some(speculative)
+    }
+
     /// Abandons a job's speculative attempt. The caller must stop the returned attempt.
     pub fn preempt_speculative(&mut self, number: JobNumber) -> Option<(Attempt, ServerId)> {
-        let SpeculativeAttempt { attempt, worker, .. } = self.speculation.running.remove(&number)?;
+        let SpeculativeAttempt { attempt, worker, .. } = self.take_speculative(number)?;
         Some((Attempt { job_id: self.id(number), attempt }, worker))
     }
 
@@ -155,7 +162,7 @@ impl Queue {
         if is_ok {
             self.promote(number, now);
         }
-        let speculative = self.speculation.running.remove(&number)?;
+        let speculative = self.take_speculative(number)?;
         self.speculation.guests.remove(&number);
         self.events.push(SchedulingEvent::SpeculationEnded);
         if speculative.is_promoted && !is_ok {
@@ -187,6 +194,7 @@ impl Queue {
         let reason =
             "a second copy of the job, on a worker of the job's own master, has replaced this attempt".to_owned();
         self.out.notice(QueueNotice::Unwanted { attempt, worker: guest_worker.clone(), reason });
+        self.report_stopped(number);
         self.fetching.remove(&number);
         self.remove_from_index(number);
         if let Some(due) = self.table.change(number, |job| job.start_attempt(nth, &worker, started_at)) {
@@ -202,7 +210,7 @@ impl Queue {
         if self.speculation.guests.remove(&number).is_none() {
             return;
         }
-        if let Some(SpeculativeAttempt { attempt, worker, .. }) = self.speculation.running.remove(&number) {
+        if let Some(SpeculativeAttempt { attempt, worker, .. }) = self.take_speculative(number) {
             self.out
                 .notice(QueueNotice::SpeculationLost { attempt: Attempt { job_id: self.id(number), attempt }, worker });
             self.events.push(SchedulingEvent::SpeculationEnded);

@@ -74,6 +74,7 @@ pub struct Queue {
     pub(super) replicas: super::replicas::ReplicaTables,
     pub(super) shares: super::shares::ShareSettings,
     pub(super) completions: super::completions::CompletionBuffer,
+    pub(super) runs: super::runs::RunBuffer,
     pub(super) past_attempts: super::timeline::PastAttempts,
     pub(super) events: super::scheduling::SchedulingEvents,
     pub(super) fetching: super::fetching::FetchingJobs,
@@ -108,6 +109,7 @@ impl Queue {
             replicas: Default::default(),
             shares: Default::default(),
             completions: Default::default(),
+            runs: Default::default(),
             past_attempts: Default::default(),
             events: Default::default(),
             fetching: Default::default(),
@@ -480,6 +482,7 @@ impl Queue {
 
     /// Removes a job in any state from memory, but not from disk. A running attempt is stopped with `reason`.
     pub(super) fn remove_job(&mut self, number: JobNumber, reason: &str) -> Option<Box<Job>> {
+        self.report_removed(number);
         let running = self.table.get(number).and_then(Job::running).map(|(nth, worker)| (nth, worker.clone()));
         if let Some((attempt, worker)) = running {
             let attempt = Attempt { job_id: self.id(number), attempt };

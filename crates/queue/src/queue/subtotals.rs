@@ -65,6 +65,8 @@ pub(super) struct Subtotals {
     pub(super) displaced_bytes: u64,
     /// The slots that each user occupies. `None` outside a lab.
     pub(super) user_usage: Option<UserUsage>,
+    /// The number of running jobs that were submitted with `PREEMPTIBLE`.
+    pub(super) preemptible: u64,
 }
 
 impl Subtotals {
@@ -84,6 +86,7 @@ impl Subtotals {
         let add = |sum: &mut u64, amount: u32| *sum = sum.saturating_add_signed(step * i64::from(amount));
         let shown = column(job.shown_status());
         let column = column(job.status());
+        add(&mut self.preemptible, (options.preemptible && job.running().is_some()).into());
         add(&mut self.named[column], options.named_queue().is_some().into());
         add(&mut self.named_shown[shown], options.named_queue().is_some().into());
         if job.displaced_from().is_some() {

@@ -314,6 +314,31 @@ impl JobTable {
         })
     }
 
+    /// The ascending, half-open ranges of the numbers of the jobs that are unfinished, or whose end is not reported yet.
+    pub(super) fn unreported(&self) -> Vec<(u64, u64)> {
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
+        for (at, page) in self.pages(0) {
+            let unfinished = [None, Some(JobStatus::Delayed), Some(JobStatus::Queued), Some(JobStatus::Running)];
+            let mut bits = unfinished.into_iter().fold(0, |all, status| all | page.by_status[column(status)]);
+            if page.lagging != 0 {
+                let jobs =
+                    page.jobs.iter().enumerate().filter(|(_, job)| job.as_ref().is_some_and(|it| it.is_unreported));
+                bits = jobs.fold(bits, |all, (slot, _)| all | 1 << slot);
+            }
+            while bits != 0 {
+                let first = bits.trailing_zeros();
+                let past = first + (bits >> first).trailing_ones();
+                bits &= u64::MAX.unbounded_shl(past);
+                let [start, end] = [first, past].map(|slot| at * PAGE_SIZE + u64::from(slot));
+                match ranges.last_mut() {
+                    Some(last) if last.1 == start => last.1 = end,
+                    _ => ranges.push((start, end)),
+                }
+            }
+        }
+        ranges
+    }
+
     /// A sample of about `limit` jobs from the first and last pages, for invariant checks.
     pub(super) fn sample(&self, limit: usize) -> impl Iterator<Item = (JobNumber, &Job)> {
         let pages = limit.div_ceil(2 * PAGE_SIZE as usize);

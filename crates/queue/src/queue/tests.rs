@@ -33,6 +33,7 @@ mod shown;
 mod starts;
 mod time_left;
 mod timeline;
+mod usage;
 
 const SECOND: Duration = Duration::from_secs(1);
 

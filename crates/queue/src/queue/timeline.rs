@@ -113,6 +113,7 @@ fn max_json_bytes(text: &str) -> usize {
 impl Queue {
     /// Records a job's last attempt before it is superseded. `state` is the attempt's outcome.
     pub(super) fn record_span(&mut self, number: JobNumber, state: AttemptState, now: Time) {
+        self.report_stopped(number);
         // Record nothing if the queue has no history. That is the case in the model checker, which would otherwise
         // treat queues with different pasts as different states.
         let job = self.table.get(number).filter(|_| self.completions.has_history());

@@ -191,6 +191,9 @@ impl Queue {
                 }
             }
             self.completions.record(number, job, &self.classes);
+            if job.is_unreported {
+                self.runs.record_end(number, job, &self.classes);
+            }
             let JobState::Ended(end) = &mut job.state else { return Some(None) };
             end.shown = end.status;
             if std::mem::take(&mut end.is_from_replica) {

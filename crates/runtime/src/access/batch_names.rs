@@ -105,7 +105,7 @@ impl LabBatchNames {
             }
             // These messages contain no batch name.
             Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Jobs(_) | Body::Why(_) => {}
-            Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) => {}
+            Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Requeue(_) => {}
             Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::FleetChange(_) | Body::FleetLogs(_) => {}
             Body::History(_) | Body::Read(_) | Body::Publish(_) | Body::Explained(_) => {}
             cluster_request!() | node_message!() | job_listing!() | plain_answer!() => {}
@@ -144,7 +144,7 @@ fn resolve_job(resolver: &BatchNameResolver<'_>, options: &mut JobOptions) -> Re
     destructure! {
         let JobOptions { batch, batch_owner, queue, after } = options;
         ignore retry_on_exit, copies, files, tree, local, needs, row, owner, checkpoint, stop_within, identity,
-            variables
+            variables, preemptible
     }
     if let Some(name) = batch.take() {
         let (stored, owner) = resolve_write_target(resolver, &name)?;

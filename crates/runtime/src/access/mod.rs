@@ -422,6 +422,15 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         }
         Body::Result(query) => job(&query.job),
         Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
+        Body::Requeue(named) => {
+            job(named)?;
+            match node.owner_of(named).zip(rights.owner()) {
+                Some((owner, user)) if owner != user && !rights.has(Permission::Admin) => Err(mutirao_auth::forbidden(
+                    format!("the job belongs to {owner}; only that user or an administrator can requeue it"),
+                )),
+                _ => Ok(()),
+            }
+        }
         Body::Retry(retry) => {
             job(&retry.job)?;
             // New input files could replace the job's program, which would then read the dependencies' outputs with the

@@ -53,7 +53,7 @@ pub(super) fn set_owner(rights: &Rights, body: &mut Body) {
         (Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Publish(_) | Body::Read(_), _) => {}
         (Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Why(_), _) => {}
         (Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::BatchChange(_), _) => {}
-        (Body::Timeline(_) | Body::History(_) | Body::FleetChange(_) | Body::FleetLogs(_), _) => {}
+        (Body::Requeue(_) | Body::Timeline(_) | Body::History(_) | Body::FleetChange(_) | Body::FleetLogs(_), _) => {}
         (Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::Explained(_), _) => {}
         (cluster_request!() | node_message!() | job_listing!() | plain_answer!(), _) => {}
     }
@@ -90,7 +90,7 @@ pub(super) fn authorise(
         // `set_owner` has added an owner to every job of a user, so a plain `Submit` cannot occur.
         Body::SubmitWith(with) => authorise_job(user, &mut with.submit, &mut with.options, node)?,
         Body::Result(query) => resolve_own_job(user, &mut query.job, node)?,
-        Body::Cancel(job) | Body::Bury(job) | Body::Kick(job) => resolve_own_job(user, job, node)?,
+        Body::Cancel(job) | Body::Bury(job) | Body::Kick(job) | Body::Requeue(job) => resolve_own_job(user, job, node)?,
         Body::Retry(retry) => authorise_retry(user, retry, node)?,
         Body::Why(query) => match &mut **query {
             WhyQuery::Job(job) => resolve_own_job(user, job, node)?,
@@ -121,6 +121,7 @@ pub(super) fn authorise(
             let page = node.queues_where(query, |name, is_set_up| is_set_up && is_common_queue(name));
             return Ok(Some(Body::QueuesAnswer(Box::new(page))));
         }
+        Body::Accounting(query) => query.user = Some(user.name().to_owned()),
         Body::History(query) => {
             let within = query.about.as_ref().map(|about| format!(":{about}")).unwrap_or_default();
             query.about = Some(format!("{ABOUT_OWNER}{}{within}", user.name()));
@@ -178,7 +179,8 @@ fn authorise_job(
 ) -> Result<(), ErrorAnswer> {
     destructure! {
         let JobOptions { batch, queue, files, variables, after } = options;
-        ignore batch_owner, retry_on_exit, copies, tree, local, needs, row, owner, checkpoint, stop_within, identity
+        ignore batch_owner, retry_on_exit, copies, tree, local, needs, row, owner, checkpoint, stop_within, identity,
+            preemptible
     }
     if let Some(queue) = queue.as_ref().filter(|queue| !is_common_queue(queue)) {
         return Err(forbidden(format!(

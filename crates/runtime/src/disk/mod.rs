@@ -211,7 +211,7 @@ impl NodeStores {
     /// Saves new history records if a save is due. Called at the end of each loop iteration.
     pub(crate) fn store_history(&mut self, node: CoreView<'_>, scheduler: &mut LoopScheduler) {
         if let Some(saver) = &mut self.history {
-            saver.save_if_due(node.history(), &mut scheduler.timers, scheduler.now);
+            saver.save_if_due(node, &mut scheduler.timers, scheduler.now);
         }
     }
 
@@ -261,7 +261,7 @@ impl NodeStores {
     /// Queues the data that is otherwise stored only periodically. Called when the loop has ended.
     pub(crate) fn flush_remaining(&mut self, node: CoreView<'_>) {
         if let Some(saver) = &mut self.history {
-            saver.save(node.history());
+            saver.save(node);
         }
         // Drop the background writer first, so that it cannot overwrite this final save.
         self.guests = GuestWriter::default();

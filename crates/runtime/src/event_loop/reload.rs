@@ -5,6 +5,7 @@ use std::io;
 use crossbeam_channel::{Sender, bounded};
 use mutirao_core::{CoreInput, LifetimeLimits, WorkerAdjustment, WorkerExitReason};
 use mutirao_service::Service;
+use mutirao_service::gpus::GpuOffer;
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::Attempt;
 
@@ -18,7 +19,7 @@ pub struct WorkerReload {
     pub name: String,
     /// Only the slots and the grace period are applied.
     pub worker: WorkerConfig,
-    /// Only the resources, the lending policy and `max_stop_within` are applied.
+    /// Only the resources, the GPU and lending policies and `max_stop_within` are applied.
     pub protocols: ProtocolConfig,
     /// The cache size limit, or `None` for the default.
     pub max_cache_bytes: Option<u64>,
@@ -84,11 +85,18 @@ impl Reactor {
     }
 
     fn reload(&mut self, reload: WorkerReload) -> io::Result<()> {
-        let ProtocolConfig { mut resources, lending_policy: policy, max_stop_within, .. } = reload.protocols;
+        let ProtocolConfig { mut resources, lending_policy: policy, gpu_policy, max_stop_within, .. } =
+            reload.protocols;
         let WorkerConfig { slots, grace, .. } = reload.worker;
         if let Some(policy) = policy {
             self.work.enforcer.insert(policy.enforce(&reload.name, &self.scheduler.mailbox)?).monitor_guests();
         }
+        let gpu_offer = GpuOffer::new(gpu_policy, &resources);
+        if gpu_offer.is_none() {
+            // Otherwise the last measurement of cards that are no longer declared would offer them as detected.
+            self.adjust(WorkerAdjustment::Gpus(Vec::new()));
+        }
+        self.work.gpus.set_offer(gpu_offer, &self.scheduler.mailbox)?;
         self.files.set_limits(reload.max_cache_bytes, max_stop_within);
         self.shutdown.set_grace(grace);
         if resources.memory == 0 {

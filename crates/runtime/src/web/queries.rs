@@ -62,7 +62,8 @@ impl MasterQueries {
     pub(crate) fn take_answer(&mut self, link: LinkId, message: &Message, now: Time) -> bool {
         let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(ID_PREFIX)?.parse::<u64>().ok());
         if number.is_some() {
-            let body = message.body.bare().clone().with_facts(message.body.facts().to_vec());
+            let body = message.body.bare().clone().with_worker_resources(message.body.worker_resources().to_vec());
+            let body = body.with_facts(message.body.facts().to_vec());
             self.requests.on_answer(link, Message { id: message.id.clone(), body }, now);
         }
         number.is_some()
@@ -170,7 +171,15 @@ impl QueryRelay<'_> {
             }
             Body::Submit(submit) => may_be_command(submit),
             other => {
-                matches!(other, Body::Result(_) | Body::Kick(_) | Body::Retry(_) | Body::Cancel(_) | Body::Bury(_))
+                matches!(
+                    other,
+                    Body::Result(_)
+                        | Body::Kick(_)
+                        | Body::Retry(_)
+                        | Body::Cancel(_)
+                        | Body::Bury(_)
+                        | Body::Requeue(_)
+                )
             }
         };
         if may_touch_commands

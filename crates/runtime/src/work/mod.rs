@@ -21,6 +21,7 @@ use self::run_output::RunOutput;
 use self::services::OpenCalls;
 use crate::event_loop::driver::CoreDriver;
 use crate::event_loop::mailbox::MailboxSender;
+use crate::host::gpus::GpuMonitor;
 use crate::limits::SERVICES_DEADLINE;
 
 /// The service runs and app instances that a node is executing.
@@ -32,6 +33,7 @@ pub(crate) struct Execution {
     pub(crate) processes: InstanceProcesses,
     /// Applies the machine's lending policy. `None` if this node has none.
     pub(crate) enforcer: Option<crate::lending_policy::PolicyEnforcer>,
+    pub(crate) gpus: GpuMonitor,
 }
 
 impl Execution {
@@ -47,6 +49,7 @@ impl Execution {
             run_output: RunOutput::default(),
             processes: InstanceProcesses::new(launcher),
             enforcer: None,
+            gpus: GpuMonitor::default(),
         })
     }
 

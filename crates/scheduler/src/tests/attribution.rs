@@ -279,8 +279,8 @@ fn a_job_does_not_wait_for_a_worker_that_lacks_its_dataset_because_other_jobs_su
     bench.end("good");
     let lacking = bench.number("lacking");
     let Bench { mut scheduler, mut queue, farm, now, .. } = bench;
-    let site = FailureSite { worker: &id("w"), name: "w".to_owned(), lender: None };
-    let others = AlternativeWorkers { local: vec![id("w")], may_borrow: true };
+    let site = FailureSite { worker: &id("w"), name: "w".to_owned(), lender: None, gpu: None };
+    let others = AlternativeWorkers { local: vec![id("w")], sites: vec![Site::of(&id("w"))], may_borrow: true };
     // The job stays queued during the worker's first backoff, which gives lenders time to offer another worker.
     for (attempt, status) in [(1, JobStatus::Queued), (2, JobStatus::Nok)] {
         let attempt = Attempt { job_id: queue.id(lacking), attempt };

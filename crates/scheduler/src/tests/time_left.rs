@@ -36,7 +36,7 @@ fn a_job_that_has_outlasted_two_workers_is_buried_only_if_no_other_can_run_it() 
         bench.queue.on_attempt_lost(&attempt, AttemptLoss::TimeUp { has_outlasted: true }, "", bench.now);
         attempt
     });
-    AlternativeWorkers { local: vec![id("v")], may_borrow: false }.bury_if_too_long(
+    AlternativeWorkers { local: vec![id("v")], ..AlternativeWorkers::default() }.bury_if_too_long(
         &mut bench.queue,
         &attempt,
         bench.now,

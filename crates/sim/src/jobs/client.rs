@@ -86,6 +86,10 @@ impl JobClient {
                     Some(rng.one_of(&plan.jobs.services)).filter(|service| *service != RARE_SERVICE || may_borrow);
                 submit["SERVICE"] = json!(drawn.unwrap_or("work"));
             }
+            if let Some(gpus) = &plan.gpus {
+                let burst = Some(gpus.shape_job(&mut submit, host, rng));
+                return SimClientJob { key, submit, burst, ..SimClientJob::default() };
+            }
             if !plan.resources.is_empty() {
                 let is_lent = plan.loans.as_ref().is_some_and(|loans| lends_all(&loans.config));
                 crate::needs::add_random_needs(&mut submit, is_lent && !is_local && plan.slots.is_used_by(home), rng);

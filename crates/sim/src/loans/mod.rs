@@ -68,9 +68,12 @@ pub(super) fn plan(seed: u64, injected: Planted) -> Plan {
     if injected == Planted::Nothing && seed % 4 == 3 {
         return course::convert(plan_with_faults(seed, injected, &mut rng));
     }
+    if injected == Planted::Nothing && seed % 16 == 13 {
+        return super::gpus::plan(seed, &mut rng);
+    }
     if injected == Planted::Nothing && seed % 4 == 1 {
         let mut plan = super::slots::plan(seed, &mut rng);
-        if seed % 8 == 5 {
+        if seed % 16 == 5 {
             super::needs::add_to(&mut plan, &mut rng);
         }
         return plan;

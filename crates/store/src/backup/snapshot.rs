@@ -14,7 +14,6 @@ use crc32fast::Hasher;
 use mutirao_sorted::SliceOrder;
 
 use super::{BackupLabel, CHECKSUM, ChecksumReader, FORMAT, LABEL, checksum, invalid};
-use crate::DataDir;
 use crate::disk::if_found;
 use crate::encryption::convert::SMALL_FILES;
 use crate::files::FILES;
@@ -25,6 +24,7 @@ use crate::jobs::frame::{HEADER_BYTES, JobsFormat};
 use crate::log::LogFormat;
 use crate::log::disk::parse_segment_number;
 use crate::values::ValuesFormat;
+use crate::{DataDir, usage};
 
 /// The maximum number of attempts to get a stable list of a log's files. A log only rotates its files after megabytes
 /// of writes.
@@ -46,7 +46,13 @@ impl BackupSnapshot {
     /// # Errors
     /// The system reports an error, or the end of a log is damaged. Nothing was changed.
     pub fn take(dir: &DataDir, address: SocketAddr, has_jobs: bool, now: Duration) -> io::Result<BackupSnapshot> {
-        let mut logs = open_log::<JobsFormat>(dir, HEADER_BYTES)?;
+        // Open the usage first, so that it counts no job which the job log shows as unfinished.
+        let mut logs = Vec::new();
+        if let Some(file) = if_found(File::open(dir.join(&usage_file())))? {
+            let bytes = file.metadata()?.len();
+            logs.push((usage_file(), file, bytes));
+        }
+        logs.extend(open_log::<JobsFormat>(dir, HEADER_BYTES)?);
         logs.extend(open_log::<GroupFormat>(dir, 0)?);
         logs.extend(open_log::<ValuesFormat>(dir, 0)?);
         let label = BackupLabel {
@@ -74,6 +80,7 @@ impl BackupSnapshot {
             writer.file(&name, file, bytes)?;
         }
         let mut others = list_dir(&self.dir, HISTORY)?;
+        others.retain(|name| !name.contains(usage::FILE));
         for set in list_dir(&self.dir, FILES)? {
             others.extend(
                 list_dir(&self.dir, &set)?
@@ -90,6 +97,10 @@ impl BackupSnapshot {
         }
         writer.finish()
     }
+}
+
+fn usage_file() -> String {
+    format!("{HISTORY}/{}", usage::FILE)
 }
 
 /// Lists a subdirectory of the state directory as sorted relative paths. A missing directory counts as empty.

@@ -20,6 +20,8 @@ const POLICY_OPTIONS: &[&str] = &[
     "owner",
     "slots",
     "has",
+    "detect-gpus",
+    "use-busy-gpus",
     "grace",
     "max-cache-bytes",
     "max-stop-within",

@@ -451,16 +451,17 @@ codec! {
             field(crate::NEWER_JOBS, Schema::OPTIONAL_FLAG, "The node obeys the options of a job that version 0.1 ignores."),
             field(crate::checkpoint::HELLO_FLAG, Schema::OPTIONAL_FLAG, "The node obeys `CHECKPOINT` and `STOP_WITHIN_MS`."),
             field(crate::batch::HELLO_FLAG, Schema::OPTIONAL_FLAG, "The node knows BATCH, `IDENTITY` and `AFTER_ANY`."),
+            field(crate::preemption::HELLO_FLAG, Schema::OPTIONAL_FLAG, "The node knows REQUEUE, `PREEMPTIBLE` and `GPU_MEMORY`."),
         ]))
         read(parts, key) {
             let mut words: Vec<String> = PlainCodec::read(parts, key)?;
-            words.extend(parts.flag_or_false(crate::NEWER_JOBS)?.then(|| crate::NEWER_JOBS.to_owned()));
-            words.extend(parts.flag_or_false(crate::checkpoint::HELLO_FLAG)?.then(|| crate::checkpoint::HELLO_FLAG.to_owned()));
-            words.extend(parts.flag_or_false(crate::batch::HELLO_FLAG)?.then(|| crate::batch::HELLO_FLAG.to_owned()));
+            for flag in crate::HELLO_FLAGS {
+                words.extend(parts.flag_or_false(flag)?.then(|| flag.to_owned()));
+            }
             Ok(words)
         }
         write(words, key, object) {
-            let flags = [crate::NEWER_JOBS, crate::checkpoint::HELLO_FLAG, crate::batch::HELLO_FLAG];
+            let flags = crate::HELLO_FLAGS;
             let dialects: Vec<String> = words.iter().filter(|word| !flags.contains(&word.as_str())).cloned().collect();
             let object = PlainCodec::write(&dialects, key, object);
             flags.into_iter().fold(object, |object, flag| object.flag_if_set(flag, words.iter().any(|word| word == flag)))

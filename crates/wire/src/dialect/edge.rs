@@ -16,7 +16,7 @@ use crate::classroom::version1;
 use crate::course::{Envelope, Payload, VERSION};
 use crate::decode::{LineShape, Undecoded, fast_path, guess, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
-use crate::facts::Facts;
+use crate::facts::{Facts, ListedResources};
 use crate::third_party::{HeartbeatDetails, PeerLoad};
 use crate::time::Time;
 use crate::{
@@ -488,7 +488,11 @@ impl Edge {
                             Body::HistoryAnswer(_) | Body::WorkersAnswer(_) | Body::LoansAnswer(_)
                         )
                     {
-                        message.body = message.body.with_facts(Facts::from_lines(&[String::from_utf8_lossy(line)]));
+                        let line = String::from_utf8_lossy(line);
+                        if matches!(message.body, Body::WorkersAnswer(_)) {
+                            message.body = message.body.with_worker_resources(ListedResources::from_line(&line));
+                        }
+                        message.body = message.body.with_facts(Facts::from_lines(&[line]));
                     }
                     let reads_requests = self.reads_causes && !self.is_outbound();
                     if reads_requests

@@ -13,6 +13,10 @@ use crate::{Address, BatchName, Body, JobId, Json, MAX_JSON_BYTES, QueueName, Se
 /// The queue for jobs that specify neither a queue nor a batch.
 pub const DEFAULT_QUEUE: &str = "default";
 
+/// The flags in the answer to `HELLO` with which a master announces the job options that it supports.
+pub const HELLO_FLAGS: [&str; 4] =
+    [crate::NEWER_JOBS, super::checkpoint::HELLO_FLAG, super::batch::HELLO_FLAG, super::preemption::HELLO_FLAG];
+
 declare! {
     /// The options that control how a job is grouped, retried and stored.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -36,8 +40,8 @@ declare! {
         pub tree: bool = "TREE" as Sparse,
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
-        /// `SLOTS`, `MEMORY` and `NEEDS`: the job's resource requirements.
-        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::SubmittedNeeds,
+        /// `SLOTS`, `MEMORY`, `NEEDS` and `GPU_MEMORY`: the job's resource requirements.
+        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" | "GPU_MEMORY" as super::needs::SubmittedNeeds,
         /// `ROW`: the job's position among the inputs of its batch and its named input values, for the results table,
         /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if `ROW` and `PARAMS` together exceed 60 KiB.
         pub row: Option<Json> = "ROW" as UnboundedJson,
@@ -52,6 +56,9 @@ declare! {
         /// `STOP_WITHIN_MS`: the time between SIGTERM and SIGKILL, as far as the worker allows it. Default 2 s, and
         /// 10 s with `CHECKPOINT`.
         pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as InRange<100, 3_600_000>,
+        /// `PREEMPTIBLE`: the job may be stopped and requeued for a user who is below their fair share, or for a job of
+        /// its own user with a higher priority.
+        pub preemptible: bool = "PREEMPTIBLE" as Sparse,
         /// `IDENTITY`: a fingerprint of everything that determines the job's result. The master only stores and lists
         /// it, so that a client can tell which jobs of a batch need not run again.
         pub identity: Option<ServiceName> = "IDENTITY" as NameField,

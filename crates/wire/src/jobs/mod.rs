@@ -1,5 +1,6 @@
 //! Messages for submitting, listing, replicating and searching jobs, and for their files.
 
+pub mod accounting;
 pub(crate) mod after;
 pub mod batch;
 pub mod batch_names;
@@ -8,12 +9,14 @@ pub mod command;
 pub mod conda;
 pub mod datasets;
 pub mod files;
+pub mod gpus;
 pub(crate) mod history;
 pub(crate) mod job;
 pub(crate) mod job_options;
 pub mod needs;
 mod newer_options;
 pub mod output_cursor;
+pub mod preemption;
 pub(crate) mod records;
 pub(crate) mod replication;
 pub(crate) mod retry;

@@ -6,7 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::checkpoint;
+use super::gpus::{GPU, Gpu};
+use super::{checkpoint, preemption};
 use crate::declaration::codecs::{InRange, ServiceList};
 use crate::declaration::declare::{Codec, Declared, FieldValue, Flat, NodeName, PlainCodec, Sparse, codec, declare};
 use crate::declaration::parts::{FieldError, JsonParts};
@@ -65,6 +66,17 @@ impl<const MOST: usize> NamedAmounts<MOST> {
         &self.0
     }
 
+    /// Removes a name, if the list has it.
+    pub fn remove(&mut self, name: &str) {
+        self.0.retain(|(own, _)| own.as_str() != name);
+    }
+
+    /// Sets the count of a name, or removes the name if `count` is zero. Does nothing if the list is full.
+    pub fn set_count(&mut self, name: &str, count: usize) {
+        self.remove(name);
+        _ = self.add(&format!("{name}={count}"));
+    }
+
     /// A copy with the counts replaced by `counts`, in order. Names whose count is zero are dropped.
     pub fn reduced_to(&self, counts: &[u32]) -> NamedAmounts<MOST> {
         let left = self.0.iter().zip(counts).filter(|(_, left)| **left > 0);
@@ -107,6 +119,9 @@ declare! {
         pub memory: Option<u64> = "MEMORY" as InRange<1, MAX_MEMORY>,
         /// `NEEDS`: at most 8 named resources that the worker must have, each as `NAME` or `NAME=COUNT`.
         pub named: NamedAmounts<MAX_NEEDED> = "NEEDS" as AmountList,
+        /// `GPU_MEMORY`: the bytes reserved for the job on each of its GPUs, which it may share with other such jobs.
+        /// The job gets one GPU, unless `NEEDS` asks for more.
+        pub gpu_memory: Option<u64> = "GPU_MEMORY" as InRange<1, MAX_MEMORY>,
     }
 
     /// A worker's resources other than slots, and its lending policy. Only workers that support the job options added
@@ -145,11 +160,20 @@ declare! {
         pub raises: bool = "RAISE" as Sparse,
         /// `TIME`: the worker's remaining time for jobs, if it has a time limit.
         pub time: Option<super::time_left::TimeLeft> = "TIME",
+        /// `TEMPORARY`: the worker will exit by itself, or runs in a Slurm allocation, so nobody should miss it.
+        pub is_temporary: bool = "TEMPORARY" as Sparse,
+        /// `LOW_DISK`: the bytes that were free when the disk of the worker's state became nearly full. Omitted while
+        /// that disk has enough space.
+        pub low_disk: Option<u64> = "LOW_DISK",
         /// `TAG`: a display label, 1 to 64 bytes.
         pub tag: Option<String> = "TAG" as NodeName,
         /// `VARIABLES`: checksums of the names of the environment variables that the worker passes on to commands. They
         /// are meant only for its master.
         pub variables: Vec<u32> = "VARIABLES" as Sparse,
+        /// `GPUS`: the worker's GPUs, by unit. The worker then supports `GPU_MEMORY`, and its master chooses the GPUs.
+        pub gpus: Vec<Gpu> = "GPUS" as Sparse,
+        /// `GPUS_DETECTED`: the worker's owner has not declared its GPUs, so neighbours get none of them.
+        pub are_gpus_detected: bool = "GPUS_DETECTED" as Sparse,
     }
 
     /// `{"TASK":"NEEDS",...}`: the resources that the next `JOB` on this link takes on the worker. There is no answer.
@@ -167,7 +191,9 @@ declare! {
         /// `MEMORY`.
         pub timeout: Option<std::time::Duration> = "TIMEOUT_MS",
         /// The resources that the job takes.
-        pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as PlacementNeeds,
+        pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" | "GPU_MEMORY" as PlacementNeeds,
+        /// `GPUS`: the units of the GPUs that the job gets. Default: the worker chooses.
+        pub gpus: Vec<u32> = "GPUS" as Sparse,
     }
 }
 
@@ -220,6 +246,31 @@ impl Needs {
         Needs::from_fields(NeedsFields { memory, ..self.fields() })
     }
 
+    /// Sets the memory in bytes that the job needs on a GPU, which it may then share with other such jobs. A master
+    /// accepts 1 to 2^53 - 1.
+    #[must_use]
+    pub fn with_gpu_memory(self, bytes: u64) -> Needs {
+        Needs::from_fields(NeedsFields { gpu_memory: Some(bytes), ..self.fields() })
+    }
+
+    /// Returns a copy that takes its GPUs whole, whatever their size.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_whole_gpus(&self) -> Needs {
+        if self.gpu_memory().is_none() {
+            return self.clone();
+        }
+        let mut fields = NeedsFields { gpu_memory: None, ..self.without_name(preemption::NEED).fields() };
+        fields.named.set_count(GPU, self.gpu_count() as usize);
+        Needs::from_fields(fields)
+    }
+
+    fn without_name(&self, name: &str) -> Needs {
+        let mut fields = self.fields();
+        fields.named.remove(name);
+        Needs::from_fields(fields)
+    }
+
     /// Replaces the named resources. Each is `NAME` or `NAME=COUNT`.
     ///
     /// # Errors
@@ -264,6 +315,18 @@ impl Needs {
         self.0.as_ref()?.memory
     }
 
+    /// The memory reserved for the job on each of its GPUs, in bytes. `None` if it needs no GPU, or whole ones.
+    pub fn gpu_memory(&self) -> Option<u64> {
+        self.0.as_ref()?.gpu_memory
+    }
+
+    /// How many GPUs the job needs, whole or in part.
+    #[doc(hidden)]
+    pub fn gpu_count(&self) -> u32 {
+        let stated = self.named().iter().find(|(name, _)| name.as_str() == GPU);
+        stated.map_or(self.gpu_memory().is_some().into(), |(_, count)| count.unwrap_or(1))
+    }
+
     /// The required named resources in lower case, each with its optional count.
     pub fn named(&self) -> &[(ServiceName, Option<u32>)] {
         self.0.as_ref().map_or(&[], |fields| fields.named.all())
@@ -280,8 +343,11 @@ impl Needs {
     #[doc(hidden)]
     #[inline]
     pub fn is_large(&self) -> bool {
-        self.0.as_deref().is_some_and(|NeedsFields { slots, memory, named }| {
-            slots.unwrap_or(1) != 1 || memory.is_some() || named.all().len() > usize::from(self.has_checkpoints())
+        self.0.as_deref().is_some_and(|NeedsFields { slots, memory, named, gpu_memory }| {
+            slots.unwrap_or(1) != 1
+                || memory.is_some()
+                || gpu_memory.is_some()
+                || named.all().len() > usize::from(self.has_checkpoints())
         })
     }
 
@@ -291,6 +357,10 @@ impl Needs {
     #[inline]
     pub fn for_job(submit: &Submit, options: Option<&JobOptions>) -> Needs {
         let is_newer = match options {
+            Some(options) if options.preemptible && options.needs.gpu_memory().is_none() => {
+                let needs = options.needs.without_name(preemption::NEED);
+                return Needs::for_job(submit, Some(&JobOptions { needs, preemptible: false, ..options.clone() }));
+            }
             // An earlier release stored this job's replica without its checkpoint options. Return a need that no worker
             // meets, so that this master never runs the job.
             Some(options) if options.needs.has_checkpoints() && options.stop_grace_period().is_none() => {
@@ -309,11 +379,15 @@ impl Needs {
 /// Formats the needs, for example as `4 slots, 8 GiB of memory, gpu=1`.
 impl fmt::Display for Needs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let NeedsFields { slots, memory, named } = self.fields();
+        let NeedsFields { slots, memory, mut named, gpu_memory } = self.fields();
+        if gpu_memory.is_some() && self.gpu_count() == 1 {
+            named.remove(GPU);
+        }
         let slots = slots.filter(|slots| *slots > 1).map(|slots| format!("{slots} slots"));
         let memory = memory.map(|bytes| format!("{} of memory", size_text(bytes)));
+        let gpu_memory = gpu_memory.map(|bytes| format!("{} of GPU memory", size_text(bytes)));
         let (internal, stated): (Vec<_>, Vec<_>) = named.texts().partition(|text| text.starts_with(INTERNAL_PREFIX));
-        let parts: Vec<String> = slots.into_iter().chain(memory).chain(stated).collect();
+        let parts: Vec<String> = slots.into_iter().chain(memory).chain(gpu_memory).chain(stated).collect();
         if parts.is_empty() && !internal.is_empty() {
             let features = Vec::from_iter(internal.iter().map(|text| text.trim_start_matches(INTERNAL_PREFIX)));
             return write!(f, "a worker that supports {}", features.join(" and "));
@@ -334,7 +408,7 @@ impl fmt::Display for WorkerResources {
 }
 
 /// Formats a size as on the command line, rounded down to a tenth of the unit: `512M`, `15.5G`.
-fn size_text(bytes: u64) -> String {
+pub fn size_text(bytes: u64) -> String {
     let units = [(40, "T"), (30, "G"), (20, "M"), (10, "K")];
     let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((0, "B"));
     let tenths = (u128::from(bytes) * 10) >> shift;
@@ -397,15 +471,21 @@ impl WorkerResources {
         self.trusted_circles.iter().any(|trusted| trusted == circle)
     }
 
-    /// Removes what can wait until the master is known to be native: the variables, and the named resources if the rest
-    /// exceeds `max_bytes` as JSON. Returns whether anything was removed.
+    /// Removes what can wait until the master is known to be native: the variables, the GPUs, and the named resources if
+    /// the rest exceeds `max_bytes` as JSON. Returns whether anything was removed.
     pub fn shorten(&mut self, max_bytes: usize) -> bool {
         let had_variables = !std::mem::take(&mut self.variables).is_empty();
+        let had_gpus = !std::mem::take(&mut self.gpus).is_empty();
+        if had_gpus {
+            // Otherwise the master would place jobs by the count, before it knows the GPUs.
+            self.named = Default::default();
+            self.are_gpus_detected = false;
+        }
         let is_too_long = self.as_offer().name.as_str().len() > max_bytes;
         if is_too_long {
             self.named = Default::default();
         }
-        had_variables || is_too_long
+        had_variables || had_gpus || is_too_long
     }
 
     /// The resources as others than the worker's master get them.
@@ -478,6 +558,7 @@ mod tests {
         for (fields, text) in [
             (r#""SLOTS":4"#, "4 slots"),
             (r#""MEMORY":1610612736"#, "1.5G of memory"),
+            (r#""GPU_MEMORY":10737418240"#, "10G of GPU memory"),
             (r#""NEEDS":["linux","GPU=2"]"#, "gpu=2, linux"),
         ] {
             let Body::SubmitWith(with) = submit(fields) else { panic!("{fields} is ignored") };
@@ -497,6 +578,7 @@ mod tests {
         for fields in [
             r#""SLOTS":0"#,
             r#""MEMORY":"much""#,
+            r#""GPU_MEMORY":0"#,
             r#""NEEDS":"gpu""#,
             r#""NEEDS":["gpu=0"]"#,
             r#""NEEDS":["gpu","GPU=1"]"#,

@@ -47,7 +47,7 @@ declare! {
         /// `TIMEOUT_MS` of an attempt.
         pub timeout: Duration = "TIMEOUT_MS",
         /// The job's resource requirements.
-        pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as SubmittedNeeds,
+        pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" | "GPU_MEMORY" as SubmittedNeeds,
         /// `FILES`: the job's file set.
         pub files: Option<ServiceName> = "FILES" as NameField,
         /// `TREE`: whether the file set contains directories or executables.

@@ -37,6 +37,8 @@ pub(super) struct RelayHead {
     local: Option<bool>,
     after: Option<IgnoredAny>,
     after_any: Option<IgnoredAny>,
+    gpu_memory: Option<IgnoredAny>,
+    preemptible: Option<bool>,
     /// Whether the master may have received the request.
     #[serde(skip)]
     pub(super) is_sent: bool,
@@ -117,6 +119,8 @@ pub(super) struct RelayedRequests {
     /// When the master began refusing requests with retryable errors, and its reason. Any other answer to a `SUBMIT`
     /// clears this. The reason becomes `None` once it has been reported to the program.
     refusal: Option<(Instant, Option<String>)>,
+    /// Whether any job has had `GPU_MEMORY` or `PREEMPTIBLE`, which older masters would ignore.
+    pub(super) has_newer_options: bool,
 }
 
 impl RelayedRequests {
@@ -154,6 +158,7 @@ impl RelayedRequests {
         {
             self.pending.remove(key);
         }
+        self.has_newer_options |= head.gpu_memory.is_some() || head.preemptible == Some(true);
         self.count += 1;
         self.unsent.push_back(head.id.clone());
         self.pending.insert(head.id.clone(), RelayedRequest { number: self.count, head, line });

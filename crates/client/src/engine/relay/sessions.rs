@@ -12,6 +12,7 @@ use std::{io, thread};
 
 use mutirao_transport::blocking::is_timeout;
 use mutirao_wire::cause::upgrade_legacy_answer;
+use mutirao_wire::preemption;
 use serde_json::Value;
 
 use super::requests::{RelayHead, RelayedRequests};
@@ -26,6 +27,11 @@ pub(super) struct RelaySession {
 }
 
 impl RelaySession {
+    /// Whether the master would ignore an option of this session's jobs. It is then sent nothing.
+    fn is_too_old(&self) -> bool {
+        self.requests.has_newer_options && self.master.lacks_option(preemption::OPTIONS)
+    }
+
     /// A new connection to this session's master, unless that is unavailable.
     pub(super) fn connected_master(&self) -> Option<Connection> {
         self.is_connected.then(|| self.master.pinned_to(self.master.address()))
@@ -61,7 +67,7 @@ impl RelaySessions {
 
     /// Sends the requests that are due. If a write fails, the reader thread notices the closed connection.
     pub(super) fn send(&mut self) {
-        for session in self.all.iter_mut().filter(|session| session.is_connected) {
+        for session in self.all.iter_mut().filter(|session| session.is_connected && !session.is_too_old()) {
             let bytes = session.requests.take_due();
             session.is_connected = bytes.is_empty() || session.master.write(&bytes).is_ok();
         }
@@ -88,10 +94,13 @@ impl SharedRelay {
     }
 
     /// Forwards the master's answers, and reconnects whenever the connection is lost. Returns only if the master
-    /// refuses this client.
+    /// refuses this client, or is too old for its jobs.
     fn run_session(self: &Arc<SharedRelay>, index: usize, template: &Connection) -> ConnectionError {
         loop {
             self.forward_answers(index, template);
+            if locked(&self.sessions).all[index].is_too_old() {
+                return ConnectionError::OlderMaster(template.address().clone(), preemption::OPTIONS);
+            }
             locked(&self.sessions).all[index].is_connected = false;
             locked(&self.sessions).all[index].master.disconnect();
             let lost_at = Instant::now();
@@ -198,6 +207,9 @@ impl SharedRelay {
             }
             let mut lines = Vec::new();
             let mut sessions = locked(&self.sessions);
+            if sessions.all[index].is_too_old() {
+                return;
+            }
             let RelaySession { master, requests, is_connected } = &mut sessions.all[index];
             let outcome = master.read_available(&mut lines);
             *is_connected = outcome.is_ok();

@@ -83,6 +83,12 @@ impl SlotLoans {
         Some(&self.borrowing.running.get(attempt)?.worker)
     }
 
+    /// Whether an attempt runs on a slot of another master of this lab.
+    pub fn runs_in_lab(&self, attempt: &Attempt) -> bool {
+        let lender = self.borrowing.running.get(attempt).and_then(|it| self.borrowing.lenders.get(&it.lender));
+        lender.is_some_and(|lender| self.is_same_lab(&lender.partner))
+    }
+
     /// The number of jobs running at a lender, and the lender's refusal message, if any.
     pub(in crate::slots) fn borrowed_from(&self, id: &ServerId) -> (u32, Option<&str>) {
         let Some(lender) = self.borrowing.lenders.get(id) else { return (0, None) };

@@ -1,8 +1,9 @@
 //! Fair sharing across a lab: its masters divide their workers among users as a single master would.
 //!
-//! A free slot goes to another master if the user waiting there has fewer slots than the user who is next here. The
-//! lab's jobs are not preempted, because a single master would not stop them for a waiting job either.
+//! A free slot goes to another master if the user waiting there has fewer slots than the user who is next here. A lender
+//! does not preempt the lab's jobs. If they are preemptible, their own master does, when it sees the others' requests.
 
+use mutirao_wire::ServerId;
 use mutirao_wire::slots::{SlotRequest, UserShare};
 use mutirao_wire::time::Time;
 
@@ -53,6 +54,16 @@ impl SlotLoans {
     #[inline]
     pub fn has_competing_masters(&self) -> bool {
         self.lending.is_lab && self.lending.borrowers.values().any(BorrowerState::competes_in_lab)
+    }
+
+    /// The requests of the lab's other masters for which this one has made too few offers, each with its master and the
+    /// user who is next.
+    pub fn lab_requests(&self) -> impl Iterator<Item = (&ServerId, &SlotRequest, UserShare)> {
+        let masters = self.lending.borrowers.values().filter(|it| self.lending.is_lab && it.competes_in_lab());
+        masters.flat_map(|master| {
+            let unmet = master.wants.iter().filter(|want| want.count > master.offered.into());
+            unmet.filter_map(|want| Some((&master.partner.id, want, master.user_share(want)?)))
+        })
     }
 
     /// Offers capacity for one job to another master whose user has priority over `next`. Returns whether it did; the

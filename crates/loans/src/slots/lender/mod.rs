@@ -31,6 +31,7 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::traffic::TransferProgress;
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 pub use offers::SpareWorker;
+pub use views::GuestRun;
 pub use worker_policy::GuestOrigin;
 
 use super::links::SlotPartner;

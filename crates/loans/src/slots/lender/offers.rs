@@ -115,13 +115,14 @@ impl BorrowerState {
     ) -> impl Iterator<Item = &'a SlotRequest> {
         let has_cores = move |want| needs.slots() <= spare.cores || !self.needs_free_cores(want);
         self.wants.iter().filter(move |want| want.needs == *needs && has_cores(*want)).filter(
-            move |SlotRequest { method, except, .. }| {
+            move |want @ SlotRequest { method, except, .. }| {
                 let has =
                     |name: &ServiceName| spare.services.iter().any(|it| it.name == method.service && it.has(name));
                 let is_offered = has(&method.method) && self.sandboxed_method(method).as_ref().is_none_or(has);
                 is_offered
                     && spare.admits(self.partner.circle(), method.service.as_str())
                     && !except.contains(spare.worker)
+                    && !self.is_denied_gpus(spare, want)
                     && self.may_run(method, own)
             },
         )

@@ -22,6 +22,15 @@ use crate::slots::{NeighbourGrant, SlotLoans, SlotNotice};
 /// Maximum number of characters of a command that are kept.
 const MAX_COMMAND_CHARS: usize = 500;
 
+/// A neighbour's job, with what the usage accounting needs besides its view.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct GuestRun {
+    pub view: Box<GuestView>,
+    pub gpus: u32,
+    /// The worker is unresponsive or has not reconnected, so the guest may have stopped long ago.
+    pub is_unconfirmed: bool,
+}
+
 impl SlotPartner {
     /// A neighbour's display name. It starts with this cluster's name for the neighbour, unless that is just an
     /// address.
@@ -49,6 +58,16 @@ impl GuestAttempt {
         Some(GuestView { duration: view.duration + now.since(self.started_at), ..view.clone() })
     }
 
+    fn run(&self, state: AttemptState, now: Time) -> Option<GuestRun> {
+        let view = Box::new(GuestView { state, ..self.view(now)? });
+        let has_result = matches!(state, AttemptState::Done | AttemptState::Failed);
+        Some(GuestRun {
+            view,
+            gpus: self.needs.gpu_count(),
+            is_unconfirmed: self.awaited_until.is_some() && !has_result,
+        })
+    }
+
     /// Builds the notice that the guest has ended. Returns `None` if the guest is not listed for this master's users.
     /// `ended` is `None` if the borrower stopped the guest, or the borrower has disappeared.
     pub(super) fn end_notice(&mut self, ended: Option<&GuestEnded>, now: Time) -> Option<SlotNotice> {
@@ -69,7 +88,7 @@ impl GuestAttempt {
             Some(GuestOutcome::Returned) => AttemptState::Recalled,
             None => AttemptState::Cancelled,
         };
-        Some(SlotNotice::GuestEnded(Box::new(GuestView { state, ..self.view(now)? })))
+        self.run(state, now).map(SlotNotice::GuestEnded)
     }
 }
 
@@ -159,6 +178,11 @@ impl SlotLoans {
     /// The views of the neighbours' jobs running on local workers.
     pub fn guest_views(&self, now: Time) -> impl Iterator<Item = GuestView> {
         self.lending.guests.values().filter_map(move |guest| guest.view(now))
+    }
+
+    /// Like [`SlotLoans::guest_views`], for the usage accounting.
+    pub fn guest_runs(&self, now: Time) -> impl Iterator<Item = GuestRun> {
+        self.lending.guests.values().filter_map(move |guest| guest.run(AttemptState::Running, now))
     }
 
     /// The views of all connected neighbours, with their ids, and of those that this master is trying to connect to.

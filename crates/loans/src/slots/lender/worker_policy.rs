@@ -1,6 +1,7 @@
-//! Restricts offers according to each worker's lending policy: which circles it trusts, and how many slots it lends.
+//! Restricts offers according to each worker's lending policy: which circles it trusts, how many slots it lends, and
+//! whether its owner has declared its GPUs.
 //!
-//! Neither restriction applies to masters of the same lab.
+//! No restriction applies to masters of the same lab.
 
 use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::{CIRCLE_METHOD, SlotRefusal, SlotRequest, is_open_to_circles};
@@ -47,6 +48,12 @@ impl SpareWorker<'_> {
 }
 
 impl BorrowerState {
+    /// Whether this is a neighbour, and the request is for GPUs that the worker has detected by itself.
+    pub(super) fn is_denied_gpus(&self, spare: &SpareWorker<'_>, want: &SlotRequest) -> bool {
+        let are_detected = spare.total.total_resources().is_some_and(|resources| resources.are_gpus_detected);
+        are_detected && self.partner.grant.is_some() && want.needs.gpu_count() > 0
+    }
+
     /// Whether the borrower is from a circle that this worker does not trust.
     pub(super) fn is_untrusted_on(&self, spare: &SpareWorker<'_>) -> bool {
         self.partner.circle().is_some_and(|circle| !spare.trusts(circle))
@@ -68,9 +75,8 @@ impl SlotLoans {
             if self.lending.is_lab && borrower.partner.grant.is_none() {
                 continue;
             }
-            let circle = borrower.partner.circle();
             let refusals =
-                borrower.wants.iter().filter_map(|want| refusal(circle, want, &|test| any_capable(want, test)));
+                borrower.wants.iter().filter_map(|want| refusal(borrower, want, &|test| any_capable(want, test)));
             borrower.policy_refusals = refusals.collect();
         }
     }
@@ -90,15 +96,20 @@ impl SlotLoans {
 
 /// The refusal to send if the lending policies of all workers that could serve a request forbid it.
 fn refusal(
-    circle: Option<&str>,
+    borrower: &BorrowerState,
     want: &SlotRequest,
     any_capable: &dyn Fn(SparePredicate<'_>) -> bool,
 ) -> Option<SlotRefusal> {
-    if any_capable(&|spare| spare.allows(circle, want)) || !any_capable(&|_| true) {
+    let circle = borrower.partner.circle();
+    if any_capable(&|spare| spare.allows(circle, want) && !borrower.is_denied_gpus(spare, want))
+        || !any_capable(&|_| true)
+    {
         return None;
     }
     let service = want.method.service.as_str();
-    let detail = if any_capable(&|spare| spare.admits(circle, service)) {
+    let detail = if any_capable(&|spare| spare.allows(circle, want)) {
+        "lends neighbours only the GPUs that were declared with --has".to_owned()
+    } else if any_capable(&|spare| spare.admits(circle, service)) {
         "has no worker that lends enough slots (--lend-slots)".to_owned()
     } else if is_open_to_circles(service) {
         "has no worker that can confine the jobs of a circle (that needs a recent release on Linux, or \

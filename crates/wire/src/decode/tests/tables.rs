@@ -60,7 +60,7 @@ const PROTOCOL_TABLES: &[ManualTable] = &[
 const AGREEMENT_TABLES: &[ManualTable] = &[
     ("## In HEARTBEAT and HELLO", 0, &[of::<GroupPresence>()], &[]),
     ("## The proof of the key", 0, &[of::<Proof>()], &["PROVED"]),
-    ("## The head of messages between members", 0, &[of::<Envelope>()], &[]),
+    ("## The common header", 0, &[of::<Envelope>()], &[]),
     (
         "## ELECT",
         0,
@@ -89,7 +89,7 @@ const BATCHES_TABLES: &[ManualTable] = &[
         &["RESULT", "FILES", "VARIABLES"],
     ),
     ("## BATCHES and QUEUES", 0, &[of::<NamesQuery>()], &[]),
-    ("## What a batch lacks", 0, &[of::<crate::batch::Gaps>()], &[]),
+    ("## Incomplete batches", 0, &[of::<crate::batch::Gaps>()], &[]),
     ("## Listing one batch", 0, &[of::<crate::batch::BatchQuery>()], &[]),
     ("## Listing one batch", 1, &[of::<crate::batch::BatchJob>()], &[]),
     ("## TIMELINE", 0, &[of::<crate::timeline::TimelineQuery>()], &[]),
@@ -114,8 +114,8 @@ const LOANS_TABLES: &[ManualTable] = &[
     ("### Orders to a worker", 1, &[of::<NativeMove>()], &["SERVER_ID", "REGISTER"]),
     ("## LOANS", 0, &[of::<LoansAnswer>()], &[]),
     ("## LOANS", 1, &[of::<LoanView>()], &[]),
-    ("## The account of favours", 0, &[of::<crate::credit::TotalsAnswer>()], &[]),
-    ("## The account of favours", 1, &[of::<crate::credit::CreditTotals>()], &[]),
+    ("## Lending credit", 0, &[of::<crate::credit::TotalsAnswer>()], &[]),
+    ("## Lending credit", 1, &[of::<crate::credit::CreditTotals>()], &[]),
 ];
 
 const SLOTS_TABLES: &[ManualTable] = &[
@@ -135,6 +135,9 @@ const HISTORY_TABLES: &[ManualTable] = &[
     ("# HISTORY", 0, &[of::<HistoryQuery>()], &[]),
     ("# HISTORY", 1, &[of::<HistoryAnswer>()], &[]),
     ("# HISTORY", 2, &[of::<HistoryEntry>()], &[]),
+    ("## ACCOUNTING", 0, &[of::<accounting::AccountingQuery>()], &[]),
+    ("## ACCOUNTING", 1, &[of::<accounting::AccountingAnswer>()], &[]),
+    ("## ACCOUNTING", 2, &[of::<accounting::AccountUsage>()], &[]),
 ];
 const CONTROL_TABLES: &[ManualTable] =
     &[("# CONTROL", 0, &[of::<Control>()], &[]), ("# CONTROL", 1, &[of::<ControlAnswer>()], &[])];

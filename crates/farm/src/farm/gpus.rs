@@ -1,0 +1,65 @@
+//! Keeps each worker's latest report of its GPUs, and tracks which attempt has which of them.
+
+use mutirao_state_machine::free_gpus::GpuSet;
+use mutirao_wire::gpus::{GPU, Gpu, GpuJob, MAX_GPUS};
+use mutirao_wire::needs::WorkerResources;
+use mutirao_wire::{Attempt, ServerId, quote};
+
+use super::state_machine::Farm;
+use super::worker::FarmWorker;
+
+/// Bounds a worker's report, and restores the count of its GPUs. For the sake of older masters, the worker leaves out
+/// those that other programs are using.
+pub(super) fn normalise_report(resources: &mut WorkerResources) {
+    resources.gpus.truncate(MAX_GPUS);
+    for Gpu { uuid, model, fault, .. } in &mut resources.gpus {
+        [uuid, model, fault].into_iter().flatten().for_each(|text| *text = quote(text, 80));
+    }
+    if !resources.gpus.is_empty() {
+        resources.named.set_count(GPU, resources.gpus.iter().filter(|gpu| gpu.is_offered()).count());
+    }
+}
+
+/// Copies a new report's GPUs into the stored resources. Returns whether different jobs may fit now.
+pub(super) fn update_gpus(old: &mut WorkerResources, new: &WorkerResources) -> bool {
+    let is_same = old.gpus.len() == new.gpus.len()
+        && old.gpus.iter().zip(&new.gpus).all(|(old, new)| old.has_capacity_of(new))
+        && old.are_gpus_detected == new.are_gpus_detected;
+    old.gpus.clone_from(&new.gpus);
+    old.are_gpus_detected = new.are_gpus_detected;
+    !is_same
+}
+
+impl FarmWorker {
+    /// The worker's GPUs, by unit. Empty if it does not describe them.
+    pub fn gpus(&self) -> &[Gpu] {
+        self.resources().map_or(&[], |resources| &resources.gpus)
+    }
+
+    /// The GPUs that an attempt has. If it started before this master did, only the worker's report says which.
+    pub fn gpus_of(&self, attempt: &Attempt) -> GpuSet {
+        let chosen = self.running.get(attempt).map(|running| running.gpus).unwrap_or_default();
+        if !chosen.is_empty() {
+            return chosen;
+        }
+        let reported = (0..).zip(self.gpus()).filter(|(_, gpu)| gpu.jobs.iter().any(|job| job.attempt == *attempt));
+        reported.map(|(unit, _)| unit).collect()
+    }
+
+    /// The worker's GPUs, each with the attempts that have it now.
+    pub fn gpus_with_jobs(&self) -> Vec<Gpu> {
+        let jobs_on = |unit| {
+            let here = self.allocations().filter(|(attempt, _)| self.gpus_of(attempt).contains(unit));
+            here.map(|(attempt, needs)| GpuJob { attempt: attempt.clone(), memory: needs.gpu_memory() }).collect()
+        };
+        (0..).zip(self.gpus()).map(|(unit, gpu)| Gpu { jobs: jobs_on(unit), ..gpu.clone() }).collect()
+    }
+}
+
+impl Farm {
+    /// A worker's resources as the list of workers shows them.
+    pub fn listed_resources(&self, worker: &ServerId) -> Option<WorkerResources> {
+        let worker = self.get(worker)?;
+        Some(WorkerResources { gpus: worker.gpus_with_jobs(), ..worker.resources()?.without_variables() })
+    }
+}

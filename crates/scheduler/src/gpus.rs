@@ -1,0 +1,116 @@
+//! Chooses a job's GPUs on a worker that describes them, and avoids those on which the job's workload fails.
+//!
+//! Jobs with `GPU_MEMORY` are packed onto few GPUs, which leaves the others for jobs that need whole ones. Each GPU is
+//! a [`Site`] of its own for the jobs that take exactly one. The failures of other jobs are blamed on the whole worker.
+
+use mutirao_farm::farm::{FarmWorker, WorkerKey};
+use mutirao_queue::queue::{Job, Queue, UndecidedFailure};
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::free_gpus::GpuSet;
+use mutirao_state_machine::free_resources::FreeResources;
+use mutirao_wire::gpus::Gpu;
+use mutirao_wire::{Needs, ServerId};
+
+use crate::matching::{JobRequirements, Matcher, WorkerFilter};
+use crate::worker_health::Site;
+
+fn site_of(worker: &FarmWorker, (unit, gpu): (u32, &Gpu)) -> Site {
+    Site { worker: worker.id().clone(), gpu: Some(gpu.index.unwrap_or(unit)) }
+}
+
+fn is_blamed_per_gpu(worker: &FarmWorker, needs: &Needs) -> bool {
+    !worker.gpus().is_empty() && needs.gpu_count() == 1
+}
+
+/// The sites on which a worker could run a job with these needs if it were idle.
+pub(crate) fn sites_on(worker: &FarmWorker, needs: &Needs) -> Vec<Site> {
+    if !is_blamed_per_gpu(worker, needs) {
+        return vec![Site::of(worker.id())];
+    }
+    worker.idle_resources().gpus.fitting(needs).map(|gpu| site_of(worker, gpu)).collect()
+}
+
+impl Site {
+    pub(crate) fn of_failure(failure: &UndecidedFailure) -> Site {
+        Site { worker: failure.worker.clone(), gpu: failure.gpu }
+    }
+
+    /// Where a job's attempt `nth` on this worker has run.
+    pub(crate) fn of_attempt(job: Option<&Job>, nth: u32, worker: &ServerId) -> Site {
+        let chosen = job.and_then(Job::retry_history).and_then(|history| history.gpu);
+        Site { worker: worker.clone(), gpu: chosen.filter(|(attempt, _)| *attempt == nth).map(|(_, gpu)| gpu) }
+    }
+}
+
+/// Remembers the GPU of an attempt that has just started, so that its outcome can be attributed to that GPU.
+pub(crate) fn record_choice(queue: &mut Queue, (job, nth): (JobNumber, u32), worker: &FarmWorker, gpus: GpuSet) {
+    let mut chosen = (0..).zip(worker.gpus()).filter(|(unit, _)| gpus.contains(*unit));
+    if let (Some(only), None) = (chosen.next(), chosen.next()) {
+        queue.update_history(job, |history| history.gpu = site_of(worker, only).gpu.map(|gpu| (nth, gpu)));
+    }
+}
+
+impl JobRequirements<'_> {
+    /// The GPUs of a worker that the workload's failures permit. `None` if they are not judged one by one.
+    pub(crate) fn admitted_gpus(&self, worker: &FarmWorker) -> Option<GpuSet> {
+        let Some(WorkerFilter::Healthy(stats, scope)) = self.filter else { return None };
+        let is_admitted = |gpu: &(u32, &Gpu)| stats.admits(scope, &site_of(worker, *gpu), worker.is_borrowed());
+        is_blamed_per_gpu(worker, self.needs)
+            .then(|| (0..).zip(worker.gpus()).filter(is_admitted).map(|(unit, _)| unit).collect())
+    }
+
+    /// What the jobs may use of a worker's `free` resources.
+    #[inline]
+    pub(crate) fn usable<'w>(&self, worker: &FarmWorker, mut free: FreeResources<'w>) -> FreeResources<'w> {
+        if let Some(admitted) = self.admitted_gpus(worker) {
+            free.gpus.restrict_to(admitted);
+        }
+        free
+    }
+}
+
+impl Matcher<'_> {
+    /// The GPUs for a job that is about to start on a worker. Empty if it needs none, or the worker describes none.
+    pub(crate) fn choose_gpus(&self, job: JobNumber, worker: WorkerKey) -> GpuSet {
+        let worker = self.farm.worker(worker).filter(|worker| !worker.gpus().is_empty());
+        let Some(((worker, required), class)) =
+            worker.zip(self.requirements_of_job(job)).zip(self.queue.job(job).map(Job::class))
+        else {
+            return GpuSet::default();
+        };
+        let needs = required.needs;
+        let free = required.usable(worker, worker.free_resources());
+        // The job may have been allowed to overtake reservations, so their GPUs are only its last choice.
+        let unreserved = self.reservations.before(job, worker.key()).fold(free, |free, it| it.subtract(free));
+        let unreserved: GpuSet = unreserved.gpus.fitting(needs).map(|(unit, _)| unit).collect();
+        let health = &self.workloads[class].health;
+        let mut fitting = Vec::from_iter(free.gpus.fitting(needs));
+        fitting.sort_by_cached_key(|&(unit, gpu)| {
+            let failures = health.failure_on(&site_of(worker, (unit, gpu))).map_or(0, |failure| failure.streak);
+            let packing = needs.gpu_memory().map(|_| (!free.gpus.taken().contains(unit), free.gpus.memory(unit)));
+            (!unreserved.contains(unit), failures, gpu.is_busy, packing)
+        });
+        fitting.into_iter().take(needs.gpu_count() as usize).map(|(unit, _)| unit).collect()
+    }
+
+    /// A clause that explains why no worker could ever meet these needs, if GPUs are the reason.
+    pub(crate) fn why_no_gpu(&self, needs: &Needs) -> Option<String> {
+        let gpus = || self.farm.workers().flat_map(|worker| worker.gpus().iter().map(move |gpu| (worker, gpu)));
+        if needs.gpu_count() == 0
+            || self.farm.workers().any(|it| !it.gpus().is_empty() && it.total_resources().gpus.fits(needs))
+        {
+            return None;
+        }
+        if let Some((worker, fault)) = gpus().find_map(|(worker, gpu)| Some((worker, gpu.fault.as_ref()?))) {
+            return Some(format!("a GPU of worker {} is unusable: {fault}", worker.name()));
+        }
+        let bytes = needs.gpu_memory()?;
+        match gpus().filter_map(|(_, gpu)| gpu.memory).max() {
+            None => Some("no worker has measured the memory of a GPU (--needs gpu takes a whole one)".to_owned()),
+            Some(largest) if largest < bytes => {
+                Some(format!("the largest GPU has {}", mutirao_wire::needs::size_text(largest)))
+            }
+            Some(_) => None,
+        }
+    }
+}

@@ -1,0 +1,433 @@
+//! Stops preemptible jobs for waiting jobs that have a better claim to their slots or GPUs.
+//!
+//! A waiting job has a better claim if it belongs to the same user and has a higher priority, or if its user is below
+//! their fair share. Shares are measured in GPUs if the waiting job needs one, and otherwise in slots.
+//!
+//! Three rules prevent thrashing. A preemption never reverses which user has more, except to give a user who has
+//! nothing a turn. A preempted job then runs undisturbed for a time that doubles with each preemption, so every job
+//! ends. And a preemptible job does not start while a job that would preempt it can start instead.
+//!
+//! A job is always preempted by its own master. If both jobs are this master's and the worker is too, the waiting job
+//! is started in the same step. Otherwise another master of the lab passes the slot on by its fair share, and this one
+//! waits to see the effect before it preempts another job for the same user.
+
+use std::time::Duration;
+
+use mutirao_farm::farm::{Farm, FarmWorker, WorkerKey};
+use mutirao_loans::slots::SlotLoans;
+use mutirao_queue::queue::{Job, JobClassId, Queue};
+use mutirao_sorted::SortedMap;
+use mutirao_state_machine::JobNumber;
+use mutirao_wire::slots::SlotRequest;
+use mutirao_wire::time::{Backoff, Time};
+use mutirao_wire::{Attempt, Needs, ServerId};
+
+use crate::Scheduler;
+use crate::decision::PlacementDecision;
+use crate::matching::{JobRequirements, Matcher, Stage};
+
+/// The interval between searches for a job to preempt, while jobs are waiting.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a job runs undisturbed after its first preemption, and after each further one.
+const PROTECTION: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(365 * 24 * 3600));
+
+/// The most preemptions that lengthen a job's protection while it keeps saving new checkpoints.
+const MAX_COUNT_WITH_PROGRESS: u32 = 4;
+
+/// After this long, a job with a checkpoint gives a user who has nothing a turn, even one who was waiting before it.
+const TIME_SLICE: Duration = Duration::from_secs(3600);
+
+/// How long another master may take to request a slot for a job that it has just preempted.
+const REQUEST_LATENCY: Duration = Duration::from_secs(5);
+
+/// How long a user who has not received the slot that was freed for them gets no further one.
+const HANDOVER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
+
+/// One slot or one whole GPU, in the unit in which usage is measured.
+const WHOLE: u64 = 1000;
+
+/// The master at which a user waits (`None` for this one), the user, and what their job needs.
+type ClaimKey = (Option<ServerId>, String, Needs);
+
+#[derive(Clone, Debug)]
+struct ClaimRecord {
+    first_seen: Time,
+    /// The user's usage when a slot was last freed for them through another master, how often that was done in vain
+    /// before, and when to try again.
+    handover: Option<(u64, u32, Time)>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Preemption {
+    /// When to search again. `None` means as soon as a job is waiting.
+    pub(crate) next_search: Option<Time>,
+    claims: SortedMap<ClaimKey, ClaimRecord>,
+}
+
+/// A waiting job's claim to the capacity of preemptible jobs.
+struct Claim<'a> {
+    /// The job, unless it waits at another master.
+    job: Option<JobNumber>,
+    /// The other master at which the job waits, and its request.
+    remote: Option<(&'a ServerId, &'a SlotRequest)>,
+    user: String,
+    required: JobRequirements<'a>,
+    priority: u8,
+    weight: u64,
+    /// What the user has now, in the contested resource.
+    usage: u64,
+    waited: Duration,
+}
+
+impl Claim<'_> {
+    fn key(&self) -> ClaimKey {
+        (self.remote.map(|(master, _)| master.clone()), self.user.clone(), self.required.needs.clone())
+    }
+
+    fn is_for_gpus(&self) -> bool {
+        self.required.needs.gpu_count() > 0
+    }
+}
+
+/// A running job that may be preempted now.
+struct Victim<'a> {
+    number: JobNumber,
+    job: &'a Job,
+    attempt: Attempt,
+    worker: &'a ServerId,
+    /// The slot time that a preemption would probably waste.
+    loss: Duration,
+}
+
+/// Compares claims with what the users have.
+struct Arbiter<'a> {
+    matcher: Matcher<'a>,
+    /// Each user's slots and GPUs.
+    usage: SortedMap<&'a str, [u64; 2]>,
+    /// The memory of the largest GPU. A job that shares a GPU counts as its fraction of this.
+    gpu_bytes: u64,
+    now: Time,
+}
+
+fn protection_of(job: &Job) -> Duration {
+    let history = job.preemptions();
+    let count = history.count.min(history.since_checkpoint + MAX_COUNT_WITH_PROGRESS);
+    count.checked_sub(1).map_or(Duration::ZERO, |earlier| PROTECTION.delay(earlier))
+}
+
+/// Whether whatever a job with the needs `taken` frees is enough for one with the needs `wanted`.
+fn covers(taken: &Needs, wanted: &Needs) -> bool {
+    let count_of = |name| taken.named().iter().find(|(own, _)| own == name).map(|(_, count)| count.unwrap_or(1));
+    let has_gpus = wanted.gpu_count() == 0
+        || taken.gpu_count() >= wanted.gpu_count()
+            && taken.gpu_memory().is_none_or(|it| wanted.gpu_memory().is_some_and(|bytes| bytes <= it));
+    // The worker's other resources are unknown, and are assumed to be free unless the victim shows a shortage.
+    has_gpus
+        && taken.slots() >= wanted.slots()
+        && taken.memory().is_none_or(|bytes| wanted.memory().unwrap_or(0) <= bytes)
+        && wanted.named().iter().all(|(name, count)| count_of(name).is_none_or(|has| has >= count.unwrap_or(1)))
+}
+
+impl<'a> Arbiter<'a> {
+    fn new(matcher: Matcher<'a>, now: Time) -> Arbiter<'a> {
+        let gpu_bytes = matcher.farm.workers().flat_map(FarmWorker::gpus).filter_map(|gpu| gpu.memory).max();
+        let mut arbiter = Arbiter { matcher, usage: SortedMap::new(), gpu_bytes: gpu_bytes.unwrap_or(1).max(1), now };
+        let classes = matcher.queue.classes();
+        for (_, job) in matcher.queue.running_jobs() {
+            let amounts = [false, true].map(|is_gpus| arbiter.amount(classes.needs(job.class()), is_gpus));
+            let sums = arbiter.usage.entry(classes.owner(job.class())).or_default();
+            *sums = [sums[0] + amounts[0], sums[1] + amounts[1]];
+        }
+        arbiter
+    }
+
+    /// How many GPUs or slots a job takes, in thousandths.
+    fn amount(&self, needs: &Needs, is_gpus: bool) -> u64 {
+        if !is_gpus {
+            return WHOLE * u64::from(needs.slots());
+        }
+        let part = needs.gpu_memory().map_or(WHOLE, |bytes| (bytes * WHOLE / self.gpu_bytes).clamp(1, WHOLE));
+        part * u64::from(needs.gpu_count())
+    }
+
+    fn usage_of(&self, user: &str, is_gpus: bool) -> u64 {
+        self.usage.get(user).map_or(0, |sums| sums[usize::from(is_gpus)])
+    }
+
+    fn weight_of(&self, class: JobClassId) -> u64 {
+        let queue = self.matcher.queue;
+        queue.shares().share(queue.classes().queue(class)).weight.max(1).into()
+    }
+
+    fn claim_of(&self, number: JobNumber) -> Option<Claim<'a>> {
+        let job = self.matcher.queue.job(number)?;
+        let required = self.matcher.requirements_of_job(number)?;
+        let user = self.matcher.queue.classes().owner(job.class());
+        Some(Claim {
+            job: Some(number),
+            remote: None,
+            user: user.to_owned(),
+            required,
+            priority: job.priority(),
+            weight: self.weight_of(job.class()),
+            usage: self.usage_of(user, required.needs.gpu_count() > 0),
+            waited: job.ready_for(self.now),
+        })
+    }
+
+    /// The claims of this master's jobs and of the lab's other masters. The user with the least comes first.
+    fn claims(&self, slots: Option<&'a SlotLoans>) -> Vec<Claim<'a>> {
+        let mut claims = Vec::from_iter(self.matcher.claimants().filter_map(|job| self.claim_of(job)));
+        for (master, request, share) in slots.into_iter().flat_map(SlotLoans::lab_requests) {
+            // A request says only how many slots its user has. Each of them may come with a GPU.
+            let here = self.usage_of(&share.user, request.needs.gpu_count() > 0);
+            claims.push(Claim {
+                job: None,
+                remote: Some((master, request)),
+                required: JobRequirements::of_guest(request),
+                priority: 0,
+                weight: share.weight.max(1).into(),
+                usage: here + WHOLE * u64::from(share.slots),
+                user: share.user,
+                waited: Duration::ZERO,
+            });
+        }
+        claims.sort_by_key(|claim| (claim.usage / claim.weight, std::cmp::Reverse((claim.priority, claim.waited))));
+        claims
+    }
+
+    /// The jobs that may be preempted now, those that lose least first.
+    fn victims(&self) -> Vec<Victim<'a>> {
+        let Matcher { queue, farm, .. } = self.matcher;
+        let exposed = queue
+            .running_jobs()
+            .filter(|(_, job)| job.is_preemptible() && job.run_time(self.now) >= protection_of(job));
+        let mut victims = Vec::from_iter(exposed.filter_map(|(number, job)| {
+            let (nth, worker) = job.running()?;
+            let attempt = Attempt { job_id: queue.id(number), attempt: nth };
+            // A job that only uploads its outputs has finished, and holds nothing.
+            let has_finished = farm.get(worker).is_some_and(|it| it.computing().all(|other| *other != attempt));
+            // Most jobs with a checkpoint save it when they are stopped, and lose much less than their unsaved time.
+            let loss = job.unsaved_time(self.now) / if job.has_checkpoint() { 10 } else { 1 };
+            let loss = loss * queue.classes().needs(job.class()).slots();
+            (!has_finished).then_some(Victim { number, job, attempt, worker, loss })
+        }));
+        victims.sort_by_key(|victim| (victim.loss, std::cmp::Reverse(victim.number)));
+        victims
+    }
+
+    /// Whether the claimant, once started, has no more than a user who keeps `kept` and has this class's weight.
+    fn stays_below(&self, claim: &Claim<'_>, kept: u64, class: JobClassId) -> bool {
+        let after = claim.usage + self.amount(claim.required.needs, claim.is_for_gpus());
+        after * self.weight_of(class) <= kept * claim.weight
+    }
+
+    /// Whether a claim justifies preempting all these jobs.
+    fn justifies(&self, claim: &Claim<'_>, victims: &[&Victim<'_>]) -> bool {
+        let classes = self.matcher.queue.classes();
+        victims.iter().all(|victim| {
+            let class = victim.job.class();
+            let user = classes.owner(class);
+            if user == claim.user {
+                return claim.priority > victim.job.priority();
+            }
+            let theirs = victims.iter().map(|it| it.job.class()).filter(|class| classes.owner(*class) == user);
+            let taken: u64 = theirs.map(|class| self.amount(classes.needs(class), claim.is_for_gpus())).sum();
+            let has = self.usage_of(user, claim.is_for_gpus());
+            // A claimant who was already waiting when the job started has just had, or will have, a fair turn.
+            let ran = victim.job.assigned(self.now).map_or(Duration::ZERO, |(_, age)| age);
+            let is_due_a_turn =
+                claim.usage == 0 && (claim.waited <= ran || victim.job.has_checkpoint() && ran >= TIME_SLICE);
+            // A job that needs a GPU may lack only a slot, which a user without GPUs holds.
+            let lacks_slot = claim.is_for_gpus() && taken == 0;
+            if lacks_slot {
+                let slots = |user| self.usage_of(user, false);
+                let after = claim.usage.max(slots(&claim.user)) + self.amount(claim.required.needs, false);
+                let kept = slots(user).saturating_sub(victims.len() as u64 * self.amount(classes.needs(class), false));
+                return after * self.weight_of(class) <= kept * claim.weight
+                    || is_due_a_turn && slots(&claim.user) == 0;
+            }
+            is_due_a_turn || self.stays_below(claim, has.saturating_sub(taken), class)
+        })
+    }
+
+    /// Whether the claimant would fit on a worker without these jobs.
+    fn fits_without(&self, claim: &Claim<'_>, worker: &FarmWorker, victims: &[&Victim<'_>]) -> bool {
+        let (matcher, required) = (self.matcher, &claim.required);
+        let stopped = Vec::from_iter(victims.iter().map(|victim| victim.attempt.clone()));
+        let mut free = required.usable(worker, worker.free_without(&stopped));
+        if claim.remote.is_some() {
+            free.gpus = free.gpus.for_guests();
+        }
+        let bytes = |job, needs: &Needs| matcher.memory_estimate(job).max(needs.memory().unwrap_or(0));
+        let freed: u64 = victims.iter().map(|victim| bytes(victim.number, &worker.needs_of(&victim.attempt))).sum();
+        free.fits(required.needs)
+            && (matcher.has_memory_for(worker, required, &[])
+                || claim.job.is_some_and(|job| bytes(job, required.needs) <= freed))
+    }
+
+    /// The cheapest jobs on one of this master's workers whose preemption lets the claimant start there.
+    fn plan<'v>(&self, claim: &Claim<'_>, victims: &'v [Victim<'a>]) -> Option<(WorkerKey, Vec<&'v Victim<'a>>)> {
+        let mut by_worker: SortedMap<&ServerId, Vec<&Victim<'_>>> = SortedMap::new();
+        for victim in victims.iter().filter(|victim| self.justifies(claim, &[victim])) {
+            by_worker.entry(victim.worker).or_default().push(victim);
+        }
+        let plans = by_worker.into_iter().filter_map(|(id, mut chosen)| {
+            let worker = self.matcher.farm.get(id)?;
+            let is_lendable = |(_, request): (_, &SlotRequest)| {
+                self.matcher.farm.spare_worker(worker.key()).is_some() && !request.except.contains(id)
+            };
+            let is_eligible = worker.is_ready_for_jobs()
+                && self.matcher.reaches(Stage::Eligible, worker, &claim.required)
+                && claim.remote.is_none_or(is_lendable);
+            if !is_eligible || self.fits_without(claim, worker, &[]) || !self.fits_without(claim, worker, &chosen) {
+                return None;
+            }
+            // Spare each job that need not be stopped, beginning with the one that would lose most.
+            for at in (0..chosen.len()).rev() {
+                let spared = chosen.remove(at);
+                if !self.fits_without(claim, worker, &chosen) {
+                    chosen.insert(at, spared);
+                }
+            }
+            self.justifies(claim, &chosen).then_some((worker.key(), chosen))
+        });
+        plans.min_by_key(|(_, chosen)| (chosen.iter().map(|victim| victim.loss).sum::<Duration>(), chosen.len()))
+    }
+
+    /// The cheapest job on a slot of another master of the lab that the claimant could use instead.
+    fn borrowed_victim<'v>(
+        &self,
+        claim: &Claim<'_>,
+        victims: &'v [Victim<'a>],
+        slots: &SlotLoans,
+    ) -> Option<&'v Victim<'a>> {
+        let classes = self.matcher.queue.classes();
+        let required = &claim.required;
+        victims.iter().find(|victim| {
+            let class = victim.job.class();
+            let may_run_there = match claim.remote {
+                Some((_, request)) => !request.except.contains(victim.worker),
+                None => !required.is_local && required.admits(victim.worker, true),
+            };
+            may_run_there
+                && slots.runs_in_lab(&victim.attempt)
+                && classes.service(class) == required.service
+                && covers(classes.needs(class), required.needs)
+                && self.justifies(claim, &[victim])
+        })
+    }
+}
+
+impl Matcher<'_> {
+    /// The waiting job of each class that has the highest priority, if it could start on a worker that is not idle.
+    fn claimants(&self) -> impl Iterator<Item = JobNumber> + use<'_> {
+        let jobs = self.queue.ready().heads().filter_map(|(class, _)| self.queue.ready().highest_priority(class));
+        jobs.filter(|job| {
+            self.queue.shares().may_start(*job) && self.queue.job(*job).is_some_and(|it| !it.is_exclusive())
+        })
+    }
+
+    /// A job that should start instead of `next`, because it would preempt `next` at once. `place` says where a job
+    /// could start now.
+    #[inline]
+    pub(crate) fn better_claim<W>(
+        &self,
+        next: JobNumber,
+        place: impl Fn(JobNumber) -> Option<W>,
+        now: Time,
+    ) -> Option<(JobNumber, W)> {
+        let job = self.queue.job(next).filter(|job| job.is_preemptible())?;
+        let classes = self.queue.classes();
+        let user = classes.owner(job.class());
+        let is_rival = |other: &Job| classes.owner(other.class()) != user || other.priority() > job.priority();
+        let rivals = self.claimants().filter(|other| self.queue.job(*other).is_some_and(is_rival));
+        let rivals = Vec::from_iter(rivals.filter_map(|other| Some((other, place(other)?))));
+        if rivals.is_empty() {
+            return None;
+        }
+        let arbiter = Arbiter::new(*self, now);
+        let better = rivals.into_iter().filter_map(|(other, place)| {
+            let claim = arbiter.claim_of(other)?;
+            let is_own = claim.user == user;
+            let is_below = arbiter.stays_below(&claim, arbiter.usage_of(user, claim.is_for_gpus()), job.class());
+            (is_own || is_below).then_some(((is_own, std::cmp::Reverse(claim.priority), other), place))
+        });
+        better.min_by_key(|(rank, _)| *rank).map(|((.., other), place)| (other, place))
+    }
+}
+
+impl Preemption {
+    /// Finds jobs to preempt, given that no waiting job fits anywhere. A master that `is_retiring` lends nothing.
+    pub(crate) fn search(
+        &mut self,
+        matcher: Matcher<'_>,
+        slots: Option<&SlotLoans>,
+        is_retiring: bool,
+        now: Time,
+    ) -> Option<PlacementDecision> {
+        let arbiter = Arbiter::new(matcher, now);
+        let mut claims = arbiter.claims(if is_retiring { None } else { slots });
+        let mut earlier = std::mem::take(&mut self.claims);
+        for claim in &mut claims {
+            let known = earlier.remove(&claim.key()).unwrap_or(ClaimRecord { first_seen: now, handover: None });
+            let record = self.claims.entry(claim.key()).or_insert(known);
+            if claim.remote.is_some() {
+                claim.waited = now.since(record.first_seen) + REQUEST_LATENCY;
+            }
+        }
+        let victims = arbiter.victims();
+        let decision = claims.iter().find_map(|claim| {
+            let numbers = |victims: &[&Victim<'_>]| victims.iter().map(|victim| victim.number).collect();
+            let user = claim.user.clone();
+            let plan = arbiter.plan(claim, &victims);
+            if let Some((job, (worker, victims))) = claim.job.zip(plan.as_ref()) {
+                return Some(PlacementDecision::Replace { victims: numbers(victims), job, worker: *worker });
+            }
+            let record = self.claims.get_mut(&claim.key())?;
+            let futile = match record.handover {
+                Some((usage, _, retry_at)) if claim.usage <= usage && now < retry_at => return None,
+                Some((usage, futile, _)) if claim.usage <= usage => futile + 1,
+                _ => 0,
+            };
+            let (worker, victims) = match plan {
+                Some((worker, victims)) => (Some(worker), victims),
+                None => (None, vec![arbiter.borrowed_victim(claim, &victims, slots?)?]),
+            };
+            record.handover = Some((claim.usage, futile, now + HANDOVER_BACKOFF.delay(futile)));
+            Some(PlacementDecision::HandOver { victims: numbers(&victims), user, worker })
+        });
+        if decision.is_none() {
+            self.next_search = Some(now + SEARCH_INTERVAL);
+        }
+        decision
+    }
+}
+
+impl Scheduler {
+    /// Whether a dispatch should search for a job to preempt, even if nothing else has changed.
+    #[inline]
+    pub fn may_preempt(&self, queue: &Queue, slots: Option<&SlotLoans>) -> bool {
+        queue.runs_preemptible_jobs()
+            && self.preemption.next_search.is_none()
+            && (queue.ready().waiting() > 0 || slots.is_some_and(SlotLoans::has_competing_masters))
+    }
+}
+
+/// Stops jobs for a waiting job of `user`, and frees their capacity on this master's workers at once.
+pub(crate) fn stop_victims((queue, farm): (&mut Queue, &mut Farm), victims: &[JobNumber], user: &str, now: Time) {
+    for &victim in victims {
+        let Some((job, (_, worker))) = queue.job(victim).zip(queue.running_attempt(victim)) else { continue };
+        let worker = worker.clone();
+        let rival = match user {
+            _ if queue.classes().owner(job.class()) == user => "a job with a higher priority".to_owned(),
+            "" => "a job of another user".to_owned(),
+            _ => format!("a job of {user}"),
+        };
+        let reason = format!("it was preempted for {rival}; the attempt is not counted");
+        if let Some(attempt) = queue.preempt(victim, reason.clone(), now) {
+            farm.stop_guest(&worker, &attempt, reason, now);
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Tests of which GPU a job gets. Memory is in bytes, to keep the numbers small.
+
+use super::*;
+
+impl Bench {
+    /// Creates a master with the worker `w`, which has eight slots and these GPUs.
+    pub(super) fn with_cards(cards: &Value) -> Bench {
+        let mut bench = Bench::without_workers();
+        bench.measure(cards);
+        bench
+    }
+
+    /// Reports the GPUs of `w`, and returns the jobs that start.
+    fn measure(&mut self, cards: &Value) -> Vec<String> {
+        let has = json!({"MEMORY": 100, "GPUS": cards});
+        self.receive(
+            WORKER,
+            &json!({"WORKER": "ALIVE", "WORKER_UUID": "w", "SLOTS": 8, "SERVICES": ["x", "shell"], "HAS": has}),
+        )
+    }
+
+    pub(super) fn gpus_of(&self, name: &str) -> Vec<u32> {
+        let (_, attempt, _) = self.running.iter().find(|it| it.0 == name).unwrap();
+        self.farm.get(&id("w")).unwrap().gpus_of(attempt).units().collect()
+    }
+
+    /// Ends the running jobs, which fail on the GPUs in `bad`, until none is left. Returns how many attempts failed.
+    fn run_with_bad_gpus(&mut self, bad: &[u32]) -> usize {
+        let mut failures = 0;
+        // A bad GPU fails faster than a good one succeeds.
+        while let Some((name, ..)) =
+            self.running.iter().min_by_key(|it| !bad.contains(&self.gpus_of(&it.0)[0])).cloned()
+        {
+            if bad.contains(&self.gpus_of(&name)[0]) {
+                failures += 1;
+                self.end_with(&name, json!({"STATUS": "NOK", "DETAIL": "out of memory", "RETRY": false}));
+            } else {
+                self.end(&name);
+            }
+        }
+        failures
+    }
+}
+
+#[test]
+fn small_jobs_share_a_gpu_and_leave_the_other_whole() {
+    let mut bench = Bench::with_cards(&json!([{"MEMORY": 48}, {"MEMORY": 24}]));
+    for name in ["a", "b"] {
+        bench.submit(name, json!({"GPU_MEMORY": 10}));
+        assert_eq!(bench.gpus_of(name), [1]);
+    }
+    bench.submit("whole", json!({"NEEDS": ["gpu"]}));
+    assert_eq!(bench.gpus_of("whole"), [0]);
+    assert!(bench.submit("c", json!({"GPU_MEMORY": 10})).is_empty());
+    assert_eq!(bench.why("c"), "waits: it needs 10B of GPU memory, and capacity is kept for it on worker w");
+    assert_eq!(bench.end("a"), ["c"]);
+}
+
+#[test]
+fn a_gpu_that_others_use_gets_only_jobs_that_fit_beside_them() {
+    let mut bench = Bench::with_cards(&json!([{"MEMORY": 24, "OUTSIDE": 16, "BUSY": true}, {"FAULT": "lost"}]));
+    assert!(bench.submit("whole", json!({"NEEDS": ["gpu"]})).is_empty());
+    assert_eq!(bench.why("whole"), "waits: it needs gpu, but other programs are using GPUs of worker w");
+    assert!(bench.submit("large", json!({"GPU_MEMORY": 9})).is_empty());
+    assert_eq!(bench.submit("small", json!({"GPU_MEMORY": 8})), ["small"]);
+    bench.end("small");
+    // A display takes memory, but does not keep a job from having the whole GPU.
+    assert_eq!(bench.measure(&json!([{"MEMORY": 24, "OUTSIDE": 1}, {"FAULT": "lost"}])), ["whole"]);
+}
+
+#[test]
+fn a_job_that_fits_no_gpu_says_why() {
+    for (cards, why) in [
+        (json!([{"MEMORY": 24}]), "the largest GPU has 24B"),
+        (json!([{}]), "no worker has measured the memory of a GPU (--needs gpu takes a whole one)"),
+        (json!([{"MEMORY": 48, "FAULT": "it is lost"}]), "a GPU of worker w is unusable: it is lost"),
+    ] {
+        let mut bench = Bench::with_cards(&cards);
+        bench.submit("a", json!({"GPU_MEMORY": 25}));
+        assert_eq!(bench.reason("a"), WaitReason::NeedsUnmet);
+        assert!(bench.why("a").ends_with(why), "{}", bench.why("a"));
+    }
+    let mut older = Bench::with_gpu(1);
+    assert!(older.submit("a", json!({"GPU_MEMORY": 1, "NEEDS": ["gpu"]})).is_empty());
+}
+
+#[test]
+fn sharing_jobs_do_not_starve_a_job_that_needs_a_whole_gpu() {
+    let mut bench = Bench::with_cards(&json!([{"MEMORY": 24}, {"MEMORY": 24}]));
+    let small = |bench: &mut Bench, nth: usize| bench.submit(&format!("s{nth}"), json!({"GPU_MEMORY": 10}));
+    (0..4).for_each(|nth| _ = small(&mut bench, nth));
+    bench.submit("whole", json!({"NEEDS": ["gpu"]}));
+    (4..20).for_each(|nth| _ = small(&mut bench, nth));
+    let started = Vec::from_iter(["s0", "s2", "s1", "s3"].into_iter().flat_map(|name| bench.end(name)));
+    assert!(started.contains(&"whole".to_owned()), "{started:?}");
+}
+
+#[test]
+fn jobs_move_from_bad_gpus_to_good_ones_even_if_these_have_worked_before() {
+    for (bad, is_proven) in [(&[0][..], false), (&[0, 1], false), (&[0], true)] {
+        let mut bench = Bench::with_cards(&json!([{}, {}, {}, {}]));
+        let submit = |bench: &mut Bench, prefix: &str| {
+            for nth in 0..20 {
+                bench.submit(&format!("{prefix}{nth}"), json!({"SERVICE": "shell", "BATCH": "b", "NEEDS": ["gpu"]}));
+            }
+        };
+        if is_proven {
+            submit(&mut bench, "early");
+            bench.run_with_bad_gpus(&[]);
+        }
+        submit(&mut bench, "job");
+        assert!(bench.run_with_bad_gpus(bad) <= 4 * bad.len());
+        assert_eq!(bench.queue.counts().ok, if is_proven { 40 } else { 20 }, "bad GPUs {bad:?}");
+        let blamed = bench.scheduler.failing_workers(&bench.queue, bench.now).next().unwrap();
+        assert!(blamed.reason.starts_with("worker w (GPU 0) failed"), "{}", blamed.reason);
+    }
+}
+
+#[test]
+fn jobs_that_fail_on_every_gpu_end() {
+    let mut bench = Bench::with_cards(&json!([{}, {}, {}, {}]));
+    for nth in 0..20 {
+        bench.submit(&format!("job{nth}"), json!({"SERVICE": "shell", "BATCH": "b", "NEEDS": ["gpu"]}));
+    }
+    assert!(bench.run_with_bad_gpus(&[0, 1, 2, 3]) <= 24);
+    assert_eq!(bench.queue.counts().nok, 20);
+}

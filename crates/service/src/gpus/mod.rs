@@ -1,0 +1,218 @@
+//! Finds and measures a worker's NVIDIA GPUs. The scheduler decides what follows from a measurement.
+//!
+//! ```text
+//!   nvidia_smi   runs the vendor's tool and parses its answers
+//!   selection    which cards the worker offers
+//!   usage        how much of a card is taken by others than our jobs
+//! ```
+//!
+//! A card keeps its unit for as long as the offer stays the same, and is recognised by its UUID.
+
+mod nvidia_smi;
+mod selection;
+#[cfg(all(test, target_os = "linux"))]
+mod tests;
+mod usage;
+
+use std::ffi::OsString;
+use std::time::Duration;
+use std::{env, mem};
+
+use mutirao_wire::gpus::{GPU, Gpu, MAX_GPUS};
+use mutirao_wire::needs::WorkerResources;
+pub use nvidia_smi::GpuToolError;
+use nvidia_smi::{CardReading, MachineReading, NvidiaSmi};
+use usage::{OutsideUse, OwnProcesses, UsageHistory};
+
+use crate::SlurmAllocation;
+use crate::resources::{self, DEVICE_ORDER, DEVICES};
+
+/// What the machine's owner allows.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct GpuPolicy {
+    /// `--detect-gpus`: offer the cards that are found, unless some are declared.
+    pub detects: bool,
+    /// `--use-busy-gpus`: treat each card as if only our jobs used it.
+    pub uses_busy: bool,
+}
+
+/// Everything that determines which cards a worker offers.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct GpuOffer {
+    policy: GpuPolicy,
+    /// The count from `--has gpu=N` or from Slurm.
+    declared: Option<u32>,
+    /// The entries of `CUDA_VISIBLE_DEVICES`. `None` if it is not set.
+    visible: Option<Vec<String>>,
+    has_bus_order: bool,
+    search_path: OsString,
+}
+
+impl GpuOffer {
+    /// The offer of a worker in this process. `None` if it has no GPUs to measure.
+    pub fn new(policy: GpuPolicy, resources: &WorkerResources) -> Option<GpuOffer> {
+        let offer = GpuOffer::with_variables(policy, resources, &|name| env::var_os(name))?;
+        // In an allocation, the node's other cards belong to other people.
+        let is_allowed = offer.declared.is_some() || SlurmAllocation::current().is_none();
+        is_allowed.then(|| GpuOffer { visible: resources::visible_devices(), ..offer })
+    }
+
+    /// Like [`GpuOffer::new`], for a worker outside Slurm that has these environment variables.
+    pub fn with_variables(
+        policy: GpuPolicy,
+        resources: &WorkerResources,
+        variable: &dyn Fn(&str) -> Option<OsString>,
+    ) -> Option<GpuOffer> {
+        let declared = match resources.named.all().iter().find(|(name, _)| name.as_str() == GPU) {
+            // Without a count, `gpu` is a property, and jobs get no particular card.
+            Some((_, count)) => Some((*count)?),
+            None if policy.detects => None,
+            None => return None,
+        };
+        Some(GpuOffer {
+            policy,
+            declared,
+            visible: variable(DEVICES).map(|list| resources::parse_devices(&list.to_string_lossy())),
+            has_bus_order: variable(DEVICE_ORDER).is_some_and(|order| order == "PCI_BUS_ID"),
+            search_path: variable("PATH").unwrap_or_default(),
+        })
+    }
+
+    /// Whether the cards were declared, and so are offered even without a measurement.
+    pub fn is_declared(&self) -> bool {
+        self.declared.is_some()
+    }
+
+    fn find_tool(&self) -> Option<std::path::PathBuf> {
+        let name = format!("nvidia-smi{}", env::consts::EXE_SUFFIX);
+        env::split_paths(&self.search_path).map(|dir| dir.join(&name)).find(|path| path.is_absolute() && path.is_file())
+    }
+
+    /// The id by which jobs know a card. A declared card keeps the UUID by which its owner has named it.
+    fn device_id(&self, unit: usize, card: &CardReading) -> String {
+        let given = self.visible.as_ref().and_then(|entries| entries.get(unit));
+        match given {
+            Some(entry) if self.is_declared() && entry.parse::<u32>().is_err() => entry.clone(),
+            _ => card.index.to_string(),
+        }
+    }
+}
+
+/// The state of a worker's cards.
+#[derive(Debug, Default)]
+pub struct GpuMeasurement {
+    /// A card for each unit of `gpu`. Empty if none has been identified.
+    pub gpus: Vec<Gpu>,
+    /// The id by which jobs know each of them.
+    devices: Vec<String>,
+    /// Why cards are left out or not measured, and what the tool has warned about.
+    pub notes: Vec<String>,
+    /// Why `gpus` is not up to date.
+    pub error: Option<GpuToolError>,
+}
+
+impl GpuMeasurement {
+    /// Gives these cards to the jobs that this process starts from now on.
+    pub fn apply_to_jobs(&self) {
+        resources::set_measured_devices(self.devices.clone());
+    }
+}
+
+struct TrackedCard {
+    reading: CardReading,
+    history: UsageHistory,
+    outside: OutsideUse,
+}
+
+/// Measures the cards of one offer after another, with at most one `nvidia-smi` at a time.
+#[derive(Default)]
+pub struct GpuMeter {
+    offer: GpuOffer,
+    tool: Option<NvidiaSmi>,
+    cards: Vec<TrackedCard>,
+}
+
+impl GpuMeter {
+    /// The cards to report until the first measurement, which keep jobs off a card that may turn out to be busy.
+    pub fn before_measurement(offer: &GpuOffer) -> Vec<Gpu> {
+        let count = offer.find_tool().and(offer.declared).unwrap_or(0) as usize;
+        let count = if count <= MAX_GPUS { count } else { 0 };
+        vec![Gpu { fault: Some("it is being measured".to_owned()), ..Gpu::default() }; count]
+    }
+
+    /// Measures the cards, and returns within `patience`.
+    ///
+    /// If the tool fails, the cards keep their last state, so a busy card stays busy and a free one takes jobs. Only
+    /// if it reports an error of the driver do detected cards take none.
+    pub fn measure(&mut self, offer: &GpuOffer, patience: Duration) -> GpuMeasurement {
+        let previous = mem::replace(&mut self.offer, offer.clone());
+        if (previous.declared, previous.policy.detects) != (offer.declared, offer.policy.detects) {
+            self.cards.clear();
+        }
+        let before = OwnProcesses::find();
+        let mut result = GpuMeasurement::default();
+        match self.read(patience) {
+            Ok(reading) => result.notes = self.update(&reading, &[before, OwnProcesses::find()]),
+            Err(error) => result.error = Some(error),
+        }
+        for (unit, TrackedCard { reading, outside, .. }) in self.cards.iter().enumerate() {
+            let is_current = result.error.is_none() && reading.fault.is_none();
+            let driver_error = match &result.error {
+                Some(GpuToolError::Driver(why)) if !offer.is_declared() => Some(why.clone()),
+                _ => None,
+            };
+            result.devices.push(offer.device_id(unit, reading));
+            result.gpus.push(Gpu {
+                index: Some(reading.index),
+                uuid: Some(reading.uuid.clone()).filter(|uuid| !uuid.is_empty()),
+                model: Some(reading.model.clone()).filter(|model| !model.is_empty()),
+                memory: reading.memory.map(|memory| memory.total),
+                used: reading.memory.map(|memory| memory.used).and_then(|used| is_current.then_some(used)),
+                load: if is_current { reading.load } else { None },
+                outside: if offer.policy.uses_busy { 0 } else { outside.memory },
+                is_busy: outside.is_busy && !offer.policy.uses_busy,
+                is_exclusive: reading.is_exclusive,
+                fault: driver_error.or_else(|| reading.fault.clone()),
+                ..Gpu::default()
+            });
+        }
+        result
+    }
+
+    fn read(&mut self, patience: Duration) -> Result<MachineReading, GpuToolError> {
+        let tool = match &mut self.tool {
+            Some(tool) => tool,
+            None => {
+                let program = self.offer.find_tool().ok_or(GpuToolError::Missing)?;
+                self.tool.insert(NvidiaSmi::start(program).map_err(|error| GpuToolError::Unusable(error.to_string()))?)
+            }
+        };
+        tool.read(patience)
+    }
+
+    /// Applies a reading, and returns the notes about it.
+    fn update(&mut self, reading: &MachineReading, own: &[OwnProcesses]) -> Vec<String> {
+        let selection = selection::select(reading, &self.offer);
+        // Indices can shift when a card disappears, so a restricted offer is resolved only once.
+        let may_grow = self.cards.is_empty() || !self.offer.is_declared() && self.offer.visible.is_none();
+        if may_grow {
+            let known = Vec::from_iter(self.cards.iter().map(|card| card.reading.uuid.clone()));
+            let new = selection.cards.into_iter().filter(|card| !known.contains(&card.uuid));
+            let track = |reading| TrackedCard { reading, history: Default::default(), outside: Default::default() };
+            self.cards.extend(new.map(track));
+        }
+        for (unit, card) in self.cards.iter_mut().enumerate() {
+            match reading.cards.iter().find(|found| found.uuid == card.reading.uuid) {
+                Some(found) if found.is_mig => card.reading.fault = Some("it is in MIG mode".to_owned()),
+                Some(found) => {
+                    card.reading = found.clone();
+                    let device = self.offer.device_id(unit, found);
+                    card.outside = card.history.evaluate(found, &device, own, usage::is_visible);
+                }
+                None => card.reading.fault = Some("nvidia-smi cannot find it; the card may be lost".to_owned()),
+            }
+        }
+        let complaint = reading.complaint.iter().map(|line| format!("nvidia-smi warns: {line}"));
+        selection.notes.into_iter().chain(complaint).collect()
+    }
+}

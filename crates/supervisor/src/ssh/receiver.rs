@@ -1,0 +1,197 @@
+//! The host's side of `node invite --ssh`. It runs from a temporary copy, installs itself, and then runs `join` or `up`
+//! with the installed executable.
+//!
+//! Every check comes before the first change. A member keeps its role, its options and the path of its executable, and
+//! one that is down stays down.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{env, fs};
+
+use mutirao_auth::{fingerprint, nonce};
+use mutirao_lab::admission::AdmissionRequest;
+use mutirao_lab::contacts::{MachineInfo, VERSION};
+use mutirao_lab::home::LabHome;
+use mutirao_lab::profile::MemberProfile;
+use mutirao_lab::roster::MemberRole;
+use mutirao_lab::{CredentialError, LabResult, renewal};
+
+use super::executable::{self, Installed};
+use super::{HostOutcome, HostReport, REPLY_MARK, Reply, Request, own_executable};
+use crate::machine::MachineConfig;
+use crate::{CliHooks, variables};
+
+/// Where a new machine gets the executable, below the home directory. `bootstrap.sh` knows this path too.
+const DEFAULT_PATH: &str = ".local/bin/mutirao";
+
+/// Serves the inviting side on standard input and output. Fails only if it cannot send the result.
+pub fn receive(cli: CliHooks) -> LabResult<()> {
+    let result = match prepare() {
+        Ok(host) => host.finish(cli),
+        Err(error) => Err(format!("{error}. Nothing was changed").into()),
+    };
+    send(&result.map_or_else(|error| Reply::Failed(error.to_string()), Reply::Done))
+}
+
+fn send(reply: &Reply) -> LabResult<()> {
+    Ok(writeln!(io::stdout(), "\n{REPLY_MARK}{}", serde_json::to_string(reply)?)?)
+}
+
+fn ask(reply: &Reply) -> LabResult<String> {
+    send(reply)?;
+    Ok(io::stdin().lines().next().ok_or("the connection was lost")??)
+}
+
+/// A host that has the executable which it is going to use.
+struct PreparedHost {
+    home: LabHome,
+    machine: MachineConfig,
+    program: PathBuf,
+    /// What was at `program` before.
+    found: Installed,
+    /// `None` for a member.
+    invitation: Option<String>,
+}
+
+/// Checks this machine, and installs the executable. After an error, nothing has changed.
+fn prepare() -> LabResult<PreparedHost> {
+    let request: Request = serde_json::from_str(&ask(&Reply::NeedsRequest)?)?;
+    let new = own_executable()?;
+    if fingerprint(&new) != request.digest {
+        Err("the executable was damaged in transit; try again")?;
+    }
+    let home = LabHome::find()?;
+    let machine: MachineConfig = home.load()?;
+    if machine.exists() && home.load::<MemberProfile>()?.fingerprint != request.lab {
+        Err(format!(
+            "this machine is a {} of another lab; to move it, first type `mutirao down --leave` there",
+            machine.role.as_str()
+        ))?;
+    }
+    let program = program_path(&machine)?;
+    // A worker may be newer than the file, if that was removed or replaced.
+    let running = MachineInfo::current(&home).version;
+    let found = if home.is_running("worker") && executable::is_newer(&running, VERSION) {
+        Installed::Newer(running)
+    } else {
+        executable::inspect(&program, &new)?
+    };
+    let invitation = if is_member(&home, &machine, &request)? { None } else { Some(ask(&Reply::NeedsInvitation)?) };
+    if found == Installed::Replaceable {
+        executable::install(&home, &program, &new)?;
+    }
+    Ok(PreparedHost { home, machine, program, found, invitation })
+}
+
+/// The executable that the machine uses, or else the default path. Symbolic links are resolved.
+fn program_path(machine: &MachineConfig) -> LabResult<PathBuf> {
+    let default = env::home_dir().ok_or("the account has no home directory")?.join(DEFAULT_PATH);
+    Ok(fs::canonicalize(&machine.program).or_else(|_| fs::canonicalize(&default)).unwrap_or(default))
+}
+
+/// Whether the lab still accepts this machine. Fails if the machine cannot reach the lab, or is a member in another
+/// role than the requested one.
+fn is_member(home: &LabHome, machine: &MachineConfig, request: &Request) -> LabResult<bool> {
+    if !machine.exists() {
+        return check_master(request).map(|()| false);
+    }
+    match renewal::renew(home, machine.role, &AdmissionRequest::default()) {
+        Ok(()) => {}
+        Err(CredentialError::Revoked) => return check_master(request).map(|()| false),
+        // This may be the inviting master itself, while the others are down.
+        Err(CredentialError::Unreachable(_)) if machine.role == MemberRole::Master => check_master(request)?,
+        Err(CredentialError::Unreachable(why)) => Err(format!(
+            "this machine cannot reach the master: {why}; if its address changed, type `mutirao up --master \
+             HOST:PORT` there"
+        ))?,
+        Err(error) => Err(error)?,
+    }
+    if let Some(role) = request.role.filter(|role| *role != machine.role) {
+        Err(format!(
+            "this machine is already a {}; to make it a {}, first type `mutirao down --leave` there",
+            machine.role.as_str(),
+            role.as_str()
+        ))?;
+    }
+    Ok(true)
+}
+
+/// Checks that the inviting master can be reached. It proves its identity and refuses the unknown key, and neither side
+/// stores anything.
+fn check_master(request: &Request) -> LabResult<()> {
+    let mut profile = MemberProfile { fingerprint: request.lab.clone(), key: nonce(), ..MemberProfile::default() };
+    profile.masters.insert(String::new(), request.addresses.clone());
+    if let Err(CredentialError::Unreachable(why)) = profile.request(None, &AdmissionRequest::default()) {
+        Err(format!(
+            "this machine cannot reach the master: {why}; check the firewall, or give the master another address \
+             with `mutirao up --advertise HOST:PORT`"
+        ))?;
+    }
+    Ok(())
+}
+
+impl PreparedHost {
+    fn finish(self, cli: CliHooks) -> LabResult<HostReport> {
+        let is_newer = matches!(self.found, Installed::Newer(_));
+        let is_current =
+            self.found == Installed::Identical && (self.machine.runs(&self.program) || !self.machine.is_up);
+        let outcome = match self.invitation {
+            Some(_) => HostOutcome::Joined,
+            None if is_newer => HostOutcome::Newer,
+            None if is_current => HostOutcome::Unchanged,
+            None => HostOutcome::Upgraded,
+        };
+        let notes = match &self.invitation {
+            Some(invitation) => run(self.join_command()?, invitation),
+            None if is_newer => Ok(Vec::new()),
+            // Also if nothing has changed, because this starts nodes that did not come back after a reboot.
+            None if self.machine.is_up => run(self.up_command(cli), ""),
+            None => Ok(vec!["It is down, and stays down until you type `mutirao up` there.".to_owned()]),
+        };
+        let program = self.program.display().to_string();
+        let notes = notes.map_err(|error| format!("{program} is installed, but failed: {error}"))?;
+        let machine: MachineConfig = self.home.load()?;
+        let version = if let Installed::Newer(version) = self.found { version } else { VERSION.to_owned() };
+        Ok(HostReport { outcome, name: machine.name, role: machine.role, version, program, notes })
+    }
+
+    fn join_command(&self) -> LabResult<Command> {
+        let mut command = Command::new(&self.program);
+        command.args(["join", "-", "--brief"]);
+        // Jobs get this PATH. Usually only a login shell adds `~/.local/bin` to it, and SSH commands have none.
+        let mut dirs = Vec::from_iter(env::var_os("PATH").iter().flat_map(env::split_paths));
+        let own_dir = self.program.parent().unwrap_or(Path::new("/"));
+        if !dirs.iter().any(|dir| dir == own_dir) {
+            dirs.insert(0, own_dir.to_owned());
+        }
+        command.env("PATH", env::join_paths(dirs)?);
+        Ok(command)
+    }
+
+    /// An `up` that sees the machine's stored variables, and takes no option from those of the SSH session.
+    fn up_command(&self, cli: CliHooks) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args(["up", "--brief"]);
+        let mut machine = self.machine.clone();
+        variables::capture_account(&mut machine);
+        variables::apply(&mut command, &machine, true);
+        for variable in (cli.option_variables)() {
+            command.env_remove(variable);
+        }
+        command
+    }
+}
+
+/// Runs a command with this input, and returns the lines that it printed.
+fn run(mut command: Command, input: &str) -> LabResult<Vec<String>> {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    // If the command has exited without reading, its own error says more.
+    let _: io::Result<()> = child.stdin.take().expect("it is piped").write_all(input.as_bytes());
+    let output = child.wait_with_output()?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if !output.status.success() {
+        Err(format!("{} ({})", text.trim().trim_start_matches("error: "), output.status))?;
+    }
+    Ok(text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
+}

@@ -1,0 +1,116 @@
+//! The parts of `up`, `join` and `doctor` that concern this machine's GPUs.
+
+use std::env;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use mutirao_lab::home::LabHome;
+use mutirao_lab::roster::MemberRole;
+use mutirao_os::PROGRAM;
+use mutirao_service::SlurmAllocation;
+use mutirao_service::gpus::{GpuMeasurement, GpuMeter, GpuOffer, GpuPolicy, GpuToolError};
+use mutirao_supervisor::machine::MachineConfig;
+use mutirao_wire::gpus::Gpu;
+use mutirao_wire::needs::WorkerResources;
+use mutirao_wire::text::{bytes_text, counted};
+
+use crate::cli::doctor::findings::{DoctorFinding, ok, warning};
+
+const DETECT_OPTION: &str = "detect-gpus";
+const DETECTS: GpuPolicy = GpuPolicy { detects: true, uses_busy: false };
+/// How long `up` and `join` wait for the vendor's tool.
+const PATIENCE: Duration = Duration::from_secs(8);
+
+/// The owner's answer to `--detect-gpus`, if there is one.
+fn consent(machine: &MachineConfig) -> Option<bool> {
+    machine.worker.get(DETECT_OPTION)?.last()?.parse().ok()
+}
+
+/// What the machine's worker offers, or would offer with `--detect-gpus`.
+fn offer_of(machine: &MachineConfig) -> Option<GpuOffer> {
+    let mut resources = WorkerResources::default();
+    for text in machine.worker.get("has").into_iter().flatten().flat_map(|value| value.split([',', ' '])) {
+        // This fails for `memory=`, which does not matter here.
+        let _: Result<(), _> = resources.named.add(text);
+    }
+    let variable = |name: &str| machine.environment.get(name).map(OsString::from);
+    let offer = |policy| GpuOffer::with_variables(policy, &resources, &variable);
+    offer(GpuPolicy { detects: consent(machine) == Some(true), ..DETECTS }).or_else(|| offer(DETECTS))
+}
+
+/// Whether the machine's GPUs are its own to offer, unlike those of a login node or a Slurm allocation.
+fn has_own_worker(machine: &MachineConfig) -> bool {
+    machine.nodes().contains(&MemberRole::Worker) && SlurmAllocation::current().is_none()
+}
+
+/// For example `2 GPUs (0: NVIDIA T400, 2 GiB; 1: NVIDIA RTX A5000, 24 GiB)`.
+fn describe(gpus: &[Gpu]) -> String {
+    let card = |gpu: &Gpu| {
+        let memory = gpu.memory.map(|bytes| format!(", {}", bytes_text(bytes))).unwrap_or_default();
+        format!("{}: {}{memory}", gpu.index.unwrap_or(0), gpu.model.as_deref().unwrap_or("unknown"))
+    };
+    format!("{} ({})", counted(gpus.len() as u64, "GPU"), Vec::from_iter(gpus.iter().map(card)).join("; "))
+}
+
+/// Makes a machine that becomes a worker for the first time offer the GPUs that it has now. Any other machine offers
+/// them only with the option. Returns the lines that tell the owner, which are empty if there is nothing new.
+pub(super) fn offer_if_new(before: &MachineConfig, machine: &mut MachineConfig) -> String {
+    let is_new = !before.exists() || before.role < MemberRole::Worker;
+    let is_news = match consent(machine) {
+        Some(detects) => detects && (is_new || consent(before) != Some(true)),
+        None => is_new || !machine.has_same_executable(before),
+    };
+    let offer = offer_of(machine).filter(|offer| !offer.is_declared());
+    let (Some(offer), true) = (offer, is_news && has_own_worker(machine)) else { return String::new() };
+    let GpuMeasurement { gpus, notes, error, .. } = GpuMeter::default().measure(&offer, PATIENCE);
+    let mut text = String::from_iter(notes.iter().map(|note| format!("GPUs: {note}.\n")));
+    let has_agreed = consent(machine).is_some();
+    text += &match error {
+        Some(error) if has_agreed => format!("No GPU is offered yet, because {error}.\n"),
+        Some(GpuToolError::Missing) => String::new(),
+        Some(error) => {
+            format!("No GPU is offered, because {error}. To change that, type `{PROGRAM} up --detect-gpus`.\n")
+        }
+        None if gpus.is_empty() => String::new(),
+        None if is_new || has_agreed => {
+            machine.worker.insert(DETECT_OPTION.to_owned(), vec!["true".to_owned()]);
+            format!("The lab's jobs can use {}, unless you add --detect-gpus=false.\n", describe(&gpus))
+        }
+        None => format!("This machine has {}. To offer them, type `{PROGRAM} up --detect-gpus`.\n", describe(&gpus)),
+    };
+    text
+}
+
+/// The `doctor` findings about this machine's GPUs. Returns within `patience`.
+pub(crate) fn findings(patience: Duration) -> Vec<DoctorFinding> {
+    let machine: MachineConfig = LabHome::find().and_then(|home| home.load()).unwrap_or_default();
+    let is_in_lab = machine.is_up && has_own_worker(&machine);
+    let offer = match is_in_lab {
+        true => offer_of(&machine),
+        false => GpuOffer::with_variables(DETECTS, &WorkerResources::default(), &|name| env::var_os(name)),
+    };
+    let Some(offer) = offer else { return Vec::new() };
+    let is_wanted = is_in_lab && consent(&machine) == Some(true);
+    let is_withheld = is_in_lab && !is_wanted && !offer.is_declared();
+    let GpuMeasurement { gpus, notes, error, .. } = GpuMeter::default().measure(&offer, patience);
+    let mut found = Vec::from_iter(notes.into_iter().map(ok));
+    found.push(match error {
+        Some(error @ GpuToolError::Missing) if is_wanted => warning(
+            format!("{error}, so no GPU is detected"),
+            "install NVIDIA's driver, or run `mutirao up --env PATH` in a terminal that finds nvidia-smi",
+        ),
+        Some(error @ GpuToolError::Missing) => ok(format!("{error}, so NVIDIA GPUs are neither detected nor measured")),
+        Some(error) if is_withheld => ok(format!("no GPU is offered, and {error}")),
+        Some(error @ GpuToolError::Unusable(_)) => warning(error, "install version 450 or later of NVIDIA's driver"),
+        Some(error) => warning(
+            format!("{error}; the GPUs are not measured"),
+            "run nvidia-smi to see the state of the driver; after a driver update or a lost card, reboot the machine",
+        ),
+        None if gpus.is_empty() => ok("no NVIDIA GPU is measured"),
+        None if is_withheld => {
+            ok(format!("found {}, which only `{PROGRAM} up --detect-gpus` offers to the lab", describe(&gpus)))
+        }
+        None => ok(format!("found {}", describe(&gpus))),
+    });
+    found
+}
