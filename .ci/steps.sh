@@ -55,7 +55,7 @@ step all software "--software with pixi, PyTorch and the Pythons of conda-forge"
 step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
 step all ssh "machines added over SSH, and upgraded from 0.5.0 under load" over_ssh
-step all forwarding-mixed "forwarding beside machines with 0.4.0" forwarding b9a1b22d
+step all forwarding-mixed "forwarding beside machines with 0.4.0, the last release without it" forwarding b9a1b22d
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipe for batch systems" recipes
 step all slurm "job scripts with --slurm and with sbatch, on a real Slurm behind a firewall" recipes slurm
@@ -430,7 +430,7 @@ build_release() {
 }
 
 upgrade() {
-    local previous=b9a1b22d
+    local previous=432211c6
     needs_namespaces
     PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 python3-venv
     build_programs

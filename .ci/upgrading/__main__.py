@@ -1,8 +1,8 @@
 """Upgrades a lab under load. .ci/upgrade prepares the directory that is its argument, and starts it in namespaces.
 
-The old `up`, `invite` and `join` make a lab of two masters, two further workers and a laptop. Its neighbour `gamma`
-stays old, lends and borrows. Each machine gets the new program and `node up`, masters first. Two machines wait for
-their running jobs, two get `up --now`, and the workers enable forwarding. Old and new clients submit all the time.
+The old `up`, `invite` and `join` make a lab of two masters, two further workers and two clients. Its neighbour
+`gamma` stays old, lends and borrows. Each machine gets the new program and `mutirao up`, masters first. Two machines
+wait for their running jobs, and two get `up --now`. Old and new clients submit all the time.
 
 - Each accepted job is listed once, as OK. Its client exits with 0 and saves exactly the expected bytes, and the other
   release fetches these again at the end.
@@ -10,6 +10,7 @@ their running jobs, two get `up --now`, and the workers enable forwarding. Old a
 - `--update` keeps the finished jobs of the other release without a second attempt, and reruns them after an edit.
 - Python programs with either package get every result, without an exception.
 - Nodes keep their ids, none crashes, and in the end all but the neighbour's run the new program.
+- promises.py checks stored Python calls, usage totals, and new options at old masters and workers.
 
 A job may start twice, and a command may be refused during a restart if none of its jobs is accepted; both are counted.
 The exit code is 1 if anything is lost or a wait runs out.
@@ -29,21 +30,25 @@ from pathlib import Path
 from batches import LOADS, Batch
 from clients import Clients
 from machines import Failure, connect, wait_until
+from promises import Promises
 
 RELEASES = ["old", "new"]
 MASTERS = ["alpha", "beta"]
+# The tablet stays old. Its user submits only before the upgrade, so his usage is known.
+CLIENTS = ["laptop", "tablet"]
 # The machines in the order of the upgrade, with the names of their workers.
 WORKERS = {"alpha": "alpha-worker", "beta": "beta-worker", "a1": "a1", "b1": "b1"}
 # These get `up --now`. Only they take the jobs that last through the whole upgrade, so the others can become idle.
 HURRIED = ["alpha", "b1"]
 INVITATIONS = {"beta": ("alpha", "--master"), "a1": ("alpha", ""), "b1": ("beta", ""),
-               "laptop": ("alpha", "--client ana"), "gamma": ("alpha", "--neighbour gamma")}
+               "laptop": ("alpha", "--client ana"), "tablet": ("alpha", "--client rui"),
+               "gamma": ("alpha", "--neighbour gamma")}
 # What the short calls and the long call of a Python program need.
 PYTHON_NEEDS = {"plain": ("home", "hurried"), "borrowed": ("away", "away"), "lent": ("home", "hurried")}
 
 
 def options_of(name: str) -> str:
-    if name == "laptop":
+    if name in CLIENTS:
         return ""
     has = "away" if name == "gamma" else f"home,{name}" + (",hurried" if name in HURRIED else "")
     return f"--autostart=false --slots 12 --grace 2 --share /mnt/signals --has {has}"
@@ -55,6 +60,7 @@ class Trial:
         self.machines = connect(root, ["alpha", *INVITATIONS])
         self.clients = Clients(self.machines)
         self.losses = self.clients.losses
+        self.promises = Promises(self.clients)
         self.updated: dict[str, set[tuple[str, int]]] = {}  # each batch's job ids and attempts after its last update
         self.early = [Batch(f"early-{load}", load, "old") for load in LOADS]
         self.long = [Batch(f"long-{load}", load, RELEASES[n % 2], size=1, until="upgraded",
@@ -128,7 +134,7 @@ class Trial:
         processes = ["master", "up", "worker"] if name in MASTERS else ["up", "worker"]
         self.clients.phase += name in MASTERS
         machine.install("new")
-        if "up --now" not in machine.type_in("up" if name in MASTERS else "up --forward"):
+        if "up --now" not in machine.type_in("up"):
             self.losses.append(f"{name}: `up` does not say that it waits for jobs")
         if name in HURRIED:
             machine.type_in("up --now")
@@ -148,7 +154,7 @@ class Trial:
         for name, machine in self.machines.items():
             if (old := machine.running("old")) != (["master", "up", "worker"] if name == "gamma" else []):
                 self.losses.append(f"{name}: the old program runs as {old}")
-            if name != "laptop":
+            if name not in CLIENTS:
                 log = (machine.home / ".local/state/mutirao/lab/log").read_text()
                 crashes = re.findall(r"(?m)^.*(?:panicked|supervisor: the \w+ (?:has ended|exited)).*", log)
                 self.losses += [f"{name}: {line}" for line in crashes]
@@ -170,16 +176,19 @@ class Trial:
         self.say("the labs are up")
         self.clients.finish(self.early)
         self.update("old", 2)
+        self.promises.before_the_upgrade()
         waiting = self.start_waiting_clients()
         loops = [self.clients.pool.submit(self.repeat_pipelines, load) for load in LOADS]
         self.say(f"{len(waiting)} clients wait for the end of the upgrade")
         self.upgrade("alpha")
+        self.promises.with_one_old_master()
         self.run_successors("mixed-masters")
         self.update("new", 3)
         self.upgrade("beta")
         self.upgrade("a1")
         self.run_successors("mixed-workers")
         self.update("old", 4)
+        self.promises.with_one_old_worker()
         self.upgrade("b1")
         self.machines["laptop"].install("new")
         self.machines["laptop"].type_in("up")
@@ -193,6 +202,7 @@ class Trial:
         wait_until("all clients have ended", lambda: all(client.done() for client in waiting + loops))
         for client in [*loops, *self.clients.started.values()]:
             client.result()
+        self.promises.after_the_upgrade()
         self.check_machines(ids)
         self.check_batches()
 

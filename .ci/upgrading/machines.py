@@ -87,7 +87,7 @@ class Machine:
         """Returns what a command prints. It must succeed."""
         answer = self.ask(line)
         if answer.returncode:
-            raise Failure(f"{self.name}: `node {line}` exited with {answer.returncode}: {answer.stderr}")
+            raise Failure(f"{self.name}: `mutirao {line}` exited with {answer.returncode}: {answer.stderr}")
         return answer.stdout
 
     def listed(self, line: str, key: str = "JOBS") -> list[Row]:
