@@ -1,4 +1,4 @@
-"""Checks what docs/compatibility.md says about 0.5.0 in particular. Replace these when the trial moves to a later release."""
+"""Checks what docs/compatibility.md promises for 0.5.0 in particular. A trial from a later release needs others."""
 
 import json
 import shutil
