@@ -271,6 +271,7 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
         }
         let definitions = define();
         let error = submit::hints::with_separator_tip(guesses::with_tip(error, tip), &typed);
+        let error = lab::options::with_reserved_tip(error, &typed);
         node_args::with_address_tip(
             option_source::with_variable_name(error, &definitions, &typed),
             &definitions,
@@ -278,12 +279,21 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
         )
     };
     let mut matches = parsed.map_err(explained)?;
+    let subcommands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    let path: Vec<String> = subcommands.map(|(name, _)| name.to_owned()).collect();
     if let Some(why) = node_args::misplaced_address(&matches, old.is_some()) {
-        return Err(clap::Error::raw(ErrorKind::ArgumentConflict, why).format(&mut define()));
+        return Err(with_usage(clap::Error::raw(ErrorKind::ArgumentConflict, why), define(), &path));
     }
     let credentials = CredentialArgs::from_matches(&definitions, &matches);
-    let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut define()))?;
+    let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| with_usage(error, define(), &path))?;
     Ok(Cli { credentials, ..cli })
+}
+
+/// Adds the usage of the subcommand at `path` to an error that was found after parsing.
+fn with_usage(error: clap::Error, mut tree: clap::Command, path: &[String]) -> clap::Error {
+    tree.build();
+    let command = path.iter().fold(&tree, |command, name| command.find_subcommand(name).unwrap_or(command));
+    error.format(&mut command.clone())
 }
 
 #[cfg(test)]
@@ -310,7 +320,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 80);
+        assert_eq!(count, 81);
     }
 
     #[test]
@@ -318,6 +328,13 @@ mod tests {
         let error = parsed("node --intervall 2").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::UnknownArgument);
         assert!(error.to_string().contains("--interval"), "{error}");
+    }
+
+    #[test]
+    fn an_error_found_after_parsing_has_its_cause_and_the_usage_of_its_command() {
+        let error = parsed("node submit --needs gpu=x -- true").unwrap_err().to_string();
+        assert!(error.contains("`gpu=x` has a bad count") && error.contains("node submit "), "{error}");
+        assert!(!error.contains("\n\n\n"), "{error}");
     }
 
     #[test]

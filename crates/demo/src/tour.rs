@@ -178,7 +178,7 @@ fn next_steps(rule: DemoLendingRule, node: &str) -> Vec<String> {
         true => format!("  {node} tool send 127.0.0.1:9101 LOAD"),
         false => r#"  printf '{"TASK":"LOAD"}\n' | nc -w 1 127.0.0.1 9101"#.to_owned(),
     });
-    lines.push("With --kill m2@2, that cluster loses a master but no job. README.md has more.".to_owned());
+    lines.push("With --kill m2@2, that cluster loses a master but no job. --help has more.".to_owned());
     lines
 }
 

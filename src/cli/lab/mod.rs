@@ -23,7 +23,7 @@ pub(super) mod invite;
 pub(super) mod join;
 pub(super) mod leave;
 pub(super) mod login_node;
-mod options;
+pub(super) mod options;
 pub(super) mod presence;
 mod revoked_jobs;
 mod routes;

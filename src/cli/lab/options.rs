@@ -7,9 +7,11 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use mutirao_lab::LabResult;
 use mutirao_lab::roster::{MemberRole, parse_name};
+use mutirao_os::PROGRAM;
 use mutirao_supervisor::WorkerOptions;
 use mutirao_supervisor::machine::{MachineConfig, OptionValues};
 
@@ -18,10 +20,21 @@ use crate::cli::node::options::{NodeOptions, RunArgs, complete};
 use crate::cli::node::worker::WorkerArgs;
 use crate::cli::node::{run, worker};
 
-/// The node options that `up` and `join` do not accept. Either the lab sets them itself, or they would weaken its
-/// security or discard its data at each start.
-const RESERVED_OPTIONS: &str = "secret-file token-file tls-ca tls-cert tls-key tls-client-auth master config output fresh \
-    ephemeral insecure allow-exec-from-anybody";
+/// The node options that `up` and `join` do not accept, and what to do instead. Either the lab sets them itself, or
+/// they would weaken its security or discard its data at each start.
+const RESERVED_OPTIONS: &[(&str, &str)] = &[
+    (
+        "secret-file token-file tls-ca tls-cert tls-key tls-client-auth insecure allow-exec-from-anybody",
+        "a lab always uses its own secret and TLS; this option is for `mutirao master` and `mutirao worker`",
+    ),
+    ("master", "to work for another master, run `mutirao invite` there, and then the command that it prints"),
+    (
+        "config",
+        "a lab remembers its options, so pass them once; only `mutirao master` and `mutirao worker` read a file",
+    ),
+    ("output", "a lab runs in the background and writes to its log; `mutirao top` shows what it does"),
+    ("fresh ephemeral", "a lab keeps its data; to start over, run `mutirao down --leave` first"),
+];
 
 /// The node options that the help shows.
 const VISIBLE_OPTIONS: &str = "port advertise slots has lend-hours lend-when lend-slots desktop owner share confine guest-network \
@@ -34,6 +47,26 @@ const FOR_WORKER: &str = "allow-exec services";
 
 fn contains_word(list: &str, name: &str) -> bool {
     list.split(' ').any(|word| word == name)
+}
+
+/// What to do instead of passing the option `name`, if it is reserved.
+fn reserved_tip(name: &str) -> Option<&'static str> {
+    RESERVED_OPTIONS.iter().find(|(names, _)| contains_word(names, name)).map(|(_, tip)| *tip)
+}
+
+/// Explains why `up` or `join` rejects a reserved option, in place of clap's suggestion of a similar one.
+pub(in crate::cli) fn with_reserved_tip(mut error: clap::Error, typed: &[String]) -> clap::Error {
+    let option = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    if error.kind() == ErrorKind::UnknownArgument
+        && typed.get(1).is_some_and(|word| word == "up" || word == "join")
+        && let Some(tip) = option.strip_prefix("--").and_then(reserved_tip)
+    {
+        // The usage line names the suggested option too.
+        error.remove(ContextKind::Usage);
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![PROGRAM.substitute(tip).into()]));
+    }
+    error
 }
 
 /// The clap definition of `node master` or `node worker`, with all its options.
@@ -78,7 +111,7 @@ fn add_options(command: Command) -> Command {
         command.args(machine_options()).arg(unset.help("Reset an option, such as lend-hours, to its default"));
     for arg in [MemberRole::Master, MemberRole::Worker].map(definitions).iter().flat_map(Command::get_arguments) {
         let name = arg.get_long().unwrap_or_default();
-        if !contains_word(RESERVED_OPTIONS, name) && !has_option(&command, name) {
+        if reserved_tip(name).is_none() && !has_option(&command, name) {
             command = command.arg(
                 arg.clone().help_heading(None::<&str>).display_order(100).hide(!contains_word(VISIBLE_OPTIONS, name)),
             );
@@ -225,6 +258,19 @@ mod tests {
             machine.node_options(MemberRole::Worker).join(" "),
             "--allow-exec=true --has=a --has=b --name=pc-worker --output=none --slots=4 --timeout=9"
         );
+    }
+
+    #[test]
+    fn a_reserved_option_is_explained_and_no_similar_one_is_suggested() {
+        for (line, tip) in [
+            ("up --insecure", "own secret and TLS"),
+            ("up --config=lab.toml", "remembers its options"),
+            ("up --fresh", "down --leave"),
+            ("join --ephemeral", "down --leave"),
+        ] {
+            let error = crate::cli::tests::parsed(&format!("node {line}")).unwrap_err().to_string();
+            assert!(error.contains(tip) && !error.contains("similar") && !error.contains("--confine"), "{error}");
+        }
     }
 
     #[test]

@@ -285,7 +285,9 @@ fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
     if args.is_shell()
         && let Some(warning) = line.and_then(|line| bash_warning(line))
     {
-        eprintln!("warning: {warning}");
+        // `--shell bash` alone would only wrap a typed `sh -c`.
+        let is_sh_typed = args.shell.is_none() && args.command.first().is_some_and(|program| program == "sh");
+        eprintln!("warning: {warning}{}", if is_sh_typed { " in place of `sh -c`" } else { "" });
     }
     if args.shell.is_none()
         && let Some(note) = hints::missing_shell(&args.command)

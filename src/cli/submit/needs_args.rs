@@ -33,7 +33,7 @@ impl FromArgMatches for ParsedNeeds {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ParsedNeeds, Error> {
         let NeedsArgs { slots, memory, gpu_memory, needs } = NeedsArgs::from_arg_matches(matches)?;
         let needs = Needs::default().with_named(needs);
-        let mut needs = needs.map_err(|why| Error::raw(ErrorKind::ValueValidation, format!("--needs: {why}\n")))?;
+        let mut needs = needs.map_err(|why| Error::raw(ErrorKind::ValueValidation, format!("--needs: {why}")))?;
         if let Some(slots) = slots {
             needs = needs.with_slots(slots);
         }

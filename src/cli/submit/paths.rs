@@ -24,8 +24,9 @@ const NO_SUCH_FILE: [&str; 2] = ["No such file or directory", "Directory nonexis
 
 const DENIED: &str = "Permission denied";
 
-const OTHER_ACCOUNT: &str = "note: jobs run in the account of their worker, which may have no access to your files; \
-    `--input PATH` sends a file along, and `--output PATH` brings one back";
+/// The usual causes of [`DENIED`]. A job's result does not show which one applies.
+const DENIED_NOTE: &str = "note: a --dataset is read-only, and jobs run in the account of their worker, which may have \
+    no access to your files; `--input PATH` gives each job its own copy, and `--output PATH` brings a file back";
 
 /// Suggests `--input` if a failed command could not find a file that exists in the current directory, and explains a
 /// permission error. `moved` lists the inputs that were sent without their directories.
@@ -40,7 +41,7 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[
                  example because it is ignored, begin the command with `mkdir -p {dir};`"
             ));
         }
-        return error_text.contains(DENIED).then(|| OTHER_ACCOUNT.to_owned());
+        return error_text.contains(DENIED).then(|| DENIED_NOTE.to_owned());
     };
     let missed = TreePath::from_path(Path::new(&file))?;
     if let Some(input) = moved.iter().find(|input| missed == **input || missed.is_below(input)) {
