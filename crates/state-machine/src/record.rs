@@ -53,6 +53,8 @@ pub struct RestoreHistory {
     /// The boot number of the last start at which the master found that its state was restored from a copy, or 0 if
     /// that never happened.
     pub restored: u32,
+    /// If `restored` was set by a salvage of the job log, which loses no files: the value that it would have otherwise.
+    pub before_salvage: Option<u32>,
     /// The highest job number that the stored state mentions.
     pub highest: Option<JobNumber>,
     /// Whether the master is still catching up with its group after the restore.
@@ -115,7 +117,8 @@ pub struct JobEnd {
     /// The number of attempts started.
     pub attempt: u32,
     /// The worker that finished the job. The string may have further lines about the last attempt: its duration in
-    /// milliseconds, a code for why it waited, why the previous attempt failed, and the code for `reason`.
+    /// milliseconds, a code for why it waited, why the previous attempt failed, the code for `reason`, and
+    /// whether another master finished the job.
     pub worker: Option<Box<str>>,
     /// The result.
     pub result: Option<Json>,

@@ -87,6 +87,14 @@ fn day_before_now(age: Duration) -> u32 {
     (mutirao_os::wall_clock().saturating_sub(age).as_secs() / DAY_SECONDS) as u32
 }
 
+/// The day with which a period of this age begins, and the day with which an earlier period ends. An age of whole days
+/// includes today, as the default period does.
+fn days_of_age(age: Duration) -> (u32, u32) {
+    let day = day_before_now(age);
+    let is_whole_days = age.as_secs() >= DAY_SECONDS && age.as_secs().is_multiple_of(DAY_SECONDS);
+    (day + u32::from(is_whole_days && day > 0), day)
+}
+
 fn date_text(day: u32) -> String {
     let time = Timestamp::from_duration(SignedDuration::from_hours(24 * i64::from(day))).unwrap_or(Timestamp::MAX);
     TimeZone::UTC.to_datetime(time).date().to_string()
@@ -96,7 +104,7 @@ fn parse_days(text: &str) -> Result<Days, &'static str> {
     let day = |date: Date| u32::try_from(date.duration_since(Date::constant(1970, 1, 1)).as_hours() / 24).ok();
     let days = match text.len() {
         // A bare number could be a year as well as an age.
-        _ if text.ends_with(char::is_alphabetic) => parse_duration(text).map(day_before_now).map(|day| (day, day)),
+        _ if text.ends_with(char::is_alphabetic) => parse_duration(text).map(days_of_age),
         7 => format!("{text}-01").parse().ok().and_then(|date: Date| day(date).zip(day(date.last_of_month()))),
         10 => text.parse().ok().and_then(day).map(|day| (day, day)),
         _ => None,
@@ -253,7 +261,10 @@ mod tests {
         let dates = |text| parse_days(text).map(|days| [days.first, days.last].map(date_text).join(" "));
         assert_eq!(dates("2028-02").unwrap(), "2028-02-01 2028-02-29");
         assert_eq!(dates("2027-03-15").unwrap(), "2027-03-15 2027-03-15");
-        assert!(parse_days("7d").unwrap().first + 7 <= day_before_now(Duration::ZERO));
+        let before = day_before_now(Duration::ZERO);
+        let [week, now] = ["7d", "0s"].map(|age| parse_days(age).unwrap());
+        let today = before..=day_before_now(Duration::ZERO);
+        assert!([week.first + 6, week.last + 7, now.first].iter().all(|day| today.contains(day)), "{week:?} {now:?}");
         for wrong in ["", "2027", "2027-02-30", "1969-12", "2027-03-15T10:00", "last week"] {
             dates(wrong).unwrap_err();
         }

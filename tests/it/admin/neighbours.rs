@@ -134,6 +134,7 @@ fn both_lend_and_stay_separate_clusters() {
             let accounts = usage["ACCOUNTS"].as_array().unwrap().iter();
             let jobs = Vec::from_iter(accounts.map(|it| format!("{} {}", it["KIND"].as_str().unwrap(), it["JOBS"])));
             assert_eq!(jobs, ["user 1", "machine 1", "lent 1", "borrowed 1"], "{usage}");
+            assert!(!usage["ACCOUNTS"].to_string().contains('('), "a row names a neighbour's master: {usage}");
         }
         for (lab, other) in [(&alpha, &beta), (&beta, &alpha)] {
             for list in [lab.ok("members", ""), lab.ok("nodes", "")] {

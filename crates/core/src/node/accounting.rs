@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use mutirao_queue::history::usage::StoredUsage;
+use mutirao_queue::history::usage::{RunJob, StoredUsage};
+use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::accounting::AccountingQuery;
 use mutirao_wire::{Body, ServerId};
@@ -48,10 +49,18 @@ impl HistoryHandler<'_> {
         let now = self.own.now;
         self.queue.report_running();
         self.charge_reported();
-        for guest in self.slots.iter().flat_map(|slots| slots.guest_runs(now)).filter(|guest| !guest.is_unconfirmed) {
-            self.history.usage.charge_guest(&guest.view, guest.gpus, now);
+        let mut guests = SortedSet::new();
+        for guest in self.slots.iter().flat_map(|slots| slots.guest_runs(now)) {
+            if !guest.is_unconfirmed {
+                self.history.usage.charge_guest(&guest.view, &guest.neighbour, guest.gpus, now);
+            }
+            guests.insert(guest.view.attempt.job_id.clone());
         }
-        self.history.usage.on_running_charged(|number| self.queue.may_repeat_run(number), now);
+        let may_repeat = |job: &RunJob| match job {
+            RunJob::Own(number) => self.queue.may_repeat_run(*number),
+            RunJob::Guest(id) => guests.contains(id),
+        };
+        self.history.usage.on_running_charged(may_repeat, now);
     }
 
     /// Answers ACCOUNTING, including the time that running attempts have used so far.

@@ -88,7 +88,7 @@ impl JobHandler<'_> {
             }
             SlotNotice::GuestEnded(guest) => {
                 if !guest.is_unconfirmed {
-                    self.history.usage.charge_guest(&guest.view, guest.gpus, now);
+                    self.history.usage.charge_guest(&guest.view, &guest.neighbour, guest.gpus, now);
                 }
                 return self.history.add_guest(guest.view, now);
             }

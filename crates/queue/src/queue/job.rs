@@ -44,6 +44,9 @@ const MAX_KEPT_PARAMS: usize = 4096;
 /// The sentinel for a job whose final attempt has no known duration.
 const UNKNOWN_DURATION: [u8; 5] = [u8::MAX; 5];
 
+/// The sixth line of [`JobEnd::worker`] if the job finished on another master. Earlier releases read five lines.
+const ENDED_ELSEWHERE: &str = "elsewhere";
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum JobState {
     /// The job is being written to disk.
@@ -122,6 +125,8 @@ pub(super) struct JobExtras {
     earlier_failure: Option<Box<str>>,
     /// For a finished job, the cause code of its reason.
     cause: Cause,
+    /// For a finished job, whether another master finished it, and therefore accounts for its usage.
+    pub(super) has_ended_elsewhere: bool,
     /// For an unfinished job, an attempt number and that attempt's output so far, in the form of a result. Not
     /// persisted.
     pub(super) progress: Option<(u32, Json)>,
@@ -509,6 +514,7 @@ impl Job {
         if cause != self.end_cause() {
             self.extras.get_or_insert_default().cause = cause;
         }
+        self.set_ended_elsewhere(false);
         if end.status == JobStatus::Ok {
             // A command with files keeps its parameters, which are needed to restore or reproduce it.
             let has_files = || end.result.as_ref().is_some_and(|result| result.member(ATTACHED_FIELD).is_some());
@@ -559,6 +565,20 @@ impl Job {
         let stated = lines.next().map(|code| Cause::parse(code).unwrap_or_default());
         let why = reason.map(|reason| (stated.unwrap_or_else(|| message_text::end_cause(status, &reason)), reason));
         self.end(end, attempt, why, at);
+        self.set_ended_elsewhere(lines.next_back() == Some(ENDED_ELSEWHERE));
+    }
+
+    /// Whether another master finished the job. Only a replicated job can be marked so, and it always has extras.
+    #[inline]
+    pub(super) fn has_ended_elsewhere(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.has_ended_elsewhere)
+    }
+
+    #[inline]
+    pub(super) fn set_ended_elsewhere(&mut self, has_ended_elsewhere: bool) {
+        if let Some(extras) = &mut self.extras {
+            extras.has_ended_elsewhere = has_ended_elsewhere;
+        }
     }
 
     /// The cause code with which the job last finished.
@@ -567,18 +587,23 @@ impl Job {
     }
 
     /// Encodes the final attempt's worker, duration and other details as the lines of [`JobEnd::worker`].
-    fn encode_last_run(&self, end: &FinalState) -> Option<Box<str>> {
+    /// `is_marked` adds [`ENDED_ELSEWHERE`], which is meaningful only in this master's own log.
+    pub(super) fn encode_last_run(&self, end: &FinalState, is_marked: bool) -> Option<Box<str>> {
         let worker = end.worker.as_ref().map(ServerId::as_str);
         // Omit the cause code if it can be derived from the reason text. Storing it may require an empty line before
         // it, which earlier releases misread as the failure of an earlier attempt.
         let cause = self.end_cause();
         let is_implied =
             self.failure_reason.as_ref().is_none_or(|why| message_text::end_cause(end.status, why) == cause);
-        let code = if is_implied { String::new() } else { format!("\n{}", cause.as_str()) };
+        let code = match is_marked && (worker.is_some() || self.took_ms().is_some()) {
+            true => format!("\n{}\n{ENDED_ELSEWHERE}", cause.as_str()),
+            false if is_implied => String::new(),
+            false => format!("\n{}", cause.as_str()),
+        };
         let earlier = self.earlier_failure().unwrap_or_default();
         match (self.took_ms(), worker.unwrap_or_default()) {
             (Some(took), worker) => Some(format!("{worker}\n{took}\n{}\n{earlier}{code}", self.past_wait as u8).into()),
-            (None, _) if is_implied => worker.map(Box::from),
+            (None, _) if code.is_empty() => worker.map(Box::from),
             (None, worker) => Some(format!("{worker}\n\n\n{code}").into()),
         }
     }
@@ -589,7 +614,7 @@ impl Job {
             JobState::Ended(end) => StoredState::Ended(Box::new(JobEnd {
                 status: end.status,
                 attempt: self.attempt,
-                worker: self.encode_last_run(end),
+                worker: self.encode_last_run(end, self.has_ended_elsewhere()),
                 result: end.result.clone(),
                 reason: self.failure_reason.clone(),
             })),
@@ -692,108 +717,4 @@ pub(super) fn truncate_reason(mut reason: String) -> Box<str> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn job(attempts: u32) -> Box<Job> {
-        let start = SignedTime::at(Time::ZERO);
-        Job::new(NewJob {
-            class: JobClassId::new(0),
-            name_bytes: 8,
-            params: Json::null(),
-            key: None,
-            priority: 4,
-            timeout: Duration::from_secs(10),
-            attempts,
-            accepted: start,
-            since: start,
-            state: JobState::Queued,
-        })
-    }
-
-    #[test]
-    fn a_million_jobs_fit_in_the_documented_memory() {
-        // The allocator adds 8 bytes of overhead to each job.
-        assert!(size_of::<Job>() <= 152, "{}", size_of::<Job>());
-    }
-
-    #[test]
-    fn the_attempt_limit_is_derived_from_the_attempt_count() {
-        let mut job = job(3);
-        let worker = ServerId::new("W1").unwrap();
-        for (nth, limit) in [(1, 3), (2, 3), (3, 3), (4, 6), (6, 6), (7, 9)] {
-            job.start_attempt(nth, &worker, SignedTime::at(Time::ZERO));
-            assert_eq!(job.attempt_limit(), limit, "while attempt {nth} runs");
-            assert_eq!(job.stored_state(), StoredState::Begun { attempt: nth, spared: 0, worker: "".into() });
-        }
-        job.state = JobState::Queued;
-        job.attempt = 3;
-        assert_eq!(job.attempt_limit(), 6, "all of the first round were begun");
-        job.attempt = u32::MAX;
-        assert_eq!(job.attempt_limit(), u32::MAX);
-    }
-
-    #[test]
-    fn preempted_attempts_do_not_count() {
-        let mut job = job(2);
-        let worker = ServerId::new("W1").unwrap();
-        let run = |job: &mut Job, nth| {
-            job.start_attempt(nth, &worker, SignedTime::at(Time::ZERO));
-        };
-        for nth in 1..=7 {
-            run(&mut job, nth);
-            assert_eq!(job.attempt_limit(), nth + 1, "both are left");
-            job.mark_uncounted(nth);
-            job.state = JobState::Queued;
-        }
-        assert_eq!(job.stored_state(), StoredState::Open { attempt: 7, spared: 7 }, "it is the same after a restart");
-        run(&mut job, 8);
-        assert_eq!((job.attempt_limit(), job.counted_attempts(8)), (9, 1));
-        job.state = JobState::Queued;
-        run(&mut job, 9);
-        assert_eq!((job.attempt_limit(), job.counted_attempts(9)), (9, 2), "the last one");
-        assert_eq!(job.retry_delay(Duration::from_secs(1), 9).as_secs(), 2, "the second failure");
-    }
-
-    #[test]
-    fn retry_delays_double_up_to_five_minutes_and_reset_each_round() {
-        let job = job(20);
-        let second = Duration::from_secs(1);
-        let pauses: Vec<_> = [1, 2, 3, 9, 10, 20, 21].map(|nth| job.retry_delay(second, nth).as_secs()).into();
-        assert_eq!(pauses, [1, 2, 4, 256, 300, 300, 1]);
-        assert_eq!(job.retry_delay(Duration::ZERO, 5), Duration::ZERO);
-    }
-
-    #[test]
-    fn only_attempts_that_may_have_started_count() {
-        let mut job = job(3);
-        job.attempt = 1;
-        assert!(job.may_have_started(1) && !job.may_have_started(2) && !job.may_have_started(0));
-        assert!(!job.may_resume(1), "it failed");
-        job.resumable = true;
-        assert!(job.may_resume(1) && !job.may_resume(2));
-        job.restored = true;
-        assert!(job.may_resume(3) && !job.may_resume(4) && job.may_have_started(3) && !job.may_have_started(4));
-    }
-
-    #[test]
-    fn long_reasons_are_truncated_at_a_character_boundary() {
-        let reason = truncate_reason("ç".repeat(MAX_REASON_BYTES));
-        assert!(reason.len() <= MAX_REASON_BYTES + '…'.len_utf8() && reason.ends_with("ç…"));
-        assert_eq!(&*truncate_reason("short".to_owned()), "short");
-    }
-
-    #[test]
-    fn an_attempt_of_a_year_is_not_overdue_and_its_duration_is_stored() {
-        let year = mutirao_wire::MAX_JOB_TIME;
-        let started = SignedTime::at(Time::ZERO);
-        let mut long = job(1);
-        long.timeout = micros(year);
-        let mut restored = long.clone();
-        assert_eq!(long.start_attempt(1, &ServerId::new("W1").unwrap(), started), started.after(year + TIMEOUT_MARGIN));
-        long.end(FinalState::new(JobStatus::Ok, None, None), 1, None, started.after(year));
-        let StoredState::Ended(stored) = long.stored_state() else { panic!("the job has ended") };
-        restored.restore_end(*stored, JobStatus::Ok, started.after(year));
-        assert_eq!(restored.last_run(started.after(year)), Some((started, year)));
-    }
-}
+mod tests;

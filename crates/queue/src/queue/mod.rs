@@ -86,6 +86,7 @@ use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 pub use past_waits::PastWait;
 pub use ready_queues::{ReadyQueues, SchedulingKey};
 pub(super) use replicas::{AttemptParity, MergeResult};
+pub use replicas::SALVAGE_HOLD;
 pub use report::{DependencyJob, QueueReport};
 pub use retry_history::{OomRetry, RetryHistory, UndecidedFailure};
 pub use runs::{AttemptRun, RunStage};

@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::{JobEnd, JobNumber, RestoreHistory, StoredState};
+use mutirao_state_machine::{JobEnd, JobNumber, RestoreHistory};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -28,6 +28,11 @@ use super::report::QueueReport;
 use super::signed_time::SignedTime;
 use super::state_machine::{Queue, waiting_state};
 use super::{QueueNotice, SubmitResult};
+
+/// The reason of a job that a salvage has buried because its end may be lost. It is stored and replicated as the mark of
+/// such a hold, so it must not change.
+pub const SALVAGE_HOLD: &str = "part of the master's job log was lost, so this job may already have run or been \
+                                cancelled; retry it to run it";
 
 /// The queue's tables for replicated jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -67,13 +72,19 @@ pub(crate) enum AttemptParity {
 
 /// The precedence of a job state within one revision. OK and CANCELLED are final; any other state is superseded by one
 /// with more attempts.
-fn rank(status: JobStatus, attempt: u32) -> (u32, u8) {
+///
+/// A hold after a salvage only says that the state is unknown. It yields to a real end, and stops no attempt of the
+/// master whose status is `rival`.
+fn rank(status: JobStatus, attempt: u32, reason: Option<&str>, rival: JobStatus) -> (u32, u8) {
+    let is_hold = status == JobStatus::Buried && reason == Some(SALVAGE_HOLD);
     match status {
-        JobStatus::Ok => (u32::MAX, 4),
-        JobStatus::Cancelled => (u32::MAX, 3),
-        JobStatus::Buried => (attempt, 2),
-        JobStatus::Nok => (attempt, 1),
-        _ => (attempt, 0),
+        _ if is_hold && rival == JobStatus::Running => (0, 0),
+        _ if is_hold => (attempt, 2),
+        JobStatus::Ok => (u32::MAX, 6),
+        JobStatus::Cancelled => (u32::MAX, 5),
+        JobStatus::Buried => (attempt, 4),
+        JobStatus::Nok => (attempt, 3),
+        _ => (attempt, 1),
     }
 }
 
@@ -269,8 +280,11 @@ impl Queue {
                 options: job.options().cloned().unwrap_or_default(),
             })
         });
-        let (run, result, reason) = match job.stored_state() {
-            StoredState::Ended(end) => (end.worker.map(String::from), end.result, end.reason.map(String::from)),
+        let (run, result, reason) = match &job.state {
+            JobState::Ended(end) => {
+                let run = job.encode_last_run(end, false).map(String::from);
+                (run, end.result.clone(), job.failure_reason.as_deref().map(String::from))
+            }
             _ => (None, None, None),
         };
         let is_awaited = self.awaited_worker(number).is_some();
@@ -342,8 +356,9 @@ impl Queue {
             return MergeResult::Same;
         };
         let (status, attempt) = job.progress(self.awaited_worker(number).is_some());
-        let own = (job.revision(), rank(status, attempt));
-        let other = (replica.revision.clone(), rank(replica.status, replica.attempt));
+        let own = (job.revision(), rank(status, attempt, job.failure_reason.as_deref(), replica.status));
+        let other =
+            (replica.revision.clone(), rank(replica.status, replica.attempt, replica.reason.as_deref(), status));
         let is_revised = other.0 > own.0;
         let differs = matches!(&job.state, JobState::Ended(end) if end.result != replica.result);
         if own > other {
@@ -356,6 +371,11 @@ impl Queue {
             return MergeResult::Same;
         }
         let class = job.class;
+        // This master's own end can come back changed, for example without a result that was too long to copy.
+        let is_same_run = |end| job.encode_last_run(end, false).as_deref() == replica.run.as_deref();
+        let is_own_end = !job.has_ended_elsewhere()
+            && (status, attempt) == (replica.status, replica.attempt)
+            && matches!(&job.state, JobState::Ended(end) if is_same_run(end));
         let running = job.running().map(|(attempt, worker)| (attempt, worker.clone()));
         if let Some((attempt, worker)) = running {
             let attempt = Attempt { job_id: self.id(number), attempt };
@@ -366,7 +386,11 @@ impl Queue {
         self.end_speculation(number);
         self.remove_from_index(number);
         match (status.is_ended(), replica.status.is_ended()) {
-            (true, false) => self.count_open_job(class),
+            (true, false) => {
+                self.report_superseded_end(number);
+                self.count_open_job(class);
+            }
+            (true, true) if !is_own_end => self.report_overruled_end(number),
             (false, true) => self.count_closed_job(class),
             _ => {}
         }
@@ -385,6 +409,7 @@ impl Queue {
                 let is_uncounted = matches!(&job.state, JobState::Ended(end) if end.is_from_replica);
                 let shown = job.shown_status().unwrap_or(JobStatus::Queued);
                 job.restore_end(JobEnd { status: new, attempt, worker, result, reason }, shown, SignedTime::at(now));
+                job.set_ended_elsewhere(!is_own_end);
                 if let JobState::Ended(end) = &mut job.state {
                     end.is_from_replica = is_uncounted || new != status;
                 }
@@ -447,7 +472,7 @@ impl QueueReport<'_> {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_state_machine::{JobSpec, Outcome, QueueConfig, StoredJob};
+    use mutirao_state_machine::{JobSpec, Outcome, QueueConfig, StoredJob, StoredState};
     use mutirao_wire::{Durability, ServiceName};
 
     use super::*;
@@ -556,6 +581,49 @@ mod tests {
         let (mut queue, job) = restarted(1, None, begun(1, "w"));
         queue.set_restore_history(RestoreHistory { restored: 9, ..RestoreHistory::default() });
         assert_eq!(accepts_attempt((queue, job), 1), (false, false));
+    }
+
+    #[test]
+    fn a_salvage_keeps_a_recorded_attempt_with_files_unless_a_restore_preceded_it() {
+        let accepts = |before_salvage, attempt| {
+            let (mut queue, job) = restarted(1, None, begun(1, "w"));
+            let before_salvage = Some(before_salvage);
+            queue.set_restore_history(RestoreHistory { restored: 8, before_salvage, ..RestoreHistory::default() });
+            accepts_attempt((queue, job), attempt)
+        };
+        assert_eq!([accepts(0, 1), accepts(7, 1), accepts(0, 2)], [(true, true), (false, false), (false, false)]);
+    }
+
+    #[test]
+    fn a_hold_after_a_salvage_yields_to_a_result_and_to_a_running_attempt() {
+        for status in [JobStatus::Queued, JobStatus::Running, JobStatus::Nok, JobStatus::Buried] {
+            let (mut partner, number, worker) = queue();
+            let mut salvaged = partner.clone();
+            let mut hold = partner.replica_of(number, false, NOW).unwrap();
+            hold.status = JobStatus::Buried;
+            hold.attempt = 1;
+            hold.reason = Some(SALVAGE_HOLD.to_owned());
+            salvaged.merge(number, hold.clone(), false, NOW);
+            if status != JobStatus::Queued {
+                let attempt = partner.start(number, &worker, NOW).unwrap().attempt;
+                if status.is_ended() {
+                    let retry = status == JobStatus::Buried;
+                    partner.deliver(
+                        &attempt,
+                        &worker,
+                        Outcome::Failed { detail: String::new(), result: None, retry },
+                        NOW,
+                    );
+                }
+            }
+            let real = partner.replica_of(number, false, NOW).unwrap();
+            assert_eq!(real.status, status);
+            let merged = [salvaged.merge(number, real, true, NOW), partner.merge(number, hold, true, NOW)];
+            match status {
+                JobStatus::Queued => assert_eq!(merged, [MergeResult::Ahead, MergeResult::Applied]),
+                _ => assert_eq!(merged, [MergeResult::Applied, MergeResult::Ahead], "{status:?}"),
+            }
+        }
     }
 
     #[test]

@@ -79,16 +79,22 @@ impl RunBuffer {
         runs.last_mut()
     }
 
-    /// Reports a job's final attempt, if it has finished with one.
+    /// Reports a job's final attempt, if it has finished with one on this master.
     #[inline]
     pub(super) fn record_end(&mut self, number: JobNumber, job: &Job, classes: &JobClasses) {
+        self.record_last_run(number, job, classes, RunStage::Final);
+    }
+
+    #[inline]
+    fn record_last_run(&mut self, number: JobNumber, job: &Job, classes: &JobClasses, stage: RunStage) {
         let JobState::Ended(end) = &job.state else { return };
         let took_ms = job.took_ms();
-        if end.worker.is_none() && took_ms.is_none() || job.end_cause() == Cause::BuriedOnRequest {
+        let has_run = end.worker.is_some() || took_ms.is_some();
+        if !has_run || job.end_cause() == Cause::BuriedOnRequest || job.has_ended_elsewhere() {
             return;
         }
         let started = job.since.before(Duration::from_millis(took_ms.unwrap_or(0)));
-        let Some(run) = self.push((number, job), classes, (end.worker.as_ref(), started), RunStage::Final) else {
+        let Some(run) = self.push((number, job), classes, (end.worker.as_ref(), started), stage) else {
             return;
         };
         run.end_ms = Some(job.since.millis());
@@ -111,10 +117,12 @@ impl Queue {
     /// Starts reporting, with the finished jobs whose numbers are in these ascending, half-open ranges.
     pub fn start_reporting_runs(&mut self, uncounted: &[(u64, u64)]) {
         self.runs.runs.get_or_insert_default();
+        // Without a snapshot, the log may be from a release that did not record which master finished a job. Each
+        // job then counts on the master that accepted it.
+        let is_first_count = uncounted == [(0, u64::MAX)];
         for (number, job) in self.table.iter_after(None, None) {
             let range = uncounted.get(uncounted.partition_point(|(_, end)| *end <= number.0));
-            // The master that holds a job's replica uses the even attempt numbers, and counts them itself.
-            let is_own = !job.is_replicated() || job.is_replica() == job.attempt.is_multiple_of(2);
+            let is_own = !is_first_count || !job.is_replica();
             if is_own && range.is_some_and(|(start, _)| *start <= number.0) {
                 self.runs.record_end(number, job, &self.classes);
             }
@@ -195,6 +203,13 @@ impl Queue {
             self.runs.record_end(number, job, &self.classes);
         }
         self.runs.push((number, job), &self.classes, (end.worker.as_ref(), job.since), RunStage::Counted);
+    }
+
+    /// Reports the time of an unreported end that another master's end is about to replace. That master counts the job.
+    pub(super) fn report_overruled_end(&mut self, number: JobNumber) {
+        if let Some(job) = self.table.get(number).filter(|job| job.is_unreported) {
+            self.runs.record_last_run(number, job, &self.classes, RunStage::Partial);
+        }
     }
 
     /// Reports what is left to report of a job that is about to be removed.

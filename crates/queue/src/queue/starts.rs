@@ -118,6 +118,7 @@ impl Queue {
     /// sent until [`Queue::start_gate`] allows it.
     #[inline]
     pub fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
+        self.allow_time_to_stop(number, worker, now);
         let job = self.table.get(number).filter(|job| matches!(job.state, JobState::Queued))?;
         self.ready_queues.remove(job.class, job.priority, job.since, number);
         let is_durable = self.is_durable();
@@ -183,7 +184,19 @@ impl Queue {
     /// restore.
     #[inline]
     pub(super) fn first_unused_attempt(&self, number: JobNumber, job: &Job) -> u32 {
-        let restored = self.replicas.restore_history.restored;
+        self.restore_after_submission(number, job, self.replicas.restore_history.restored)
+    }
+
+    /// Whether this master was restored from a backup that may lack the files of attempt `nth`. A salvage of the job
+    /// log loses no files.
+    pub(super) fn may_predate_backup_restore(&self, number: JobNumber, job: &Job, nth: u32) -> bool {
+        let history = self.replicas.restore_history;
+        nth < self.restore_after_submission(number, job, history.before_salvage.unwrap_or(history.restored))
+    }
+
+    /// Returns the boot number `restored` if the job was submitted before it, and otherwise 0.
+    #[inline]
+    fn restore_after_submission(&self, number: JobNumber, job: &Job, restored: u32) -> u32 {
         if restored == 0 {
             return 0;
         }
@@ -205,7 +218,9 @@ impl Queue {
         let may_be_remote = job.is_replicated() && !(nth == job.attempt && job.resumable);
         // If this master was restored from a backup, files that the worker uploaded after the backup are gone. Ignore
         // that for an optional file set, which holds only long console output and does not justify a rerun.
-        let may_be_erased = nth < self.first_unused_attempt(number, job) && !is_optional(set.as_str());
+        // After a salvage, only the attempt that the intact records show is known to have this job's inputs.
+        let is_intact = nth == job.attempt && job.resumable && !self.may_predate_backup_restore(number, job, nth);
+        let may_be_erased = nth < self.first_unused_attempt(number, job) && !is_intact && !is_optional(set.as_str());
         is_superseded || may_be_remote || may_be_erased
     }
 

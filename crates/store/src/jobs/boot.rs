@@ -67,6 +67,9 @@ pub(super) struct BootRecord {
     /// The boot number of the last start that detected a restored copy or salvaged the jobs, or 0 if none has.
     #[serde(default)]
     pub(super) restored: u32,
+    /// If a salvage has set `restored`, the boot number of the last start that detected a restored copy, or 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) before_salvage: Option<u32>,
 }
 
 /// Reads the record of the previous start, if there was one.
@@ -129,12 +132,17 @@ fn advance_past(
     // created.
     sync_dir(&dir.path).map_err(io_error("sync", &dir.path))?;
     let restored = if is_copy || lost_after.is_some() { boot } else { before.map_or(0, |before| before.restored) };
+    let before_salvage = match lost_after {
+        _ if is_copy => None,
+        Some(_) => Some(before.map_or(0, |before| before.before_salvage.unwrap_or(before.restored))),
+        None => before.and_then(|before| before.before_salvage),
+    };
     let format = match has_newer {
         Some(true) => NEWER_FORMAT,
         Some(false) => FORMAT,
         None => before.map_or(FORMAT, |before| before.format),
     };
-    let start = BootRecord { format, boot, at: now, witness: file_identity(&witness), restored };
+    let start = BootRecord { format, boot, at: now, witness: file_identity(&witness), restored, before_salvage };
     dir.replace_json(BOOT, &start).map_err(io_error("write", &dir.join(BOOT)))?;
     // A leftover witness file is harmless: it is empty and never read again.
     let _: io::Result<()> = remove_witnesses(&dir.path, Some(&witness));
@@ -260,6 +268,22 @@ mod tests {
             assert_eq!((next.boot, next.restored), (restored.boot + 1, restored.boot));
             last = next.boot;
         }
+    }
+
+    #[test]
+    fn a_salvage_is_told_from_a_restore() {
+        let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let salvaged = |path: &Path| {
+            let boot = skip_lost_numbers(&DataDir::plain(path), 1, 0).unwrap();
+            let next = start(path, 0);
+            assert_eq!(next.restored, boot);
+            next.before_salvage
+        };
+        start(dir.path(), 0);
+        assert_eq!([salvaged(dir.path()), salvaged(dir.path())], [Some(0); 2]);
+        copy(dir.path(), other.path());
+        let restored = start(other.path(), 0);
+        assert_eq!((restored.before_salvage, salvaged(other.path())), (None, Some(restored.boot)));
     }
 
     #[test]

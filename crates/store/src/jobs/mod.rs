@@ -153,8 +153,12 @@ impl JobStore {
         let last = boot::read(dir)?;
         let count_start = |highest, has_newer| -> Result<(DowngradeBarrier, RestoreHistory), StateError> {
             let start = boot::advance(dir, last.as_ref(), has_newer, now)?;
-            let restore_history =
-                RestoreHistory { restored: start.restored, highest, is_catching_up: boot::is_catching_up(dir) };
+            let restore_history = RestoreHistory {
+                restored: start.restored,
+                before_salvage: start.before_salvage,
+                highest,
+                is_catching_up: boot::is_catching_up(dir),
+            };
             Ok((DowngradeBarrier { dir: dir.clone(), start }, restore_history))
         };
         if durability == Durability::Memory {

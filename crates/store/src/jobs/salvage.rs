@@ -6,7 +6,7 @@
 //!
 //! | the gap may have held | so |
 //! |---|---|
-//! | the end of a job | An unfinished job with no later state is BURIED, and runs only if somebody retries it. |
+//! | the end of a job | An unfinished job with no later state is BURIED until it is retried. A replica is left to its master. |
 //! | the submission of a job, or its removal from a batch | Every batch counts as incomplete. |
 //! | new inputs for a retry | A job that was attempted again loses its identity, so that an update reruns it. |
 //! | job ids and attempt numbers | The boot number skips ahead, as after a restore. |
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use mutirao_os::{create_dir, sync_dir};
-use mutirao_queue::queue::{ExpiredCounts, JobIds};
+use mutirao_queue::queue::{ExpiredCounts, JobIds, SALVAGE_HOLD};
 use mutirao_state_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredState};
 use mutirao_wire::{BatchName, JobId, JobStatus, ServerId, StoredOptions};
 
@@ -30,10 +30,6 @@ use crate::log::LogFormat;
 use crate::log::disk::{DiskError, FileDisk, LogDisk};
 use crate::state_dir::io_error;
 use crate::{DataDir, StateError, backup};
-
-/// The reason of a job that is buried because its end may be lost.
-const HELD_REASON: &str = "part of the master's job log was lost, so this job may already have run or been cancelled; \
-                           retry it to run it";
 
 /// The unit, in bytes, in which a disk loses data.
 const BLOCK_BYTES: usize = 4096;
@@ -314,16 +310,15 @@ impl SalvagedJobs {
             if job.spec_after < gaps && attempt > 1 && stored.options.identity.take().is_some() {
                 spec.key = Some(stored.join(key));
             }
-            if job.state_after < gaps && !matches!(job.state, Some((StoredState::Ended(_), _))) {
-                let reason = Some(HELD_REASON.into());
+            let is_own = stored.original.as_ref().is_none_or(|original| original.master == *master);
+            if is_own && job.state_after < gaps && !matches!(job.state, Some((StoredState::Ended(_), _))) {
+                let reason = Some(SALVAGE_HOLD.into());
                 let end = JobEnd { status: JobStatus::Buried, attempt, worker: None, result: None, reason };
                 job.state = Some((StoredState::Ended(Box::new(end)), now));
                 let id = stored.original.as_ref().map_or_else(|| ids.id(*number), |it| it.job_id.clone());
                 report.held.push(id);
             }
-            if let Some(batch) = batch
-                && stored.original.is_none_or(|original| original.master == *master)
-            {
+            if let Some(batch) = batch.filter(|_| is_own) {
                 own_batches.entry(batch).or_insert_with(|| spec.clone());
             }
         }

@@ -590,11 +590,11 @@ impl SlotLoans {
         }
     }
 
-    /// The display name of the neighbour on whose worker an attempt runs. `None` for a worker of this cluster.
+    /// The name of the neighbour on whose worker an attempt runs. `None` for a worker of this cluster.
     pub fn neighbour_of(&self, worker: &ServerId) -> Option<String> {
         let borrowed = self.borrowing.running.values().find(|borrowed| borrowed.worker == *worker)?;
         let partner = &self.borrowing.lenders.get(&borrowed.lender)?.partner;
-        partner.grant.is_some().then(|| partner.display_name())
+        partner.neighbour_name().map(str::to_owned)
     }
 
     fn begin_attempt(&mut self, attempt: Attempt, borrowed: BorrowedAttempt, worker_name: &str, now: Time) {

@@ -66,6 +66,8 @@ struct GuestAttempt {
     /// For a neighbour's job, the entry that shows it to this master's users. The run time stored in it covers only the
     /// time before `started_at`.
     view: Option<Box<GuestView>>,
+    /// For a neighbour's job, the name under which its usage is counted.
+    neighbour: Option<String>,
 }
 
 /// One borrower's offers and running jobs on one worker.
@@ -400,6 +402,7 @@ impl SlotLoans {
             prior_runtime: Duration::ZERO,
             awaited_until: None,
             loss: None,
+            neighbour: borrower.partner.neighbour_name().map(str::to_owned),
             view: views::new_guest_view(&borrower.partner, (&worker, &name), &order, &method, needs.slots()),
         };
         self.add_guest(key, guest, name, now);

@@ -63,6 +63,10 @@ impl SlotLoans {
     pub fn restore_guests(&mut self, all: Vec<StoredGuest>, now: Time) {
         let until = now + lost_after(self.links.hello.timeout);
         for stored in all {
+            // A neighbour's id starts with the name of its grant.
+            let granted = stored.borrower.as_str().rsplit_once('/').map(|(name, _)| name);
+            let neighbour = granted.filter(|name| *name != stored.address.to_string()).unwrap_or(&stored.borrower_name);
+            let neighbour = stored.shown.is_some().then(|| neighbour.to_owned());
             // Some of these fields are placeholders. That is safe: the borrower can do nothing until it reconnects, and
             // its HELLO then replaces them.
             let partner = SlotPartner {
@@ -100,6 +104,7 @@ impl SlotLoans {
                     awaited_until: Some(until.max(now + self.grace_policy.rerun_after(age))),
                     loss: None,
                     view: stored.shown.map(Box::new),
+                    neighbour,
                 };
                 self.add_guest(key, guest, stored.name, now);
                 self.lending.awaited_until = Some(until);

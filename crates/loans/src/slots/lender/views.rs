@@ -26,12 +26,21 @@ const MAX_COMMAND_CHARS: usize = 500;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct GuestRun {
     pub view: Box<GuestView>,
+    /// The neighbour's name, which all its masters share.
+    pub neighbour: String,
     pub gpus: u32,
     /// The worker is unresponsive or has not reconnected, so the guest may have stopped long ago.
     pub is_unconfirmed: bool,
 }
 
 impl SlotPartner {
+    /// This cluster's name for a neighbour, or its master's name if that is just an address. `None` for a master of
+    /// this cluster.
+    pub(in crate::slots) fn neighbour_name(&self) -> Option<&str> {
+        let name = &self.grant.as_ref()?.name;
+        Some(if *name == self.address.to_string() { &self.name } else { name })
+    }
+
     /// A neighbour's display name. It starts with this cluster's name for the neighbour, unless that is just an
     /// address.
     pub(in crate::slots) fn display_name(&self) -> String {
@@ -63,6 +72,7 @@ impl GuestAttempt {
         let has_result = matches!(state, AttemptState::Done | AttemptState::Failed);
         Some(GuestRun {
             view,
+            neighbour: self.neighbour.clone()?,
             gpus: self.needs.gpu_count(),
             is_unconfirmed: self.awaited_until.is_some() && !has_result,
         })

@@ -178,22 +178,22 @@ impl UsageMeter {
         self.state.watermarks.len() > 2 * self.watermarks_in_use + SPARE_WATERMARKS
     }
 
-    /// Bounds the tables. `may_repeat` says whether time that a job was charged for may be reported again.
-    pub fn on_running_charged(&mut self, may_repeat: impl Fn(JobNumber) -> bool, now: Time) {
+    /// Bounds the tables. `may_repeat` says whether time that a job was charged for may be reported again, as it is
+    /// for every guest that may still be running.
+    pub fn on_running_charged(&mut self, may_repeat: impl Fn(&RunJob) -> bool, now: Time) {
         self.next_charge = now + CHARGE_INTERVAL;
         self.state.totals.compact();
         if self.has_too_many_watermarks() {
             let oldest = self.unix_ms(now) - GUEST_RETURN_MS;
-            self.state.watermarks.retain(|(job, _), mark| match job {
-                RunJob::Own(number) => may_repeat(*number),
-                RunJob::Guest(_) => mark.counted == 0 && mark.until_ms > oldest,
+            self.state.watermarks.retain(|(job, _), mark| {
+                may_repeat(job) || matches!(job, RunJob::Guest(_)) && mark.counted == 0 && mark.until_ms > oldest
             });
             self.watermarks_in_use = self.state.watermarks.len();
         }
     }
 
     /// Charges a neighbour's job. Call it while the guest runs, and when it has ended.
-    pub fn charge_guest(&mut self, guest: &GuestView, gpus: u32, now: Time) {
+    pub fn charge_guest(&mut self, guest: &GuestView, neighbour: &str, gpus: u32, now: Time) {
         let end_ms = self.unix_ms(now);
         let report = RunReport {
             job: RunJob::Guest(guest.attempt.job_id.clone()),
@@ -206,7 +206,7 @@ impl UsageMeter {
             cpu: guest.cpu.filter(|_| guest.state != AttemptState::Running),
             is_final: matches!(guest.state, AttemptState::Done | AttemptState::Failed),
         };
-        let accounts = [(AccountKind::Lent, &*guest.neighbour), (AccountKind::Machine, machine_of(&guest.worker_name))];
+        let accounts = [(AccountKind::Lent, neighbour), (AccountKind::Machine, machine_of(&guest.worker_name))];
         self.charge(report, &accounts);
     }
 

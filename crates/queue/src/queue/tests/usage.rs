@@ -2,13 +2,15 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::grace_policy::GracePolicy;
-use mutirao_wire::Needs;
 use mutirao_wire::accounting::AccountKind;
+use mutirao_wire::guests::GuestView;
+use mutirao_wire::timeline::AttemptState;
+use mutirao_wire::{Needs, Original};
 use proptest::prelude::*;
 
 use super::*;
 use crate::history::History;
-use crate::history::usage::{Amounts, StoredUsage, UsageMeter};
+use crate::history::usage::{Amounts, RunJob, StoredUsage, UsageMeter};
 
 /// A lab's queue with its meter, its job log, and the last snapshot of the meter.
 struct MeteredQueue {
@@ -98,6 +100,62 @@ impl MeteredQueue {
         attempt
     }
 
+    /// Completes the writes, and the replication of the jobs that have changed.
+    fn sync_replicas(&mut self) {
+        self.sync();
+        for number in self.harness.queue.take_replica_changes() {
+            self.step(|it| it.queue.set_awaits_replication(number, false, it.now));
+        }
+    }
+
+    /// Submits a job that `backup` replicates, and returns its numbers on both masters.
+    fn submit_replicated(&mut self, backup: &mut MeteredQueue) -> [JobNumber; 2] {
+        let options = literal!(JobOptions { copies: Some(2), owner: Some("ana".to_owned()), ..JobOptions::default() });
+        let result = self.step(|it| it.queue.submit_with(job("query"), Some(&options), it.now));
+        let Ok(SubmitResult::New(number)) = result else { panic!("{result:?}") };
+        self.sync_replicas();
+        let spec = self.harness.queue.replica_of(number, true, self.harness.now).unwrap().spec.unwrap();
+        let job_id = JobId::new(format!("first-1-{}", number.0)).unwrap();
+        let address = "127.0.0.1:1".parse().unwrap();
+        let original = Original { master: worker("first"), address, job_id: job_id.clone(), age: Duration::ZERO };
+        backup.step(|it| it.queue.add_replica(original, spec, it.now)).unwrap();
+        backup.sync_replicas();
+        [number, backup.harness.queue.number(&job_id).unwrap()]
+    }
+
+    /// Merges the state that the job `theirs` has on another master.
+    fn merge(&mut self, number: JobNumber, other: &MeteredQueue, theirs: JobNumber) {
+        let copy = other.harness.queue.replica_of(theirs, false, other.harness.now).unwrap();
+        self.step(|it| it.queue.merge(number, copy, true, it.now));
+        self.sync_replicas();
+    }
+
+    /// Charges an attempt of one of Rui's jobs that has run for `seconds` so far.
+    fn host(&mut self, job: usize, attempt: u32, state: AttemptState, seconds: u32) {
+        let guest = GuestView {
+            attempt: Attempt { job_id: JobId::new(format!("guest-1-{job}")).unwrap(), attempt },
+            state,
+            neighbour: "rui (rui-desktop)".to_owned(),
+            user: None,
+            service: name("query"),
+            method: ServiceName::run(),
+            command: String::new(),
+            worker: worker("W"),
+            worker_name: "W".to_owned(),
+            slots: 1,
+            age: Duration::ZERO,
+            duration: SECOND * seconds,
+            cpu: None,
+            peak_memory: None,
+            was_denied: false,
+        };
+        self.history.usage.charge_guest(&guest, "rui", 0, self.harness.now);
+    }
+
+    fn pass(&mut self, seconds: u32) {
+        self.harness.now = self.harness.now + SECOND * seconds;
+    }
+
     fn total(&self, kind: AccountKind, name: &str) -> Amounts {
         self.history.usage.totals(0..=u32::MAX).get(&(kind, name.into())).copied().unwrap_or_default()
     }
@@ -175,7 +233,125 @@ fn a_speculative_copy_and_the_attempt_that_it_replaces_count_once_each() {
     assert_eq!(master.total(AccountKind::Borrowed, "rui").slot_ms, 70_000);
 }
 
+#[test]
+fn a_job_that_is_cancelled_while_it_waits_has_hours_but_does_not_count() {
+    let mut master = MeteredQueue::new();
+    let number = master.submit(Needs::default());
+    let attempt = master.run(number, "W", 5);
+    master.step(|it| it.queue.on_attempt_lost(&attempt, AttemptLoss::Preempted, "", it.now));
+    master.step(|it| it.queue.cancel(number, it.now)).unwrap();
+    master.sync();
+    assert_eq!(master.of_ana(), (0, 5));
+}
+
+#[test]
+fn of_two_ends_of_a_replicated_job_only_the_winner_counts_it() {
+    let [mut primary, mut backup] = [(); 2].map(|()| MeteredQueue::new());
+    let [number, replica] = primary.submit_replicated(&mut backup);
+    primary.run(number, "V", 5);
+    primary.step(|it| it.queue.cancel(number, it.now)).unwrap();
+    let attempt = backup.run(replica, "W", 30);
+    backup.step(|it| it.finish(&attempt, "W", done()));
+    backup.sync_replicas();
+    primary.merge(number, &backup, replica);
+    assert_eq!([primary.of_ana(), backup.of_ana()], [(0, 5), (1, 30)]);
+}
+
+#[test]
+fn pruning_keeps_what_a_guest_was_charged_while_it_may_be_running() {
+    for has_restarted in [false, true] {
+        let mut master = MeteredQueue::new();
+        master.pass(10);
+        master.host(0, 1, AttemptState::Failed, 10);
+        master.pass(20);
+        master.host(0, 2, AttemptState::Running, 20);
+        master.save();
+        match has_restarted {
+            true => master.crash(SECOND * 7200),
+            false => master.pass(7200),
+        }
+        master.pass(1);
+        for job in 1..=300 {
+            master.host(job, 1, AttemptState::Done, 1);
+        }
+        let running = RunJob::Guest(JobId::new("guest-1-0").unwrap());
+        master.history.usage.on_running_charged(|job| *job == running, master.harness.now);
+        assert_eq!(master.history.usage.state.watermarks.len(), 1);
+        master.host(0, 2, AttemptState::Done, 7221);
+        assert_eq!(master.total(AccountKind::Lent, "rui").slot_ms, (10 + 7221 + 300) * 1000);
+    }
+}
+
 proptest! {
+    /// Replicated jobs run on either master, on its own workers or a neighbour's, beside that neighbour's guests. Both
+    /// masters crash with snapshots from before or after the end.
+    #[test]
+    fn replicas_loans_and_guests_count_once(plans in prop::collection::vec(any::<[bool; 9]>(), 1..6)) {
+        let mut masters = [(); 2].map(|()| MeteredQueue::new());
+        for master in &mut masters {
+            master.history.record_lender(&worker("far"), Some("rui"));
+            master.save();
+        }
+        // The jobs and seconds of each master, and the seconds on the neighbour's worker.
+        let mut own = [(0, 0); 2];
+        let mut borrowed = 0;
+        for (guest, plan) in plans.iter().enumerate() {
+            let [is_taken_over, is_preempted, is_borrowed, crashes_early, is_acknowledged, late @ ..] = *plan;
+            let [primary, backup] = &mut masters;
+            let [first, second] = primary.submit_replicated(backup);
+            let ((runner, number), (other, copy)) = match is_taken_over {
+                true => ((backup, second), (primary, first)),
+                false => ((primary, first), (backup, second)),
+            };
+            if is_preempted {
+                let attempt = runner.run(number, "V", 7);
+                runner.step(|it| it.queue.on_attempt_lost(&attempt, AttemptLoss::Preempted, "", it.now));
+                runner.sync_replicas();
+                runner.save();
+            }
+            other.pass(60);
+            other.host(guest, 1, AttemptState::Running, 60);
+            other.save();
+            other.pass(30);
+            other.host(guest, 1, AttemptState::Running, 90);
+            if crashes_early {
+                other.crash(Duration::ZERO);
+            }
+            other.pass(10);
+            other.host(guest, 1, AttemptState::Done, 100);
+            other.save();
+
+            let site = if is_borrowed { "far" } else { "W" };
+            let attempt = runner.run(number, site, 1000);
+            runner.step(|it| it.finish(&attempt, site, done()));
+            runner.sync();
+            other.merge(copy, runner, number);
+            if is_acknowledged {
+                runner.sync_replicas();
+            }
+            for (master, saves, crashes) in [(runner, late[0], late[1]), (other, late[2], late[3])] {
+                if saves {
+                    master.save();
+                }
+                if crashes {
+                    master.crash(Duration::ZERO);
+                }
+                master.sync_replicas();
+            }
+            let (jobs, seconds) = &mut own[usize::from(is_taken_over)];
+            *jobs += 1;
+            *seconds += 1000 + 7 * u64::from(is_preempted);
+            borrowed += 1000 * u64::from(is_borrowed);
+        }
+        prop_assert_eq!(masters.each_ref().map(MeteredQueue::of_ana), own);
+        let seconds = |kind, name: &str| masters.iter().map(|it| it.total(kind, name).slot_ms / 1000).sum::<u64>();
+        let lent = 100 * plans.len() as u64;
+        prop_assert_eq!((seconds(AccountKind::Borrowed, "rui"), seconds(AccountKind::Lent, "rui")), (borrowed, lent));
+        let on_machines = seconds(AccountKind::Machine, "V") + seconds(AccountKind::Machine, "W");
+        prop_assert_eq!(seconds(AccountKind::User, "ana") + lent, on_machines + borrowed);
+        prop_assert_eq!(masters.iter().map(|it| it.total(AccountKind::Lent, "rui").jobs).sum::<u64>(), plans.len() as u64);
+    }
+
     /// Each job is preempted, and then runs through outages and crashes. These hit before and after the writes of the
     /// job log and of the snapshot, in any combination.
     #[test]

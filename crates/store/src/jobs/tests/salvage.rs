@@ -122,6 +122,21 @@ fn a_lost_end_holds_the_earlier_jobs_but_not_the_later_ones() {
 }
 
 #[test]
+fn a_replica_is_left_to_its_master() {
+    let from = |count, master| {
+        let mut stored = StoredOptions::default();
+        let job_id = mutirao_wire::JobId::new(format!("first-1-{count}")).unwrap();
+        let address = "127.0.0.1:1".parse().unwrap();
+        stored.original = Some(mutirao_wire::Original { master, address, job_id, age: Duration::ZERO });
+        JobWrite::Put { number: number(count), spec: JobSpec { key: Some(stored.join(None)), ..spec(count) } }
+    };
+    let other = mutirao_wire::ServerId::new("other").unwrap();
+    let (report, jobs) = without_middle([vec![from(1, other), from(2, master())], vec![end(1)], vec![put(3)]]);
+    assert_eq!(Vec::from_iter(jobs.iter().map(|job| may_start(&job.state))), [true, false, true]);
+    assert_eq!(report.held.len(), 1);
+}
+
+#[test]
 fn a_lost_submission_leaves_the_batch_incomplete() {
     let (report, jobs) = without_middle([vec![in_batch(1)], vec![in_batch(2), in_batch(3)], vec![end(2), put(4)]]);
     assert_eq!(report.lost, [JobIds::new(&master(), 1).id(number(2))]);
