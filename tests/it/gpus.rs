@@ -49,6 +49,25 @@ fn jobs_share_the_card_that_no_colleague_fills_and_every_display_shows_it() {
 }
 
 #[test]
+fn a_failed_first_start_still_offers_the_gpus_and_jobs_get_uuids_while_one_is_lost() {
+    let ana = Account::new();
+    add_gpus(&ana, "lost\nBig|24576");
+    ana.ok("mkdir services; echo 'echo $CUDA_DEVICE_ORDER > ~/order; exec cat' > services/order.sh");
+    let manifest = "name = 'order'\ncommand = ['sh', 'order.sh']\nmethods = ['get']\n";
+    fs::write(ana.path("services/order.toml"), manifest).unwrap();
+    ana.fails(&format!("touch file; node up {LOCAL} --data-dir ~/file"), "Nothing is running");
+    let report = ana.ok(&format!("node up {LOCAL} --services ~/services"));
+    assert!(report.contains("can use 1 GPU (1: Big, 24.0 GiB)"), "{report}");
+
+    let ids = ana.ok("node submit --wait --needs gpu -- sh -c 'echo $NEEDS_GPU $CUDA_VISIBLE_DEVICES'");
+    assert_eq!(ids, "1 GPU-00000001-1111-2222-3333-444444444444");
+    assert_eq!(ana.ok("node submit --wait -- printenv CUDA_DEVICE_ORDER"), "PCI_BUS_ID");
+    ana.until("grep PCI_BUS_ID order");
+    ana.until("node doctor | grep 'WARNING .* Unable to determine the device handle'");
+    ana.ok("echo hang > bin/mode; node doctor | grep -A 1 'nvidia-smi has not answered' | grep -e --timeout");
+}
+
+#[test]
 fn a_machine_that_is_up_already_offers_its_gpus_only_when_told_to() {
     let ana = lab("pc");
     add_gpus(&ana, "Big|24576");
@@ -72,6 +91,9 @@ fn a_declared_gpu_takes_jobs_while_the_tool_hangs_and_has_metrics_once_it_answer
     let _worker = TestProcess::spawn(&mut worker);
     assert_eq!(ana.ok(&format!("node submit --to {} --wait --needs gpu -- printenv NEEDS_GPU", master.address())), "0");
     assert_eq!(ana.ok("wc -l < bin/calls"), "1");
+
+    let page = get(master.node.port, "/metrics");
+    assert!(page.text().contains("mutirao_gpu_jobs{") && !page.text().contains("mutirao_gpu_healthy{"));
 
     ana.ok("hanging=$(cat bin/calls); rm bin/mode; kill $hanging");
     let has_sample = |name: &str, value: &str| {

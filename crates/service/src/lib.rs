@@ -251,6 +251,7 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
     if let Some(allocation) = SlurmAllocation::current() {
         allocation.hide_from(&mut command);
     }
+    resources::apply_device_order(&mut command);
     mutirao_process::arenas::restore_for(&mut command);
     command
 }

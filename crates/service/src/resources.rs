@@ -1,6 +1,8 @@
 //! Detects this machine's resources, and tells a job which of them it has been granted.
 
 use std::env;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mutirao_wire::gpus::GPU;
@@ -13,16 +15,46 @@ pub(super) const DEVICE_ORDER: &str = "CUDA_DEVICE_ORDER";
 pub(super) const SLOTS_VARIABLE: &str = "JOB_SLOTS";
 pub(super) const GPU_MEMORY_VARIABLE: &str = "JOB_GPU_MEMORY";
 
-/// The id of each unit of `gpu`, in bus order, if the cards are measured. Like the variables that select the cards, it
-/// belongs to the whole process.
-static MEASURED_DEVICES: Mutex<Vec<String>> = Mutex::new(Vec::new());
+const BUS_ORDER: &str = "PCI_BUS_ID";
 
-fn measured_devices() -> MutexGuard<'static, Vec<String>> {
+/// The names of one unit of a counted resource. They differ only for a GPU whose index CUDA might read differently.
+#[derive(Clone, Debug)]
+pub(super) struct DeviceIds {
+    /// Its entry in a variable such as `NEEDS_GPU`.
+    pub(super) granted: String,
+    /// Its entry in `CUDA_VISIBLE_DEVICES`.
+    pub(super) cuda: String,
+}
+
+impl DeviceIds {
+    fn same(id: String) -> DeviceIds {
+        DeviceIds { granted: id.clone(), cuda: id }
+    }
+}
+
+/// The ids of each unit of `gpu`, in bus order, if the cards are measured. Like the variables that select the cards, it
+/// belongs to the whole process.
+static MEASURED_DEVICES: Mutex<Vec<DeviceIds>> = Mutex::new(Vec::new());
+/// Whether even programs that were granted no GPU number the cards in bus order.
+static USES_BUS_ORDER: AtomicBool = AtomicBool::new(false);
+
+fn measured_devices() -> MutexGuard<'static, Vec<DeviceIds>> {
     MEASURED_DEVICES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) fn set_measured_devices(devices: Vec<String>) {
+pub(super) fn set_measured_devices(devices: Vec<DeviceIds>) {
     *measured_devices() = devices;
+}
+
+pub(super) fn set_bus_order(is_used: bool) {
+    USES_BUS_ORDER.store(is_used, Ordering::Relaxed);
+}
+
+/// Makes a command number the cards as `nvidia-smi` does, if they are detected and the owner has chosen no order.
+pub(super) fn apply_device_order(command: &mut Command) {
+    if USES_BUS_ORDER.load(Ordering::Relaxed) && env::var_os(DEVICE_ORDER).is_none() {
+        command.env(DEVICE_ORDER, BUS_ORDER);
+    }
 }
 
 /// The memory available to this process in bytes: the machine's total, or the lowest cgroup limit if that is less.
@@ -63,17 +95,26 @@ pub fn check_devices(resources: &WorkerResources) -> Result<(), InvalidInput> {
 
 /// The ids of the granted units of each counted resource. GPU indices are translated to the ids of the measured devices, or
 /// else of those that are visible to this process.
-fn units(grant: &ResourceGrant) -> impl Iterator<Item = (&ServiceName, Vec<String>)> {
+fn units(grant: &ResourceGrant) -> impl Iterator<Item = (&ServiceName, Vec<DeviceIds>)> {
     grant.units.iter().map(|(name, units)| {
         let devices = if name.as_str() == GPU { device_ids() } else { Vec::new() };
-        let device_id = |unit: &u32| devices.get(*unit as usize).cloned().unwrap_or_else(|| unit.to_string());
+        let device_id =
+            |unit: &u32| devices.get(*unit as usize).cloned().unwrap_or_else(|| DeviceIds::same(unit.to_string()));
         (name, units.iter().map(device_id).collect())
     })
 }
 
-fn device_ids() -> Vec<String> {
+fn device_ids() -> Vec<DeviceIds> {
     let measured = measured_devices().clone();
-    if measured.is_empty() { visible_devices().unwrap_or_default() } else { measured }
+    if measured.is_empty() { visible_devices().into_iter().flatten().map(DeviceIds::same).collect() } else { measured }
+}
+
+fn granted_ids(units: &[DeviceIds]) -> Vec<String> {
+    units.iter().map(|ids| ids.granted.clone()).collect()
+}
+
+fn cuda_ids(units: &[DeviceIds]) -> Vec<String> {
+    units.iter().map(|ids| ids.cuda.clone()).collect()
 }
 
 /// The environment variables that describe a resource grant to a job's command or an app instance.
@@ -86,12 +127,13 @@ pub fn variables(grant: Option<&ResourceGrant>) -> Vec<(String, String)> {
     variables.extend(grant.needs.memory().map(|bytes| ("JOB_MEMORY".to_owned(), bytes.to_string())));
     variables.extend(grant.needs.gpu_memory().map(|bytes| (GPU_MEMORY_VARIABLE.to_owned(), bytes.to_string())));
     for (name, units) in units(grant) {
-        variables.push((format!("NEEDS_{}", name.as_str().to_ascii_uppercase().replace('-', "_")), units.join(",")));
+        let variable = format!("NEEDS_{}", name.as_str().to_ascii_uppercase().replace('-', "_"));
+        variables.push((variable, granted_ids(&units).join(",")));
         if name.as_str() == GPU {
-            variables.push((DEVICES.to_owned(), units.join(",")));
+            variables.push((DEVICES.to_owned(), cuda_ids(&units).join(",")));
             // CUDA would otherwise number the fastest card first, and the job might not get the one that was measured.
             if !measured_devices().is_empty() {
-                variables.push((DEVICE_ORDER.to_owned(), "PCI_BUS_ID".to_owned()));
+                variables.push((DEVICE_ORDER.to_owned(), BUS_ORDER.to_owned()));
             }
         }
     }
@@ -103,14 +145,15 @@ pub fn variables(grant: Option<&ResourceGrant>) -> Vec<(String, String)> {
 pub(super) fn gpus(grant: &ResourceGrant) -> Option<Option<Vec<String>>> {
     let counted = units(grant).find(|(name, units)| name.as_str() == GPU && !units.is_empty());
     let is_needed = grant.needs.gpu_count() > 0;
-    is_needed.then(|| counted.map(|(_, units)| units).or_else(visible_devices))
+    is_needed.then(|| counted.map(|(_, units)| cuda_ids(&units)).or_else(visible_devices))
 }
 
 /// The JSON fields that describe the grant in a request to a service program, each preceded by a comma.
 pub(super) fn json_fields(grant: &ResourceGrant) -> String {
     let memory = grant.needs.memory().map(|bytes| format!(",\"MEMORY\":{bytes}")).unwrap_or_default();
     let gpu_memory = grant.needs.gpu_memory().map(|bytes| format!(",\"GPU_MEMORY\":{bytes}")).unwrap_or_default();
-    let named: Map<String, Value> = units(grant).map(|(name, units)| (name.to_string(), units.into())).collect();
+    let named: Map<String, Value> =
+        units(grant).map(|(name, units)| (name.to_string(), granted_ids(&units).into())).collect();
     format!(",\"SLOTS\":{}{memory}{gpu_memory},\"NEEDS\":{}", grant.needs.slots(), Value::Object(named))
 }
 

@@ -47,23 +47,38 @@ fn has_own_worker(machine: &MachineConfig) -> bool {
 fn describe(gpus: &[Gpu]) -> String {
     let card = |gpu: &Gpu| {
         let memory = gpu.memory.map(|bytes| format!(", {}", bytes_text(bytes))).unwrap_or_default();
-        format!("{}: {}{memory}", gpu.index.unwrap_or(0), gpu.model.as_deref().unwrap_or("unknown"))
+        let fault = if gpu.fault.is_some() { ", unavailable" } else { "" };
+        format!("{}: {}{memory}{fault}", gpu.index.unwrap_or(0), gpu.model.as_deref().unwrap_or("unknown"))
     };
     format!("{} ({})", counted(gpus.len() as u64, "GPU"), Vec::from_iter(gpus.iter().map(card)).join("; "))
+}
+
+fn is_new_worker(before: &MachineConfig) -> bool {
+    !before.exists() || before.role < MemberRole::Worker
+}
+
+/// Carries a new worker's consent into the options that are `restored` after its start has failed, because the next
+/// attempt no longer counts as the first.
+pub(super) fn keep_first_consent(before: &MachineConfig, failed: &MachineConfig, restored: &mut MachineConfig) {
+    if let Some(detects) = consent(failed).filter(|_| is_new_worker(before)) {
+        restored.worker.insert(DETECT_OPTION.to_owned(), vec![detects.to_string()]);
+    }
 }
 
 /// Makes a machine that becomes a worker for the first time offer the GPUs that it has now. Any other machine offers
 /// them only with the option. Returns the lines that tell the owner, which are empty if there is nothing new.
 pub(super) fn offer_if_new(before: &MachineConfig, machine: &mut MachineConfig) -> String {
-    let is_new = !before.exists() || before.role < MemberRole::Worker;
+    let is_new = is_new_worker(before);
+    // A start that has failed has told the owner nothing.
+    let is_starting = is_new || !before.is_up;
     let is_news = match consent(machine) {
-        Some(detects) => detects && (is_new || consent(before) != Some(true)),
-        None => is_new || !machine.has_same_executable(before),
+        Some(detects) => detects && (is_starting || consent(before) != Some(true)),
+        None => is_starting || !machine.has_same_executable(before),
     };
     let offer = offer_of(machine).filter(|offer| !offer.is_declared());
     let (Some(offer), true) = (offer, is_news && has_own_worker(machine)) else { return String::new() };
-    let GpuMeasurement { gpus, notes, error, .. } = GpuMeter::default().measure(&offer, PATIENCE);
-    let mut text = String::from_iter(notes.iter().map(|note| format!("GPUs: {note}.\n")));
+    let GpuMeasurement { gpus, notes, warnings, error, .. } = GpuMeter::default().measure(&offer, PATIENCE);
+    let mut text = String::from_iter(warnings.iter().chain(&notes).map(|note| format!("GPUs: {note}.\n")));
     let has_agreed = consent(machine).is_some();
     text += &match error {
         Some(error) if has_agreed => format!("No GPU is offered yet, because {error}.\n"),
@@ -92,8 +107,10 @@ pub(crate) fn findings(patience: Duration) -> Vec<DoctorFinding> {
     let Some(offer) = offer else { return Vec::new() };
     let is_wanted = is_in_lab && consent(&machine) == Some(true);
     let is_withheld = is_in_lab && !is_wanted && !offer.is_declared();
-    let GpuMeasurement { gpus, notes, error, .. } = GpuMeter::default().measure(&offer, patience);
+    let GpuMeasurement { gpus, notes, warnings, error, .. } = GpuMeter::default().measure(&offer, patience);
     let mut found = Vec::from_iter(notes.into_iter().map(ok));
+    let advice = "run nvidia-smi to see the state of the cards; reboot the machine if one is lost or needs a reset";
+    found.extend(warnings.into_iter().map(|text| if is_withheld { ok(text) } else { warning(text, advice) }));
     found.push(match error {
         Some(error @ GpuToolError::Missing) if is_wanted => warning(
             format!("{error}, so no GPU is detected"),
@@ -101,7 +118,13 @@ pub(crate) fn findings(patience: Duration) -> Vec<DoctorFinding> {
         ),
         Some(error @ GpuToolError::Missing) => ok(format!("{error}, so NVIDIA GPUs are neither detected nor measured")),
         Some(error) if is_withheld => ok(format!("no GPU is offered, and {error}")),
-        Some(error @ GpuToolError::Unusable(_)) => warning(error, "install version 450 or later of NVIDIA's driver"),
+        Some(error @ GpuToolError::Unusable(_)) => {
+            warning(error, "check that nvidia-smi works in a terminal, or update NVIDIA's driver")
+        }
+        Some(GpuToolError::Pending) => warning(
+            format!("not checked: nvidia-smi has not answered within {:.1} s", patience.as_secs_f64()),
+            "allow more time with --timeout; persistence mode (`sudo nvidia-smi -pm 1`) speeds up a slow driver",
+        ),
         Some(error) => warning(
             format!("{error}; the GPUs are not measured"),
             "run nvidia-smi to see the state of the driver; after a driver update or a lost card, reboot the machine",

@@ -332,8 +332,9 @@ impl MachineChange {
     /// down. Returns a message that says which happened.
     fn roll_back(&self) -> LabResult<&'static str> {
         let MachineConfig { master, worker, up_options, environment, named_variables, umask, .. } = self.before.clone();
-        let previous =
+        let mut previous =
             MachineConfig { master, worker, up_options, environment, named_variables, umask, ..self.machine.clone() };
+        super::gpus::keep_first_consent(&self.before, &self.machine, &mut previous);
         if self.before.is_up && self.before.role == previous.role {
             return self.home.save(&previous).map(|()| "The previous options are in use");
         }

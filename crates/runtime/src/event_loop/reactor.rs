@@ -78,6 +78,8 @@ impl Reactor {
         let files = TransferState::new(transfer_config, &settings.config, Arc::new(scheduler.mailbox.clone()));
 
         let gpu_offer = mutirao_service::gpus::GpuOffer::new(protocols.gpu_policy, &protocols.resources);
+        // Service programs start before the first measurement.
+        gpu_offer.iter().for_each(mutirao_service::gpus::GpuOffer::apply_to_programs);
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;
         startup.protected(access.authority.is_protected());
         let mut disk = NodeStores::open(storage.dir.clone(), &settings, protocols.course, &mut startup, scheduler.now)?;

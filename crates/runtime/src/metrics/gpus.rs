@@ -22,14 +22,15 @@ pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
     for (id, name, gpus) in node.gpus() {
         for (unit, gpu) in (0..).zip(&gpus) {
             let GpuOverview { index, model, reserved, .. } = GpuOverview::new(unit, gpu);
+            let is_measured = gpu.index.is_some();
             let values = [
                 gpu.memory.map(Gauge),
                 gpu.used.map(Gauge),
                 gpu.memory.map(|_| Gauge(reserved)),
                 gpu.load.map(|percent| Ratio(Permille::of(percent.into(), 100))),
                 Some(Gauge(gpu.jobs.len() as u64)),
-                Some(Gauge(gpu.is_busy.into())),
-                Some(Gauge(gpu.fault.is_none().into())),
+                is_measured.then(|| Gauge(gpu.is_busy.into())),
+                is_measured.then(|| Gauge(gpu.fault.is_none().into())),
             ];
             // The UUID keeps two series apart if a card takes over the index of a lost one.
             let card = [index.to_string(), gpu.uuid.clone().unwrap_or_default(), model];

@@ -22,10 +22,11 @@ use mutirao_wire::gpus::{GPU, Gpu, MAX_GPUS};
 use mutirao_wire::needs::WorkerResources;
 pub use nvidia_smi::GpuToolError;
 use nvidia_smi::{CardReading, MachineReading, NvidiaSmi};
+use selection::GpuSelection;
 use usage::{OutsideUse, OwnProcesses, UsageHistory};
 
 use crate::SlurmAllocation;
-use crate::resources::{self, DEVICE_ORDER, DEVICES};
+use crate::resources::{self, DEVICE_ORDER, DEVICES, DeviceIds};
 
 /// What the machine's owner allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -83,6 +84,12 @@ impl GpuOffer {
         self.declared.is_some()
     }
 
+    /// Makes all programs that this process starts from now on number the cards as `nvidia-smi` does, if the owner has
+    /// agreed to detection.
+    pub fn apply_to_programs(&self) {
+        resources::set_bus_order(self.policy.detects);
+    }
+
     fn find_tool(&self) -> Option<std::path::PathBuf> {
         let name = format!("nvidia-smi{}", env::consts::EXE_SUFFIX);
         env::split_paths(&self.search_path).map(|dir| dir.join(&name)).find(|path| path.is_absolute() && path.is_file())
@@ -103,10 +110,12 @@ impl GpuOffer {
 pub struct GpuMeasurement {
     /// A card for each unit of `gpu`. Empty if none has been identified.
     pub gpus: Vec<Gpu>,
-    /// The id by which jobs know each of them.
-    devices: Vec<String>,
-    /// Why cards are left out or not measured, and what the tool has warned about.
+    /// The ids by which jobs know each of them.
+    devices: Vec<DeviceIds>,
+    /// Why cards are left out or not measured.
     pub notes: Vec<String>,
+    /// What needs the owner's attention: broken cards, the tool's warnings and invalid settings.
+    pub warnings: Vec<String>,
     /// Why `gpus` is not up to date.
     pub error: Option<GpuToolError>,
 }
@@ -130,6 +139,8 @@ pub struct GpuMeter {
     offer: GpuOffer,
     tool: Option<NvidiaSmi>,
     cards: Vec<TrackedCard>,
+    /// Whether an index might give a job another card than the measured one.
+    needs_uuids: bool,
 }
 
 impl GpuMeter {
@@ -149,10 +160,9 @@ impl GpuMeter {
         if (previous.declared, previous.policy.detects) != (offer.declared, offer.policy.detects) {
             self.cards.clear();
         }
-        let before = OwnProcesses::find();
         let mut result = GpuMeasurement::default();
         match self.read(patience) {
-            Ok(reading) => result.notes = self.update(&reading, &[before, OwnProcesses::find()]),
+            Ok((reading, own)) => result = self.update(&reading, &own),
             Err(error) => result.error = Some(error),
         }
         for (unit, TrackedCard { reading, outside, .. }) in self.cards.iter().enumerate() {
@@ -161,7 +171,9 @@ impl GpuMeter {
                 Some(GpuToolError::Driver(why)) if !offer.is_declared() => Some(why.clone()),
                 _ => None,
             };
-            result.devices.push(offer.device_id(unit, reading));
+            let granted = offer.device_id(unit, reading);
+            let cuda = if self.needs_uuids && !reading.uuid.is_empty() { &reading.uuid } else { &granted }.clone();
+            result.devices.push(DeviceIds { granted, cuda });
             result.gpus.push(Gpu {
                 index: Some(reading.index),
                 uuid: Some(reading.uuid.clone()).filter(|uuid| !uuid.is_empty()),
@@ -179,7 +191,7 @@ impl GpuMeter {
         result
     }
 
-    fn read(&mut self, patience: Duration) -> Result<MachineReading, GpuToolError> {
+    fn read(&mut self, patience: Duration) -> Result<(MachineReading, [OwnProcesses; 2]), GpuToolError> {
         let tool = match &mut self.tool {
             Some(tool) => tool,
             None => {
@@ -190,29 +202,47 @@ impl GpuMeter {
         tool.read(patience)
     }
 
-    /// Applies a reading, and returns the notes about it.
-    fn update(&mut self, reading: &MachineReading, own: &[OwnProcesses]) -> Vec<String> {
-        let selection = selection::select(reading, &self.offer);
+    /// Applies a reading. Returns only the notes and warnings about it.
+    fn update(&mut self, reading: &MachineReading, own: &[OwnProcesses]) -> GpuMeasurement {
+        let GpuSelection { cards, notes, mut warnings } = selection::select(reading, &self.offer);
         // Indices can shift when a card disappears, so a restricted offer is resolved only once.
         let may_grow = self.cards.is_empty() || !self.offer.is_declared() && self.offer.visible.is_none();
         if may_grow {
-            let known = Vec::from_iter(self.cards.iter().map(|card| card.reading.uuid.clone()));
-            let new = selection.cards.into_iter().filter(|card| !known.contains(&card.uuid));
+            let is_new = |card: &CardReading| !self.cards.iter().any(|known| may_be_same(&known.reading, card));
+            let new = Vec::from_iter(cards.into_iter().filter(is_new));
             let track = |reading| TrackedCard { reading, history: Default::default(), outside: Default::default() };
-            self.cards.extend(new.map(track));
+            self.cards.extend(new.into_iter().map(track));
         }
+        self.needs_uuids = !reading.has_cuda_indices();
+        let known = Vec::from_iter(self.cards.iter().map(|card| card.reading.uuid.clone()));
         for (unit, card) in self.cards.iter_mut().enumerate() {
-            match reading.cards.iter().find(|found| found.uuid == card.reading.uuid) {
+            // A card that was lost from the start has only an index.
+            let is_it = |found: &&CardReading| match card.reading.uuid.as_str() {
+                "" => found.index == card.reading.index && (found.uuid.is_empty() || !known.contains(&found.uuid)),
+                uuid => found.uuid == uuid,
+            };
+            match reading.cards.iter().find(is_it) {
                 Some(found) if found.is_mig => card.reading.fault = Some("it is in MIG mode".to_owned()),
                 Some(found) => {
                     card.reading = found.clone();
                     let device = self.offer.device_id(unit, found);
                     card.outside = card.history.evaluate(found, &device, own, usage::is_visible);
                 }
-                None => card.reading.fault = Some("nvidia-smi cannot find it; the card may be lost".to_owned()),
+                None => {
+                    card.reading.fault = Some("nvidia-smi cannot find it; the card may be lost".to_owned());
+                    self.needs_uuids = true;
+                }
             }
         }
-        let complaint = reading.complaint.iter().map(|line| format!("nvidia-smi warns: {line}"));
-        selection.notes.into_iter().chain(complaint).collect()
+        warnings.extend(reading.lost.iter().chain(&reading.complaint).map(|line| format!("nvidia-smi warns: {line}")));
+        let broken = reading.cards.iter().filter(|card| card.is_broken);
+        warnings
+            .extend(broken.filter_map(|card| Some(format!("GPU {} is broken: {}", card.index, card.fault.as_ref()?))));
+        GpuMeasurement { notes, warnings, ..GpuMeasurement::default() }
     }
+}
+
+/// Compares two cards by UUID, or by index if one has none.
+fn may_be_same(one: &CardReading, other: &CardReading) -> bool {
+    if one.uuid.is_empty() || other.uuid.is_empty() { one.index == other.index } else { one.uuid == other.uuid }
 }

@@ -17,23 +17,29 @@ pub(super) struct GpuSelection {
     pub(super) cards: Vec<CardReading>,
     /// Why cards were left out, or are not measured.
     pub(super) notes: Vec<String>,
+    /// Mistakes in the owner's settings.
+    pub(super) warnings: Vec<String>,
 }
 
-/// The card that an entry of `CUDA_VISIBLE_DEVICES` names: an index, or an unambiguous start of a UUID.
-fn find<'a>(cards: &'a [CardReading], entry: &str) -> Option<&'a CardReading> {
+/// The card that an entry of `CUDA_VISIBLE_DEVICES` names: an index, or an unambiguous start of a UUID. While a card is
+/// lost, an index that is not listed stands for it.
+fn find(reading: &MachineReading, entry: &str) -> Option<CardReading> {
     if let Ok(index) = entry.parse::<u32>() {
-        return cards.iter().find(|card| card.index == index);
+        let lost = || Some(CardReading { index, fault: Some(reading.lost.clone()?), ..CardReading::default() });
+        return reading.cards.iter().find(|card| card.index == index).cloned().or_else(lost);
     }
-    let mut matching = cards.iter().filter(|card| entry.starts_with("GPU-") && card.uuid.starts_with(entry));
-    matching.next().xor(matching.next())
+    let mut matching = reading.cards.iter().filter(|card| entry.starts_with("GPU-") && card.uuid.starts_with(entry));
+    matching.next().xor(matching.next()).cloned()
 }
 
 pub(super) fn select(reading: &MachineReading, offer: &GpuOffer) -> GpuSelection {
     match offer.declared {
         None => detect(reading, offer),
         Some(count) => match match_declared(reading, offer, count as usize) {
-            Ok(cards) => GpuSelection { cards, notes: Vec::new() },
-            Err(why) => GpuSelection { cards: Vec::new(), notes: vec![format!("the GPUs are not measured: {why}")] },
+            Ok(cards) => GpuSelection { cards, ..GpuSelection::default() },
+            Err(why) => {
+                GpuSelection { notes: vec![format!("the GPUs are not measured: {why}")], ..GpuSelection::default() }
+            }
         },
     }
 }
@@ -46,12 +52,14 @@ fn detect(reading: &MachineReading, offer: &GpuOffer) -> GpuSelection {
         Some(entries) => {
             for entry in entries {
                 // Like CUDA, ignore everything from the first invalid entry on.
-                let Some(card) = find(&reading.cards, entry).filter(|card| !found.cards.contains(card)) else {
+                let Some(card) = find(reading, entry).filter(|card| !found.cards.contains(card)) else {
                     let entry = quote(entry, 64);
-                    found.notes.push(format!("{DEVICES} is ignored from `{entry}` on, which is no further whole GPU"));
+                    found
+                        .warnings
+                        .push(format!("{DEVICES} is ignored from `{entry}` on, which is no further whole GPU"));
                     break;
                 };
-                found.cards.push(card.clone());
+                found.cards.push(card);
             }
         }
     }
@@ -72,14 +80,11 @@ fn match_declared(reading: &MachineReading, offer: &GpuOffer, count: usize) -> R
     let entries = offer.visible.clone().unwrap_or_else(|| (0..count).map(|index| index.to_string()).collect());
     let mut cards = Vec::new();
     for entry in entries.iter().take(count) {
-        cards.push(match (find(&reading.cards, entry), entry.parse()) {
-            (Some(card), _) if card.is_mig => return Err(format!("GPU {} is in MIG mode", card.index)),
-            (Some(card), _) if cards.contains(card) => return Err(format!("{DEVICES} lists a GPU twice")),
-            (Some(card), _) => card.clone(),
-            (None, Ok(index)) if reading.complaint.is_some() => {
-                CardReading { index, fault: reading.complaint.clone(), ..CardReading::default() }
-            }
-            (None, _) => return Err(format!("nvidia-smi lists no GPU `{}`", quote(entry, 64))),
+        cards.push(match find(reading, entry) {
+            Some(card) if card.is_mig => return Err(format!("GPU {} is in MIG mode", card.index)),
+            Some(card) if cards.contains(&card) => return Err(format!("{DEVICES} lists a GPU twice")),
+            Some(card) => card,
+            None => return Err(format!("nvidia-smi lists no GPU `{}`", quote(entry, 64))),
         });
     }
     let has_indices = entries.iter().any(|entry| entry.parse::<u32>().is_ok());

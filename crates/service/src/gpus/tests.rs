@@ -39,10 +39,14 @@ impl StandIn {
     }
 }
 
-/// Lists the devices. `!` marks a fault, and `*` a busy card.
+/// Lists the devices. `u` marks one that CUDA gets by its UUID instead, `!` a fault, and `*` a busy card.
 fn summary(measured: &GpuMeasurement) -> String {
     let mark = |gpu: &Gpu| if gpu.fault.is_some() { "!" } else { ["", "*"][usize::from(gpu.is_busy)] };
-    Vec::from_iter(measured.devices.iter().zip(&measured.gpus).map(|(id, gpu)| format!("{id}{}", mark(gpu)))).join(" ")
+    let describe = |(ids, gpu): (&DeviceIds, &Gpu)| {
+        assert!(ids.cuda == ids.granted || Some(&ids.cuda) == gpu.uuid.as_ref());
+        format!("{}{}{}", ids.granted, if ids.cuda == ids.granted { "" } else { "u" }, mark(gpu))
+    };
+    Vec::from_iter(measured.devices.iter().zip(&measured.gpus).map(describe)).join(" ")
 }
 
 #[test]
@@ -62,15 +66,18 @@ fn only_the_cards_that_the_owner_meant_are_measured() {
         (UNEQUAL, Some(4), None, "", "no GPU `3`"),
         ("A|9000\nA|9000", Some(1), Some("1"), "1", ""),
         ("A|9000", Some(2), Some("0,0"), "", "twice"),
-        ("A|9000\nlost\nA|9000", Some(3), None, "0 1! 2", "device handle for GPU1"),
-        ("A|[GPU is lost]\nA|9000|||||Prohibited\nGB10|[N/A]||[Not Supported]", None, None, "0! 1! 2", ""),
-        (mig, None, None, "1", "GPU 0 is in MIG mode"),
+        ("A|9000\nlost\nA|9000", Some(3), None, "0u 1! 2u", "device handle for GPU1"),
+        ("lost\nA|9000\nA|9000", None, Some("0,2"), "0! 2u", "device handle for GPU0"),
+        ("A|9000|1|[N/A]||||[GPU requires reset]\nA|9000", None, None, "0u! 1u", "GPU 0 is broken"),
+        ("A|[GPU is lost]\nA|9000", None, Some("1"), "1u", "GPU 0 is broken"),
+        ("A|9000|||||Prohibited\nGB10|[N/A]||[Not Supported]", None, None, "0! 1", ""),
+        (mig, None, None, "1u", "GPU 0 is in MIG mode"),
         (mig, Some(2), None, "", "GPU 0 is in MIG mode"),
         (mig, Some(1), Some("MIG-1234"), "", "no GPU `MIG-1234`"),
     ] {
         let stand_in = StandIn::new(gpus);
         let measured = GpuMeter::default().measure(&stand_in.offer(declared, visible), PATIENCE);
-        let notes = measured.notes.join("; ");
+        let notes = [&measured.notes[..], &measured.warnings[..]].concat().join("; ");
         assert_eq!(summary(&measured), devices, "{declared:?} {visible:?}: {measured:?}");
         assert!(notes.contains(note) && notes.is_empty() == note.is_empty(), "{declared:?} {visible:?}: {notes}");
     }
@@ -98,12 +105,64 @@ fn cards_keep_their_units_while_the_driver_fails_and_recovers() {
         };
         assert_eq!([after("mode", "no-driver"), after("mode", "no-devices"), after("mode", "")], ["", "", "0* 1"]);
         assert_eq!([after("mode", "mismatch"), after("mode", "lost")], [without_driver; 2]);
-        assert_eq!([after("mode", ""), after("gpus", "lost\nA|24000")], ["0* 1", "0! 1"]);
+        assert_eq!([after("mode", ""), after("gpus", "lost\nA|24000")], ["0* 1", "0u! 1u"]);
         assert_eq!(after("gpus", "A|24000\nA|24000|9000"), "0 1*");
         offer.policy.uses_busy = true;
         let overridden = &meter.measure(&offer, PATIENCE).gpus[1];
         assert_eq!((overridden.is_busy, overridden.outside, overridden.used), (false, 0, Some(9000 << 20)));
     }
+}
+
+#[test]
+fn a_card_that_is_lost_from_the_start_recovers() {
+    for (declared, visible) in [(Some(2), None), (None, Some("0,1"))] {
+        let stand_in = StandIn::new("lost\nA|24000");
+        let offer = stand_in.offer(declared, visible);
+        let mut meter = GpuMeter::default();
+        assert_eq!(summary(&meter.measure(&offer, PATIENCE)), "0! 1u");
+        stand_in.write("gpus", "A|24000|9000\nA|24000");
+        assert_eq!(summary(&meter.measure(&offer, PATIENCE)), "0* 1");
+    }
+}
+
+#[test]
+fn a_remote_desktop_takes_memory_but_is_not_use() {
+    let stand_in = StandIn::new("A|24000\nA|24000");
+    stand_in.write("apps", "0 0 504 /usr/libexec/gnome-remote-desktop-daemon\n1 0 504 /opt/a,b/python3\n");
+    let measured = GpuMeter::default().measure(&stand_in.offer(None, None), PATIENCE);
+    assert_eq!((summary(&measured).as_str(), measured.gpus[0].outside), ("0 1*", 504 << 20));
+}
+
+#[test]
+fn fields_that_the_driver_does_not_know_are_left_out() {
+    let stand_in = StandIn::new("A|24000||7\nA|24000");
+    stand_in.write("apps", "1 0 504\n");
+    stand_in.write("unknown", "mig.mode.current pstate process_name");
+    let measured = GpuMeter::default().measure(&stand_in.offer(None, None), PATIENCE);
+    assert_eq!((summary(&measured).as_str(), measured.gpus[0].load), ("0 1*", Some(7)));
+    stand_in.write("unknown", "uuid");
+    let measured = GpuMeter::default().measure(&stand_in.offer(None, None), PATIENCE);
+    assert!(matches!(measured.error, Some(GpuToolError::Unusable(_))), "{measured:?}");
+}
+
+#[test]
+fn a_job_that_ends_during_a_slow_reading_is_not_somebody_else() {
+    // The other tests see this job too, so it holds a card that they do not have.
+    let stand_in = StandIn::new(&"A|24000\n".repeat(4));
+    let mut command = Command::new("sh");
+    command.args(["-c", "echo; read line"]).envs([("JOB_SLOTS", "1"), ("NEEDS_GPU", "3")]);
+    let mut job = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    BufReader::new(job.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    stand_in.write("apps", &format!("3 {} 9000\n", job.id()));
+    stand_in.write("gate", "");
+    let offer = stand_in.offer(None, None);
+    let mut meter = GpuMeter::default();
+    while !stand_in.0.path().join("waiting").exists() {
+        assert_eq!(meter.measure(&offer, Duration::from_millis(20)).error, Some(GpuToolError::Pending));
+    }
+    job.wait().unwrap();
+    fs::remove_file(stand_in.0.path().join("gate")).unwrap();
+    assert_eq!(summary(&meter.measure(&offer, PATIENCE)), "0 1 2 3");
 }
 
 #[test]
@@ -118,7 +177,7 @@ fn a_hanging_tool_is_started_once_and_leaves_the_last_state() {
     let mut later_measurements = 0;
     while later_measurements < 5 {
         let measured = meter.measure(&offer, Duration::from_millis(20));
-        assert_eq!((summary(&measured).as_str(), measured.error), ("0* 1", Some(GpuToolError::Unanswered)));
+        assert_eq!((summary(&measured).as_str(), measured.error), ("0* 1", Some(GpuToolError::Pending)));
         later_measurements += usize::from(!calls().is_empty());
     }
     assert_eq!(calls().lines().count(), 1);

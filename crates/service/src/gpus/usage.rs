@@ -142,7 +142,8 @@ impl UsageHistory {
         self.lists_own_processes |= identified > 0;
         let may_hide_ours = reserved > 0 && !self.lists_own_processes;
 
-        let visible: u64 = others.iter().filter(|it| is_visible(it.pid)).filter_map(|it| it.memory).sum();
+        let visible: u64 =
+            others.iter().filter(|it| it.is_desktop || is_visible(it.pid)).filter_map(|it| it.memory).sum();
         let anonymous = memory.used.saturating_sub(identified + visible);
         self.baseline = if may_hide_ours { self.baseline.min(anonymous) } else { anonymous };
         let presumed = (anonymous - self.baseline).min(reserved);
@@ -151,7 +152,8 @@ impl UsageHistory {
             true => (DESKTOP_CONTEXT, IDLE_MEMORY.max(memory.total / 4)),
             false => (SMALLEST_CONTEXT, IDLE_MEMORY),
         };
-        let computes = others.iter().filter(|process| !may_hide_ours || is_visible(process.pid)).any(|process| {
+        let is_foreign = |process: &CardProcess| !process.is_desktop && (!may_hide_ours || is_visible(process.pid));
+        let computes = others.iter().filter(|process| is_foreign(process)).any(|process| {
             // Windows lists every program with a window, and never its memory.
             process.memory.map_or(!card.has_display && cfg!(unix), |bytes| bytes > ignored_process)
         });
@@ -181,9 +183,10 @@ mod tests {
         let mut history = UsageHistory::default();
         for step @ &(share, unlisted, listed, outside, is_busy) in steps {
             let used = (unlisted + listed.iter().map(|(_, memory)| memory).sum::<u64>()) << 20;
+            let process = |&(pid, size): &(i32, u64)| CardProcess { pid, memory: Some(size << 20), is_desktop: false };
             let card = CardReading {
                 memory: Some(CardMemory { total: 24_000 << 20, used, free: (24_000 << 20) - used }),
-                processes: listed.iter().map(|&(pid, size)| CardProcess { pid, memory: Some(size << 20) }).collect(),
+                processes: listed.iter().map(process).collect(),
                 has_display,
                 ..CardReading::default()
             };
