@@ -184,6 +184,8 @@ class Trial:
         load = f"until [ -e /mnt/signals/done ]; do {program('old')} each --needs pc 'sleep 0.{{}}' ::: 1 2 3 4; done"
         self.master.install("new")
         self.master.type_in("up")
+        self.workers()
+        expect("VERSION" in self.master.type_in("member ls"), "`member ls` does not show that the versions differ")
         client = self.master.spawn(["sh", "-ec", load], "", "load")
         self.invite_all("upgraded")
         for name, job in jobs.items():

@@ -69,10 +69,16 @@ fn a_member_is_upgraded_unless_it_is_newer_or_belongs_to_a_package_or_another_la
     install("0.4.0");
     pc.ok(r#"echo '"mutirao 0.4.0" = ["mutirao"]' >.local/.crates.toml"#);
     alpha.fails("node invite --ssh pc", "upgrade it with cargo");
-    pc.ok(&format!("grep -q 0.4.0 {program}; rm .local/.crates.toml"));
+    pc.ok(&format!("grep -q 0.4.0 {program}"));
+    install(env!("CARGO_PKG_VERSION"));
+    assert!(alpha.ok("node invite --ssh pc").starts_with("pc: the worker pc is up to date"));
+    pc.ok("rm .local/.crates.toml");
+    // This directory shows that the machine exports its home directory to another.
+    pc.ok("cd .local/state/mutirao; mkdir lab-other; cp lab/machine.json lab-other");
     let printed = alpha.ok("node invite --ssh pc");
     assert!(printed.contains("upgraded the worker pc") && printed.contains("stays down"), "{printed}");
     assert_eq!(pc.ok(&format!("{program} --version")), concat!("mutirao ", env!("CARGO_PKG_VERSION")));
     assert_eq!(pc.process("up"), None);
+    assert!(files(&pc).contains(".mutirao-old-"));
     alpha.fails("node invite --ssh beta", "a master of another lab");
 }

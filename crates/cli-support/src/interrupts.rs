@@ -22,8 +22,16 @@ pub fn reraise_signal() {
     let _: io::Result<()> = signal_hook::low_level::emulate_default_handler(SIGNAL.load(Ordering::SeqCst) as i32);
 }
 
-/// Returns a channel that receives Ctrl-C and SIGTERM, and also SIGHUP if `hangup` is set. Signals that were ignored at
-/// startup, as in a script's background jobs, stay ignored.
+/// Whether the process was started with SIGHUP ignored, as by `nohup`.
+pub fn is_hangup_ignored() -> bool {
+    #[cfg(unix)]
+    return mutirao_os::is_ignored(signal_hook::consts::SIGHUP);
+    #[cfg(not(unix))]
+    false
+}
+
+/// Returns a channel that receives Ctrl-C and SIGTERM, and also SIGHUP if `hangup` is set. The first two stay ignored
+/// if they were at startup, as in a script's background jobs.
 pub fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
     let (sender, receiver) = bounded(8);
     #[cfg(unix)]

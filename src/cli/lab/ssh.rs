@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use mutirao_cli_support::interrupts::is_interrupted;
+use mutirao_cli_support::interrupts::{is_interrupted, reraise_signal};
 use mutirao_lab::LabResult;
 use mutirao_lab::invitation::Invitation;
 use mutirao_supervisor::ssh::{HostOutcome, HostReport, SshInstaller};
@@ -44,7 +44,12 @@ pub(super) fn run(
     if !failed.is_empty() {
         let all = counted(results.len() as u64, "host");
         output.err = format!("error: {} of {all} failed: {}\n", failed.len(), failed.join(" "));
-        output.code = if is_interrupted() { exit::INTERRUPTED } else { exit::FAILURE };
+        output.code = exit::FAILURE;
+    }
+    if is_interrupted() {
+        output.print();
+        reraise_signal();
+        return CommandOutput { code: exit::INTERRUPTED, ..CommandOutput::default() };
     }
     output
 }

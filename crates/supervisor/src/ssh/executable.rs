@@ -28,7 +28,8 @@ const PACKAGE_QUERIES: [[&str; 3]; 4] =
 pub(super) enum Installed {
     /// It is missing, older, or another build of the same version.
     Replaceable,
-    Identical,
+    /// It is this executable, or a package of the same version.
+    Current,
     /// It has this newer version.
     Newer(String),
 }
@@ -47,15 +48,16 @@ pub(super) fn inspect(path: &Path, new: &[u8]) -> LabResult<Installed> {
         return Ok(Installed::Newer(version));
     }
     if fs::metadata(path)?.len() == new.len() as u64 && fs::read(path).is_ok_and(|bytes| bytes == new) {
-        return Ok(Installed::Identical);
+        return Ok(Installed::Current);
     }
-    if let Some(manager) = package_manager(path) {
-        Err(format!(
+    match package_manager(path) {
+        None => Ok(Installed::Replaceable),
+        Some(_) if !is_newer(VERSION, &version) => Ok(Installed::Current),
+        Some(manager) => Err(format!(
             "{shown} (version {version}) belongs to a package manager; upgrade it with {manager}, and then type \
              `mutirao up` there"
-        ))?;
+        ))?,
     }
-    Ok(Installed::Replaceable)
 }
 
 fn version_of(path: &Path) -> LabResult<String> {
@@ -67,11 +69,9 @@ fn version_of(path: &Path) -> LabResult<String> {
     }
 }
 
-/// The numbers of a semantic version, and whether it is a final release.
-fn precedence(version: &str) -> Option<(Vec<u64>, bool)> {
-    let version = version.split(['+', ' ']).next()?;
-    let numbers = version.split('-').next()?.split('.').map(|number| number.parse().ok());
-    Some((numbers.collect::<Option<_>>()?, !version.contains('-')))
+/// A semantic version without its build metadata, which does not affect the order.
+fn precedence(version: &str) -> Option<semver::Version> {
+    version.split(['+', ' ']).next()?.parse().ok()
 }
 
 pub(super) fn is_newer(version: &str, other: &str) -> bool {
@@ -150,7 +150,8 @@ fn commit(home: &LabHome, temporary: &Path, path: &Path, new: &[u8]) -> LabResul
     if inspect(path, new)? != Installed::Replaceable {
         return Ok(());
     }
-    if path.exists() && mutirao_os::is_on_network(path) {
+    // On the file server itself, the shared home directory is local.
+    if path.exists() && (mutirao_os::is_on_network(path) || !home.other_host_dirs().is_empty()) {
         keep_for_other_hosts(home, path)?;
     }
     Ok(CommitMode::DURABLE.rename(File::open(temporary)?, temporary, path)?)
@@ -166,13 +167,15 @@ fn keep_for_other_hosts(home: &LabHome, path: &Path) -> LabResult<()> {
     {
         Err(format!("{host} runs it over sshfs, and would crash; first type `mutirao down` there"))?;
     }
+    // Without a shared state directory, it is unknown which other machines run the file.
+    let are_all_known = home.host().is_some() || !homes.is_empty();
     homes.push(home.clone());
     let has_switched = |home: &LabHome| -> LabResult<bool> {
         let machine: MachineConfig = home.load()?;
         let is_settled = |node: &_| readiness::is_ready(home, &machine, *node).unwrap_or(false);
         Ok(!machine.is_up || machine.program != path || machine.runs(path) && machine.nodes().iter().all(is_settled))
     };
-    if homes.iter().all(|home| has_switched(home).unwrap_or(false)) {
+    if are_all_known && homes.iter().all(|home| has_switched(home).unwrap_or(false)) {
         for kept in entries(&path.with_file_name(""), KEPT_PREFIX) {
             let _: std::io::Result<()> = fs::remove_file(kept);
         }
@@ -185,7 +188,7 @@ fn keep_for_other_hosts(home: &LabHome, path: &Path) -> LabResult<()> {
 /// sshfs identifies a file by its path, so a second name does not protect a running process there.
 fn is_on_sshfs(mounts: &str, path: &Path) -> bool {
     let mut dirs = mounts.lines().filter_map(|line| Some(line.split_once(' ')?.1.split_once(" fuse.sshfs ")?.0));
-    dirs.any(|dir| path.starts_with(dir))
+    dirs.any(|dir| path.starts_with(dir.replace("\\040", " ")))
 }
 
 #[cfg(all(test, unix))]
@@ -194,7 +197,7 @@ mod tests {
 
     #[test]
     fn versions_are_compared_by_number_and_a_release_follows_its_candidates() {
-        let ascending = ["", "0.5.0", "0.9.1", "0.10.0-rc.1", "0.10.0", "1.0.0+build-7"];
+        let ascending = ["", "0.5.0", "0.9.1", "0.10.0-rc.2", "0.10.0-rc.10", "0.10.0", "1.0.0+build-7"];
         for pair in ascending.windows(2) {
             assert!(is_newer(pair[1], pair[0]) && !is_newer(pair[0], pair[1]) && !is_newer(pair[0], pair[0]));
         }
@@ -239,5 +242,7 @@ mod tests {
             keep_for_other_hosts(&own, &program).unwrap();
             assert_eq!(entries(dir.path(), KEPT_PREFIX).len(), expected);
         }
+        keep_for_other_hosts(&LabHome(dir.path().join("local/lab")), &program).unwrap();
+        assert_eq!(entries(dir.path(), KEPT_PREFIX).len(), 2);
     }
 }

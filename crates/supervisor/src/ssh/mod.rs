@@ -20,7 +20,7 @@ use std::{env, fs};
 
 use crossbeam_channel::Receiver;
 use mutirao_auth::fingerprint;
-use mutirao_cli_support::interrupts::interrupts;
+use mutirao_cli_support::interrupts::{interrupts, is_hangup_ignored};
 use mutirao_lab::LabResult;
 use mutirao_lab::home::LabHome;
 use mutirao_lab::invitation::Invitation;
@@ -57,7 +57,7 @@ enum Reply {
     Connected,
     NeedsExecutable,
     NeedsRequest,
-    /// The host is not a member, has passed all checks, and is still unchanged.
+    /// The host is not a member, and is still unchanged.
     NeedsInvitation,
     Done(HostReport),
     /// A message that also says whether anything was changed.
@@ -132,7 +132,7 @@ impl SshInstaller {
             script,
             executable: executable.into(),
             request: serde_json::to_string(&Request { lab, addresses, role, digest })? + "\n",
-            signals: interrupts(true)?,
+            signals: interrupts(!is_hangup_ignored())?,
         })
     }
 
@@ -150,7 +150,11 @@ impl SshInstaller {
         let mut issued = None;
         let mut issue = || Ok(issued.insert(invite()?).to_string());
         let result = self.converse(&mut connection, &mut issue, on_message);
-        issued.map_or(Ok(()), |invitation| invitation.withdraw(&self.home))?;
+        if let Some(Err(error)) = issued.map(|invitation| invitation.withdraw(&self.home)) {
+            on_message(&format!(
+                "warning: cannot withdraw its invitation, which stays valid until it expires: {error}"
+            ));
+        }
         result
     }
 

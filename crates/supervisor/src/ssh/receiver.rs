@@ -13,6 +13,7 @@ use mutirao_auth::{fingerprint, nonce};
 use mutirao_lab::admission::AdmissionRequest;
 use mutirao_lab::contacts::{MachineInfo, VERSION};
 use mutirao_lab::home::LabHome;
+use mutirao_lab::invitation::Invitation;
 use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::MemberRole;
 use mutirao_lab::{CredentialError, LabResult, renewal};
@@ -78,6 +79,9 @@ fn prepare() -> LabResult<PreparedHost> {
         executable::inspect(&program, &new)?
     };
     let invitation = if is_member(&home, &machine, &request)? { None } else { Some(ask(&Reply::NeedsInvitation)?) };
+    if let Some(invitation) = &invitation {
+        check_master(&request.lab, invitation.trim().parse::<Invitation>()?.addresses())?;
+    }
     if found == Installed::Replaceable {
         executable::install(&home, &program, &new)?;
     }
@@ -90,17 +94,19 @@ fn program_path(machine: &MachineConfig) -> LabResult<PathBuf> {
     Ok(fs::canonicalize(&machine.program).or_else(|_| fs::canonicalize(&default)).unwrap_or(default))
 }
 
-/// Whether the lab still accepts this machine. Fails if the machine cannot reach the lab, or is a member in another
-/// role than the requested one.
+/// Whether the lab still accepts this machine. Fails if a member cannot reach the lab, or has another role than the
+/// requested one.
 fn is_member(home: &LabHome, machine: &MachineConfig, request: &Request) -> LabResult<bool> {
     if !machine.exists() {
-        return check_master(request).map(|()| false);
+        return Ok(false);
     }
     match renewal::renew(home, machine.role, &AdmissionRequest::default()) {
         Ok(()) => {}
-        Err(CredentialError::Revoked) => return check_master(request).map(|()| false),
+        Err(CredentialError::Revoked) => return Ok(false),
         // This may be the inviting master itself, while the others are down.
-        Err(CredentialError::Unreachable(_)) if machine.role == MemberRole::Master => check_master(request)?,
+        Err(CredentialError::Unreachable(_)) if machine.role == MemberRole::Master => {
+            check_master(&request.lab, request.addresses.clone())?;
+        }
         Err(CredentialError::Unreachable(why)) => Err(format!(
             "this machine cannot reach the master: {why}; if its address changed, type `mutirao up --master \
              HOST:PORT` there"
@@ -117,11 +123,11 @@ fn is_member(home: &LabHome, machine: &MachineConfig, request: &Request) -> LabR
     Ok(true)
 }
 
-/// Checks that the inviting master can be reached. It proves its identity and refuses the unknown key, and neither side
-/// stores anything.
-fn check_master(request: &Request) -> LabResult<()> {
-    let mut profile = MemberProfile { fingerprint: request.lab.clone(), key: nonce(), ..MemberProfile::default() };
-    profile.masters.insert(String::new(), request.addresses.clone());
+/// Checks that the inviting master can be reached at one of `addresses`. It proves that it belongs to the `lab` with
+/// this fingerprint and refuses the unknown key, and neither side stores anything.
+fn check_master(lab: &str, addresses: Vec<String>) -> LabResult<()> {
+    let mut profile = MemberProfile { fingerprint: lab.to_owned(), key: nonce(), ..MemberProfile::default() };
+    profile.masters.insert(String::new(), addresses);
     if let Err(CredentialError::Unreachable(why)) = profile.request(None, &AdmissionRequest::default()) {
         Err(format!(
             "this machine cannot reach the master: {why}; check the firewall, or give the master another address \
@@ -134,8 +140,7 @@ fn check_master(request: &Request) -> LabResult<()> {
 impl PreparedHost {
     fn finish(self, cli: CliHooks) -> LabResult<HostReport> {
         let is_newer = matches!(self.found, Installed::Newer(_));
-        let is_current =
-            self.found == Installed::Identical && (self.machine.runs(&self.program) || !self.machine.is_up);
+        let is_current = self.found == Installed::Current && (self.machine.runs(&self.program) || !self.machine.is_up);
         let outcome = match self.invitation {
             Some(_) => HostOutcome::Joined,
             None if is_newer => HostOutcome::Newer,
