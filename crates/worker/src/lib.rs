@@ -39,6 +39,7 @@ mod reservations;
 mod search;
 mod session;
 mod small_dialects;
+mod task_cycle;
 #[cfg(test)]
 mod tests;
 mod third_party;

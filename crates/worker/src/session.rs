@@ -28,25 +28,19 @@ use mutirao_wire::facts::Facts;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
-    MAX_SERVICES, Message, NativeWorker, Piggyback, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome, quote,
+    Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE, MAX_SERVICES,
+    Message, NativeWorker, Piggyback, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome, quote,
 };
 
 use super::jobs::{AcceptResult, HeldAttempt};
 use super::master_session::SessionLinkState;
 use super::phases::{AssigningMaster, AttachState, MasterSource, WorkerMachine};
+use super::task_cycle::ThirdPartyMessage;
 use super::{WorkerEffect, WorkerNotice};
 use crate::small_dialects::{MasterDialect, Version1Heartbeat};
 
 /// How long the worker waits for an answer. The course's protocol requires 5 s.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long to wait after sending a STATUS before starting the next task, if the master has already pushed it. Such
-/// masters often send no ACK, and without a delay they could receive two STATUS lines in one read.
-const PUSHED_TASK_DELAY: Duration = Duration::from_millis(250);
-
-/// Maximum number of pushed tasks queued behind the running one. More than one is rare.
-const MAX_PUSHED: usize = 64;
 
 /// Maximum number of bytes for `SERVICES` in an ALIVE, so that it fits on a line with the held attempts.
 const MAX_SERVICES_BYTES: usize = 16 * 1024;
@@ -108,16 +102,6 @@ impl SessionStage {
             | SessionStage::Reported { until } => *until,
         }
     }
-}
-
-/// Messages from a third-party master.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum ThirdPartyMessage {
-    Query(Json),
-    NoTask,
-    Ack,
-    KeepAlive,
-    Refused,
 }
 
 impl WorkerMachine {
@@ -270,21 +254,6 @@ impl WorkerMachine {
         self.set_stage(SessionStage::AliveSent { until: now + wait });
     }
 
-    /// Sends TASK REQUEST. `first` is true if it is the first message on the link.
-    fn request_task(&mut self, link: LinkId, first: bool, now: Time) {
-        self.send(link, Body::TaskRequest { worker: Some(self.server_id.clone()) });
-        self.set_stage(SessionStage::Requested { until: now + ANSWER_TIMEOUT, first });
-    }
-
-    /// Sends the STATUS of the finished task.
-    fn report_task(&mut self, link: LinkId, now: Time) {
-        let Some(HeldAttempt::Done(status)) = self.jobs.task() else { return };
-        let status = status.clone();
-        self.send(link, status.body());
-        let more = self.piggybacks() || self.session_mut().is_some_and(|session| !session.pushed.is_empty());
-        self.set_stage(SessionStage::Reported { until: now + if more { PUSHED_TASK_DELAY } else { ANSWER_TIMEOUT } });
-    }
-
     /// Sends ALIVE to a native master, with the held attempts and the services.
     pub(super) fn refresh(&mut self, now: Time) {
         let Some(link) = self.native_link() else { return };
@@ -416,23 +385,6 @@ impl WorkerMachine {
         }
     }
 
-    /// Reports a third-party master's finished task, reconnecting first if the link has closed.
-    pub(super) fn on_task_done(&mut self, now: Time) {
-        if !self.is_third_party_owner() {
-            return;
-        }
-        if let Some((link, SessionStage::Working)) = self.session_link() {
-            self.report_task(link, now);
-        } else if let Some((_, SessionStage::Course { .. })) = self.session_link() {
-            self.course_task_done(now);
-        } else if self
-            .session_mut()
-            .is_some_and(|session| session.joined && session.disconnected_since.is_none() && session.link().is_none())
-        {
-            self.reconnect_at(now);
-        }
-    }
-
     /// Handles a native master's welcome, which accepts this worker or answers a refresh.
     fn on_welcome(&mut self, link: LinkId, welcome: WorkerWelcome, now: Time) {
         let known = self.native_link().is_some();
@@ -525,7 +477,7 @@ impl WorkerMachine {
             AcceptResult::AlreadyRunning => {
                 self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running"))
             }
-            AcceptResult::Reserved => self.start_waiting_runs(),
+            AcceptResult::Reserved => self.start_or_wait(now),
         }
     }
 
@@ -534,88 +486,6 @@ impl WorkerMachine {
     pub(super) fn start_waiting_runs(&mut self) {
         while let Some(run) = self.jobs.next_start() {
             self.out.notice(WorkerNotice::Start(run));
-        }
-    }
-
-    /// Handles a message from a third-party master.
-    fn on_third_party_message(&mut self, link: LinkId, incoming: ThirdPartyMessage, now: Time) {
-        let Some((_, mut stage)) = self.session_link() else { return };
-        match (stage, &incoming) {
-            (SessionStage::Native { .. }, ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask) => {
-                return self.out.log(
-                    LogLevel::Debug,
-                    "a classroom message (QUERY or NO_TASK) is ignored: this master uses mutirão's protocol".to_owned(),
-                );
-            }
-            (SessionStage::Native { .. }, _) => return,
-            (SessionStage::Registering { .. }, ThirdPartyMessage::Ack | ThirdPartyMessage::Refused) => {
-                return self.on_registered(link, now);
-            }
-            // A master that pushes tasks keeps the connection open, and will answer the registration soon.
-            (SessionStage::Registering { .. }, ThirdPartyMessage::KeepAlive) => return,
-            // Treat QUERY or NO_TASK like an answer to ALIVE.
-            (SessionStage::Registering { until }, ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask) => {
-                self.ownership.mark_registered();
-                stage = SessionStage::AliveSent { until };
-                self.set_stage(stage);
-            }
-            // KEEPALIVE is not an answer to the election.
-            (SessionStage::Electing { .. }, ThirdPartyMessage::KeepAlive) => return,
-            // Any other message except a task counts as the answer to the election.
-            (
-                SessionStage::Electing { .. },
-                ThirdPartyMessage::NoTask | ThirdPartyMessage::Ack | ThirdPartyMessage::Refused,
-            ) => return self.begin_cycle(link, now),
-            _ => {}
-        }
-        self.join_third_party();
-        // Many masters close each link after one answer. Those links do not count as dropped.
-        if let (ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask | ThirdPartyMessage::Ack, Some(session)) =
-            (&incoming, self.session_mut())
-        {
-            session.drops = 0;
-            session.sends_no_task |= incoming == ThirdPartyMessage::NoTask;
-        }
-        if let (ThirdPartyMessage::NoTask, Some(usage)) = (&incoming, self.ownership.usage()) {
-            usage.found_no_task();
-        }
-        if let ThirdPartyMessage::Query(_) = incoming {
-            self.on_task_received(now);
-            if matches!(stage, SessionStage::Idle { .. } | SessionStage::Listening { .. } | SessionStage::Working) {
-                self.mark_master_pushes();
-            }
-        }
-        match (stage, incoming) {
-            (_, ThirdPartyMessage::Query(_)) if self.refuses_jobs() => {
-                self.out.log(LogLevel::Info, "ignored a task (QUERY): this worker is about to stop or move".to_owned());
-            }
-            (_, ThirdPartyMessage::Query(user)) if matches!(self.jobs.task(), Some(HeldAttempt::Running(_))) => {
-                self.queue_pushed_task(user);
-                self.set_stage(SessionStage::Working);
-            }
-            (_, ThirdPartyMessage::Query(user)) => {
-                if matches!(self.jobs.task(), Some(HeldAttempt::Done(_)))
-                    && !matches!(stage, SessionStage::Reported { .. })
-                {
-                    return self.report_task(link, now);
-                }
-                self.queue_pushed_task(user);
-                self.start_next_pushed_task();
-            }
-            (SessionStage::Reported { .. }, ThirdPartyMessage::Ack | ThirdPartyMessage::Refused) => {
-                self.continue_after_report(false, link, now)
-            }
-            (SessionStage::Reported { .. }, ThirdPartyMessage::NoTask) => self.continue_after_report(true, link, now),
-            (SessionStage::AliveSent { .. }, ThirdPartyMessage::Ack) => self.request_task(link, false, now),
-            (
-                SessionStage::AliveSent { .. } | SessionStage::Requested { .. } | SessionStage::Listening { .. },
-                ThirdPartyMessage::NoTask | ThirdPartyMessage::KeepAlive,
-            ) => {
-                self.wait_idle(now);
-            }
-            (SessionStage::Requested { .. }, ThirdPartyMessage::Refused) => self.wait_idle(now),
-            // A late or unrequested message.
-            _ => {}
         }
     }
 
@@ -645,45 +515,6 @@ impl WorkerMachine {
                 self.on_third_party_message(link, ThirdPartyMessage::Refused, now);
             }
         }
-    }
-
-    fn queue_pushed_task(&mut self, user: Json) {
-        let Some(session) = self.session_mut() else { return };
-        if session.pushed.len() < MAX_PUSHED {
-            session.pushed.push_back(user);
-        } else {
-            self.out.log(LogLevel::Warn, format!("a task (QUERY) is ignored: {MAX_PUSHED} tasks are already waiting"));
-        }
-    }
-
-    /// Discards the reported task and starts the next pushed one. Returns false if there is none.
-    fn start_next_pushed_task(&mut self) -> bool {
-        self.jobs.task_reported();
-        let closed = self.refuses_jobs();
-        let Some(user) = self.session_mut().filter(|_| !closed).and_then(|session| session.pushed.pop_front()) else {
-            return false;
-        };
-        let run = self.jobs.accept_task(&user);
-        self.out.notice(WorkerNotice::Start(Box::new(run)));
-        self.set_stage(SessionStage::Working);
-        true
-    }
-
-    /// Continues after a report, with the next pushed task or else with ALIVE. If the master answered `no_task`, the
-    /// worker waits before sending ALIVE.
-    fn continue_after_report(&mut self, no_task: bool, link: LinkId, now: Time) {
-        match (self.start_next_pushed_task(), no_task) {
-            (true, _) => {}
-            (false, true) => self.wait_idle(now),
-            // A worker that is draining or about to move does not ask for more work.
-            (false, false) if self.refuses_jobs() => self.set_stage(SessionStage::Listening { until: Time::FAR }),
-            (false, false) => self.poll_with_alive(link, now),
-        }
-    }
-
-    fn wait_idle(&mut self, now: Time) {
-        let until = now + self.rng.jittered(self.interval);
-        self.set_stage(SessionStage::Idle { until });
     }
 
     pub(super) fn join_third_party(&mut self) {
