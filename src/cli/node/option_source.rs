@@ -255,6 +255,7 @@ mod tests {
              name = 'w'\nport = 0\nhost = '::1'\ninsecure = false\ninterval = 1\ntimeout = '3s'\ndata-dir = 'd'\n\
              confine = true\nshare = ['a']\nguest-network = true\nguest-limit = 'disk=1G'\nlend-unconfined = true\n\
              trust-circle = 'physics'\nlend-slots = 1\nforward = true\nforward-port = 9102\n\
+             detect-gpus = true\nuse-busy-gpus = true\n\
              fresh = false\nephemeral = false\ndiscovery = 6000\nlog-level = 'warn'\noutput = 'text'\n"),
         )
         .unwrap();
@@ -279,7 +280,7 @@ mod tests {
              supervisor-ca = 'ca.pem'\nsupervisor-name = 'f'\ncollector = 'lab:9100'\nmqtt = 'mqtts://h'\nmqtt-password-file = 'p'\n\
              mqtt-ca = 'a'\nmqtt-cert = 'c'\nmqtt-key = 'k'\nmqtt-topic = 't'\nmqtt-discovery = 'd'\nmqtt-method = 'a.*'\n\
              mqtt-switches = true\nmqtt-forget = '1h'\ncopies = 2\nmax-file-bytes = '1M'\nneighbour = 'a:1,token-file=t'\n\
-             max-cache-bytes = 0\nmatch-timeout = 20\n"),
+             max-cache-bytes = 0\nmatch-timeout = 20\non-event = 'cat'\n"),
         )
         .unwrap();
         assert_eq!((args.port, args.insecure, args.ephemeral), (Some(9102), Some(true), Some(true)));

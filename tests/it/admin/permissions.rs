@@ -63,6 +63,7 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("QUERY", r#","USER":1"#, "aco"),
     ("RESULT", r#","KEY":"text""#, "acou"),
     ("BURY", r#","KEY":"text""#, "acou"),
+    ("REQUEUE", r#","KEY":"text""#, "acou"),
     ("RETRY", r#","KEY":"command""#, "au"),
     ("KICK", r#","KEY":"command""#, "au"),
     ("CANCEL", r#","KEY":"text""#, "acou"),

@@ -26,11 +26,14 @@ const MAX_OUTPUT_BYTES: usize = 2000;
 const MAX_LISTED: usize = 100;
 const MAX_DESCRIBED: usize = 3;
 
+/// A command failed, took too long or could not be started. The text continues a sentence that begins with "the
+/// command".
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("{0}")]
+pub struct HookFailure(pub(super) String);
+
 /// Runs `line` with a `TEST` event of the master with this name, and returns the end of its output.
-///
-/// # Errors
-/// The rest of a sentence that begins with "the command", if it fails, takes too long or cannot be started.
-pub fn run_test(line: &str, master: &str) -> Result<String, String> {
+pub fn run_test(line: &str, master: &str) -> Result<String, HookFailure> {
     let subject = json!({"NAME": master, "DETAIL": "this is a test of --on-event"});
     run(line, &encode("TEST", master, vec![subject]), TIME_LIMIT)
 }
@@ -52,9 +55,10 @@ pub(super) fn encode(kind: &str, master: &str, mut subjects: Vec<Value>) -> Stri
 }
 
 /// Like [`run_test`], for any event and time limit.
-pub(super) fn run(line: &str, event: &str, time_limit: Duration) -> Result<String, String> {
+pub(super) fn run(line: &str, event: &str, time_limit: Duration) -> Result<String, HookFailure> {
     let mut output = Vec::new();
-    let end = execute(line, event, time_limit, &mut output).map_err(|error| format!("cannot be started: {error}"))?;
+    let end = execute(line, event, time_limit, &mut output)
+        .map_err(|error| HookFailure(format!("cannot be started: {error}")))?;
     let output = String::from_utf8_lossy(&output).into_owned();
     let failure = match end.status.and_then(|status| status.code()) {
         _ if end.stopped => format!("was stopped after {}", human_duration(time_limit)),
@@ -62,10 +66,10 @@ pub(super) fn run(line: &str, event: &str, time_limit: Duration) -> Result<Strin
         Some(code) => format!("failed with exit status {code}"),
         None => "was killed".to_owned(),
     };
-    Err(match Vec::from_iter(output.split_whitespace()).join(" ") {
+    Err(HookFailure(match Vec::from_iter(output.split_whitespace()).join(" ") {
         printed if printed.is_empty() => failure,
         printed => format!("{failure}: {}", abridge(&printed, 400)),
-    })
+    }))
 }
 
 fn execute(line: &str, event: &str, time_limit: Duration, output: &mut Vec<u8>) -> io::Result<TreeExit> {
@@ -120,10 +124,10 @@ mod tests {
     #[test]
     fn a_command_is_awaited_with_its_background_processes_but_not_for_ever() {
         assert_eq!(run("(sleep 0.1; echo sent) &", "", TIME_LIMIT).as_deref(), Ok("sent\n"));
-        assert_eq!(run("echo no route; exit 7", "", TIME_LIMIT).unwrap_err(), "failed with exit status 7: no route");
+        assert_eq!(run("echo no route; exit 7", "", TIME_LIMIT).unwrap_err().0, "failed with exit status 7: no route");
         let unread = "x".repeat(1 << 20);
         for line in ["sleep 600 & wait", "yes"] {
-            assert!(run(line, &unread, Duration::from_millis(100)).unwrap_err().starts_with("was stopped after"));
+            assert!(run(line, &unread, Duration::from_millis(100)).unwrap_err().0.starts_with("was stopped after"));
         }
     }
 }

@@ -12,7 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{io, mem};
 
-pub use command::run_test;
+pub use command::{HookFailure, run_test};
 use crossbeam_channel::bounded;
 use mutirao_os::now;
 use mutirao_state_machine::Identity;
@@ -57,7 +57,7 @@ struct EventHook {
     store: Option<HookStore>,
     saved: Vec<StoredSubject>,
     /// The kind of the event that is being delivered, and the thread that does it.
-    running: Option<(&'static str, JoinHandle<Result<String, String>>)>,
+    running: Option<(&'static str, JoinHandle<Result<String, HookFailure>>)>,
 }
 
 impl EventHook {
@@ -91,11 +91,11 @@ impl EventHook {
         let run = move || command::run(&line, &event, command::TIME_LIMIT);
         match thread::Builder::new().name("hook".into()).spawn(run) {
             Ok(thread) => self.running = Some((kind, thread)),
-            Err(error) => self.finish(kind, Err(format!("cannot be started: {error}"))),
+            Err(error) => self.finish(kind, Err(HookFailure(format!("cannot be started: {error}")))),
         }
     }
 
-    fn finish(&mut self, kind: &str, outcome: Result<String, String>) {
+    fn finish(&mut self, kind: &str, outcome: Result<String, HookFailure>) {
         let next = match self.policy.finish_delivery(outcome.is_ok(), now()) {
             Some(delay) => format!("trying again in {} s", delay.as_secs()),
             None => "giving up on this event".to_owned(),

@@ -144,8 +144,8 @@ declare! {
         /// `VERSION` of the program, such as `0.1.0`.
         pub version: String = "VERSION",
         /// `DIALECTS` that the node understands. The Rust list also holds the names of the flags `NEWER_JOBS`,
-        /// `CHECKPOINTS` and `BATCH_RECORDS` if they are true; on the wire these are separate fields.
-        pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" | "CHECKPOINTS" | "BATCH_RECORDS" as DialectList,
+        /// `CHECKPOINTS`, `BATCH_RECORDS` and `PREEMPTION` if they are true; on the wire these are separate fields.
+        pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" | "CHECKPOINTS" | "BATCH_RECORDS" | "PREEMPTION" as DialectList,
         /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.
         pub line_bytes: u64 = "LINE_BYTES",
         /// `SECRET`: whether the node requires authentication.
