@@ -36,12 +36,12 @@ export function drawGpus() {
   const free = gpus.filter(gpu => gpu.status === 'free').length;
   render($('gpus'), gpus.length > 0 && panel('gpu-list', 'GPUs', h('p.muted', {}, `${free} of ${count(gpus.length, 'card')} free`),
     table(gpus, gpu => gpu.key, [
-      ['card', gpu => [h('bdi', {}, gpu.worker.name), ` GPU\u00a0${gpu.index}`]],
-      ['model', gpu => h('bdi', {}, gpu.model)],
-      ['memory', memory],
+      ['card', gpu => [h('bdi', {}, gpu.worker.name), ` GPU\u00a0${gpu.index}`], 'short'],
+      ['model', gpu => h('bdi', {}, gpu.model), 'short'],
+      ['memory', memory, 'short'],
       ['reserved', gpu => bytes(gpu.reserved || undefined), 'short'],
       ['load', gpu => gpu.load !== undefined && [`${gpu.load}\u00a0%`, bar(gpu.load / 100)], 'short'],
-      ['status', gpu => [state(gpu.status, LOOKS[gpu.status]), gpu.fault && h('p.muted', {}, gpu.fault)]],
+      ['status', gpu => [state(gpu.status, LOOKS[gpu.status]), gpu.fault && h('p.muted', {}, gpu.fault)], 'short'],
       ['jobs', jobs, 'wide'],
     ])));
 }
