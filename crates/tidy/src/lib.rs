@@ -441,6 +441,7 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     ("crates/worker/src/course.rs", ""),
     ("crates/transfer/src/worker/outputs.rs", "ermission denied"),
     ("crates/supervisor/src/autostart.rs", "no crontab"),
+    ("crates/service/src/gpus/nvidia_smi.rs", "device handle"),
     ("src/cli/launcher.rs", "bad option"),
     ("src/cli/toml_error.rs", ""),
     // These only avoid showing the same sentence twice.
