@@ -11,7 +11,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, Watch};
 
 use crate::Scheduler;
-use crate::fair_share::{FairSharePick, user_share_of};
+use crate::fair_share::FairSharePick;
 use crate::matching::Matcher;
 use crate::speculation::may_duplicate;
 use crate::worker_health::Site;
@@ -63,7 +63,7 @@ impl Matcher<'_> {
             except.extend(slots.offered_workers().filter(|worker| self.would_exceed_ceiling(class, worker)).cloned());
             except.extend(slots.workers_without_time(required.time).cloned());
             let can_run_locally = self.could_take(None, &required);
-            let user = user_share_of(self.queue, class);
+            let user = self.user_share(class, now);
             waiting.push(WaitingJobs { ready_queue, count, since, is_slow, can_run_locally, except, user });
         }
         for (number, job, _) in self.queue.fetches().filter(|(.., fetch)| fetch.is_borrowed) {

@@ -9,7 +9,7 @@ use mutirao_wire::slots::UserShare;
 use mutirao_wire::time::Time;
 
 use crate::Scheduler;
-use crate::fair_share::{FairShare, FairSharePick, user_share_of};
+use crate::fair_share::{FairShare, FairSharePick};
 use crate::matching::{Constraints, Matcher};
 
 #[derive(Clone, Debug)]
@@ -40,15 +40,19 @@ pub struct OtherMasters<'a> {
     pub slots: Option<&'a mut SlotLoans>,
     /// Whether this master is drained or stopping, and so lends nothing.
     pub is_retiring: bool,
+    /// How many of the other masters have a lower id than this one. `None` if there are no others. It is only needed
+    /// while preemptible jobs are running.
+    pub rank: Option<usize>,
 }
 
 impl OtherMasters<'_> {
     /// Applies fair share between masters. If a user at another master has fewer slots than the owner of the job picked
     /// in `turn`, offers that master the slot instead. Returns whether it did.
     #[inline]
-    fn take_turn(&mut self, queue: &Queue, farm: &Farm, turn: &FairSharePick<WorkerKey>, now: Time) -> bool {
+    fn take_turn(&mut self, matcher: Matcher<'_>, turn: &FairSharePick<WorkerKey>, now: Time) -> bool {
+        let Matcher { queue, farm, .. } = matcher;
         let Some(slots) = self.slots.as_deref_mut().filter(|slots| slots.has_competing_masters()) else { return false };
-        let next = queue.job(turn.job).and_then(|job| user_share_of(queue, job.class()));
+        let next = queue.job(turn.job).and_then(|job| matcher.user_share(job.class(), now));
         let Some((next, spare)) = next.zip(farm.spare_worker(turn.worker)) else { return false };
         let healthy = if slots.policy().keep > 0 { farm.healthy_count() } else { 0 };
         !self.is_retiring && slots.offer_for_fair_share(&spare, &next, healthy, now)
@@ -58,7 +62,7 @@ impl OtherMasters<'_> {
     /// did.
     pub(crate) fn hand_over(&mut self, farm: &Farm, worker: WorkerKey, now: Time) -> bool {
         let Some((slots, spare)) = self.slots.as_deref_mut().zip(farm.spare_worker(worker)) else { return false };
-        let last = UserShare { user: String::new(), slots: u32::MAX, weight: 1 };
+        let last = UserShare { user: String::new(), slots: u32::MAX, weight: 1, milli_gpus: None };
         slots.offer_for_fair_share(&spare, &last, farm.healthy_count(), now)
     }
 
@@ -84,11 +88,11 @@ impl Scheduler {
             return self.make_room(queue, farm, others, now);
         };
         // 2. A user at another master of the lab may have a better claim to the slot.
-        if others.take_turn(queue, farm, &turn, now) {
+        let matcher = self.constraints.matcher(queue, farm);
+        if others.take_turn(matcher, &turn, now) {
             return PlacementDecision::Lend(turn.worker);
         }
         // 3. A preemptible job gives way to a job that would preempt it.
-        let matcher = self.constraints.matcher(queue, farm);
         let place = |job| matcher.pick(job, &matcher.requirements_of_job(job)?, &|_| true);
         if starved.is_none()
             && let Some((job, worker)) = matcher.better_claim(turn.job, place, now)
@@ -121,9 +125,8 @@ impl Scheduler {
             return PlacementDecision::Preempt(job);
         }
         // 2. Preemptible jobs give way to a better claim.
-        let slots = others.slots.as_deref();
-        if self.may_preempt(queue, slots)
-            && let Some(decision) = self.preemption.search(matcher, slots, others.is_retiring, now)
+        if self.may_preempt(queue, others.slots.as_deref())
+            && let Some(decision) = self.preemption.search(matcher, others, now)
         {
             return decision;
         }

@@ -78,7 +78,6 @@ impl Scheduler {
                 PlacementDecision::Lend(worker) => reserve_offers(farm, &others, worker, now)?,
                 PlacementDecision::Replace { victims, job, worker } => {
                     let user = queue.classes().owner(queue.job(job)?.class()).to_owned();
-                    queue.allow_time_to_stop(job, &victims);
                     stop_victims((queue, farm), &victims, &user, now);
                     self.constraints.charge(queue, &FairSharePick::by_urgency((job, worker)));
                     self.start_on((queue, farm), (job, worker), watch(job), send, now)?;

@@ -102,7 +102,7 @@ pub(crate) fn user_share_of(jobs: &Queue, class: JobClassId) -> Option<UserShare
     let (user, queue) = shares.key(class);
     let slots = shares.slots_of(user).try_into().unwrap_or(u32::MAX);
     let weight = shares.share(queue).weight.max(1).into();
-    shares.counts_users().then(|| UserShare { user: user.to_owned(), slots, weight })
+    shares.counts_users().then(|| UserShare { user: user.to_owned(), slots, weight, milli_gpus: None })
 }
 
 impl FairShare {

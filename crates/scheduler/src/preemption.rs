@@ -9,7 +9,8 @@
 //!
 //! A job is always preempted by its own master. If both jobs are this master's and the worker is too, the waiting job
 //! is started in the same step. Otherwise another master of the lab passes the slot on by its fair share, and this one
-//! waits to see the effect before it preempts another job for the same user.
+//! waits to see the effect before it preempts another job for the same user. Where there are other masters, a claim
+//! first waits for an idle slot of theirs, and then the masters serve it in turn.
 
 use std::time::Duration;
 
@@ -18,12 +19,15 @@ use mutirao_loans::slots::SlotLoans;
 use mutirao_queue::queue::{Job, JobClassId, Queue};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::slots::SlotRequest;
+use mutirao_wire::gpus::GPU;
+use mutirao_wire::slots::{SlotRequest, UserShare};
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{Attempt, Needs, ServerId};
 
 use crate::Scheduler;
-use crate::decision::PlacementDecision;
+use crate::borrowed_slots::queue_info_of;
+use crate::decision::{OtherMasters, PlacementDecision};
+use crate::fair_share::user_share_of;
 use crate::matching::{JobRequirements, Matcher, Stage};
 
 /// The interval between searches for a job to preempt, while jobs are waiting.
@@ -44,18 +48,34 @@ const REQUEST_LATENCY: Duration = Duration::from_secs(5);
 /// How long a user who has not received the slot that was freed for them gets no further one.
 const HANDOVER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
 
+/// How long a job waits for an idle slot of another master before its own master preempts a job for it.
+const BORROWING_TIME: Duration = Duration::from_secs(2);
+
+/// How much longer each further master waits, so that it does not serve a claim that has just been served.
+const STAGGER: Duration = Duration::from_millis(750);
+
+/// Masters whose ranks differ by this many wait equally long.
+const MAX_STAGGERS: usize = 8;
+
+/// How long the handovers for a claim are remembered after it has gone. An offer that is declined hides it briefly.
+const RECORD_LIFETIME: Duration = Duration::from_secs(1);
+
 /// One slot or one whole GPU, in the unit in which usage is measured.
-const WHOLE: u64 = 1000;
+const WHOLE: u64 = UserShare::WHOLE_GPU as u64;
 
 /// The master at which a user waits (`None` for this one), the user, and what their job needs.
 type ClaimKey = (Option<ServerId>, String, Needs);
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct ClaimRecord {
-    first_seen: Time,
+    /// Since when every search has seen the claim. `None` if the last one did not.
+    first_seen: Option<Time>,
+    last_seen: Time,
     /// The user's usage when a slot was last freed for them through another master, how often that was done in vain
     /// before, and when to try again.
     handover: Option<(u64, u32, Time)>,
+    /// The other masters' workers on which a job was preempted for this claim in vain, or with no effect yet.
+    tried: Vec<ServerId>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -77,6 +97,8 @@ struct Claim<'a> {
     weight: u64,
     /// What the user has now, in the contested resource.
     usage: u64,
+    /// The slots that the user has now.
+    slots: u64,
     waited: Duration,
 }
 
@@ -96,6 +118,8 @@ struct Victim<'a> {
     job: &'a Job,
     attempt: Attempt,
     worker: &'a ServerId,
+    /// Whether it runs on another master's slot, where GPUs are never shared.
+    is_guest: bool,
     /// The slot time that a preemption would probably waste.
     loss: Duration,
 }
@@ -116,17 +140,34 @@ fn protection_of(job: &Job) -> Duration {
     count.checked_sub(1).map_or(Duration::ZERO, |earlier| PROTECTION.delay(earlier))
 }
 
-/// Whether whatever a job with the needs `taken` frees is enough for one with the needs `wanted`.
-fn covers(taken: &Needs, wanted: &Needs) -> bool {
+/// Whether a job fits in place of another on a worker whose resources are unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fit {
+    /// It needs nothing that the other job does not free.
+    Certain,
+    /// It also needs something that the other job has not declared.
+    Unknown,
+    /// It needs more of something than the other job frees.
+    TooLarge,
+}
+
+/// Whether a job with the needs `wanted` fits in place of a guest with the needs `taken`, which has its GPUs whole.
+pub(crate) fn fit_in_place_of(taken: &Needs, wanted: &Needs) -> Fit {
     let count_of = |name| taken.named().iter().find(|(own, _)| own == name).map(|(_, count)| count.unwrap_or(1));
-    let has_gpus = wanted.gpu_count() == 0
-        || taken.gpu_count() >= wanted.gpu_count()
-            && taken.gpu_memory().is_none_or(|it| wanted.gpu_memory().is_some_and(|bytes| bytes <= it));
-    // The worker's other resources are unknown, and are assumed to be free unless the victim shows a shortage.
-    has_gpus
-        && taken.slots() >= wanted.slots()
-        && taken.memory().is_none_or(|bytes| wanted.memory().unwrap_or(0) <= bytes)
-        && wanted.named().iter().all(|(name, count)| count_of(name).is_none_or(|has| has >= count.unwrap_or(1)))
+    let named = wanted.named().iter().filter(|(name, _)| name.as_str() != GPU);
+    // For each amount that is wanted, whether enough of it is freed, if that is known.
+    let mut amounts = Vec::from_iter(named.map(|(name, count)| Some(count_of(name)? >= count.unwrap_or(1))));
+    amounts.push(Some(taken.slots() >= wanted.slots() && taken.gpu_count() >= wanted.gpu_count()));
+    amounts.extend(wanted.memory().map(|bytes| Some(taken.memory()? >= bytes)));
+    // A GPU may be larger than what its job has asked for.
+    amounts.extend(wanted.gpu_memory().map(|bytes| (taken.gpu_memory()? >= bytes).then_some(true)));
+    if amounts.contains(&Some(false)) {
+        Fit::TooLarge
+    } else if amounts.contains(&None) {
+        Fit::Unknown
+    } else {
+        Fit::Certain
+    }
 }
 
 impl<'a> Arbiter<'a> {
@@ -135,19 +176,21 @@ impl<'a> Arbiter<'a> {
         let mut arbiter = Arbiter { matcher, usage: SortedMap::new(), gpu_bytes: gpu_bytes.unwrap_or(1).max(1), now };
         let classes = matcher.queue.classes();
         for (_, job) in matcher.queue.running_jobs() {
-            let amounts = [false, true].map(|is_gpus| arbiter.amount(classes.needs(job.class()), is_gpus));
+            let is_guest = job.running().is_some_and(|(_, worker)| matcher.farm.get(worker).is_none());
+            let amounts = [false, true].map(|is_gpus| arbiter.amount(classes.needs(job.class()), is_gpus, is_guest));
             let sums = arbiter.usage.entry(classes.owner(job.class())).or_default();
             *sums = [sums[0] + amounts[0], sums[1] + amounts[1]];
         }
         arbiter
     }
 
-    /// How many GPUs or slots a job takes, in thousandths.
-    fn amount(&self, needs: &Needs, is_gpus: bool) -> u64 {
+    /// How many GPUs or slots a job takes, in thousandths. A guest takes its GPUs whole.
+    fn amount(&self, needs: &Needs, is_gpus: bool, is_guest: bool) -> u64 {
         if !is_gpus {
             return WHOLE * u64::from(needs.slots());
         }
-        let part = needs.gpu_memory().map_or(WHOLE, |bytes| (bytes * WHOLE / self.gpu_bytes).clamp(1, WHOLE));
+        let shared = needs.gpu_memory().filter(|_| !is_guest);
+        let part = shared.map_or(WHOLE, |bytes| (bytes * WHOLE / self.gpu_bytes).clamp(1, WHOLE));
         part * u64::from(needs.gpu_count())
     }
 
@@ -172,6 +215,7 @@ impl<'a> Arbiter<'a> {
             priority: job.priority(),
             weight: self.weight_of(job.class()),
             usage: self.usage_of(user, required.needs.gpu_count() > 0),
+            slots: self.usage_of(user, false),
             waited: job.ready_for(self.now),
         })
     }
@@ -180,15 +224,18 @@ impl<'a> Arbiter<'a> {
     fn claims(&self, slots: Option<&'a SlotLoans>) -> Vec<Claim<'a>> {
         let mut claims = Vec::from_iter(self.matcher.claimants().filter_map(|job| self.claim_of(job)));
         for (master, request, share) in slots.into_iter().flat_map(SlotLoans::lab_requests) {
-            // A request says only how many slots its user has. Each of them may come with a GPU.
-            let here = self.usage_of(&share.user, request.needs.gpu_count() > 0);
+            let is_gpus = request.needs.gpu_count() > 0;
+            let slots_there = WHOLE * u64::from(share.slots);
+            // An older master says only how many slots its user has. Each of them may come with a GPU.
+            let there = share.milli_gpus.filter(|_| is_gpus).map_or(slots_there, u64::from);
             claims.push(Claim {
                 job: None,
                 remote: Some((master, request)),
                 required: JobRequirements::of_guest(request),
                 priority: 0,
                 weight: share.weight.max(1).into(),
-                usage: here + WHOLE * u64::from(share.slots),
+                usage: self.usage_of(&share.user, is_gpus) + there,
+                slots: self.usage_of(&share.user, false) + slots_there,
                 user: share.user,
                 waited: Duration::ZERO,
             });
@@ -206,20 +253,23 @@ impl<'a> Arbiter<'a> {
         let mut victims = Vec::from_iter(exposed.filter_map(|(number, job)| {
             let (nth, worker) = job.running()?;
             let attempt = Attempt { job_id: queue.id(number), attempt: nth };
-            // A job that only uploads its outputs has finished, and holds nothing.
-            let has_finished = farm.get(worker).is_some_and(|it| it.computing().all(|other| *other != attempt));
+            // A job that only uploads its outputs has finished.
+            let has_finished = farm.get(worker).is_some_and(|it| it.computing().all(|other| *other != attempt))
+                || queue.report().transfer_progress(number, self.now).delivering.jobs > 0;
+            let is_guest = farm.get(worker).is_none();
             // Most jobs with a checkpoint save it when they are stopped, and lose much less than their unsaved time.
             let loss = job.unsaved_time(self.now) / if job.has_checkpoint() { 10 } else { 1 };
             let loss = loss * queue.classes().needs(job.class()).slots();
-            (!has_finished).then_some(Victim { number, job, attempt, worker, loss })
+            (!has_finished).then_some(Victim { number, job, attempt, worker, is_guest, loss })
         }));
         victims.sort_by_key(|victim| (victim.loss, std::cmp::Reverse(victim.number)));
         victims
     }
 
     /// Whether the claimant, once started, has no more than a user who keeps `kept` and has this class's weight.
-    fn stays_below(&self, claim: &Claim<'_>, kept: u64, class: JobClassId) -> bool {
-        let after = claim.usage + self.amount(claim.required.needs, claim.is_for_gpus());
+    /// `is_guest` says whether it would start on another master's slot.
+    fn stays_below(&self, claim: &Claim<'_>, is_guest: bool, kept: u64, class: JobClassId) -> bool {
+        let after = claim.usage + self.amount(claim.required.needs, claim.is_for_gpus(), is_guest);
         after * self.weight_of(class) <= kept * claim.weight
     }
 
@@ -232,8 +282,10 @@ impl<'a> Arbiter<'a> {
             if user == claim.user {
                 return claim.priority > victim.job.priority();
             }
-            let theirs = victims.iter().map(|it| it.job.class()).filter(|class| classes.owner(*class) == user);
-            let taken: u64 = theirs.map(|class| self.amount(classes.needs(class), claim.is_for_gpus())).sum();
+            let theirs = victims.iter().filter(|it| classes.owner(it.job.class()) == user);
+            let amount =
+                |it: &&Victim<'_>| self.amount(classes.needs(it.job.class()), claim.is_for_gpus(), it.is_guest);
+            let taken: u64 = theirs.map(amount).sum();
             let has = self.usage_of(user, claim.is_for_gpus());
             // A claimant who was already waiting when the job started has just had, or will have, a fair turn.
             let ran = victim.job.assigned(self.now).map_or(Duration::ZERO, |(_, age)| age);
@@ -242,19 +294,20 @@ impl<'a> Arbiter<'a> {
             // A job that needs a GPU may lack only a slot, which a user without GPUs holds.
             let lacks_slot = claim.is_for_gpus() && taken == 0;
             if lacks_slot {
-                let slots = |user| self.usage_of(user, false);
-                let after = claim.usage.max(slots(&claim.user)) + self.amount(claim.required.needs, false);
-                let kept = slots(user).saturating_sub(victims.len() as u64 * self.amount(classes.needs(class), false));
-                return after * self.weight_of(class) <= kept * claim.weight
-                    || is_due_a_turn && slots(&claim.user) == 0;
+                let after = claim.slots + self.amount(claim.required.needs, false, false);
+                let freed = victims.len() as u64 * self.amount(classes.needs(class), false, false);
+                let kept = self.usage_of(user, false).saturating_sub(freed);
+                return after * self.weight_of(class) <= kept * claim.weight || is_due_a_turn && claim.slots == 0;
             }
-            is_due_a_turn || self.stays_below(claim, has.saturating_sub(taken), class)
+            let is_guest = victim.is_guest || claim.remote.is_some();
+            is_due_a_turn || self.stays_below(claim, is_guest, has.saturating_sub(taken), class)
         })
     }
 
     /// Whether the claimant would fit on a worker without these jobs.
     fn fits_without(&self, claim: &Claim<'_>, worker: &FarmWorker, victims: &[&Victim<'_>]) -> bool {
-        let (matcher, required) = (self.matcher, &claim.required);
+        let matcher = self.matcher;
+        let required = &claim.required;
         let stopped = Vec::from_iter(victims.iter().map(|victim| victim.attempt.clone()));
         let mut free = required.usable(worker, worker.free_without(&stopped));
         if claim.remote.is_some() {
@@ -296,31 +349,63 @@ impl<'a> Arbiter<'a> {
         plans.min_by_key(|(_, chosen)| (chosen.iter().map(|victim| victim.loss).sum::<Duration>(), chosen.len()))
     }
 
-    /// The cheapest job on a slot of another master of the lab that the claimant could use instead.
+    /// Whether the lender of a victim's slot has a worker that could run the claimant if it were idle.
+    fn suits_lender(&self, claim: &Claim<'_>, victim: &Victim<'_>, slots: &SlotLoans) -> bool {
+        let Some(lender) = slots.lender_of(&victim.attempt) else { return false };
+        if let Some((master, request)) = claim.remote {
+            return master == lender && request.can_run_locally;
+        }
+        let queue = self.matcher.queue;
+        let job = claim.job.and_then(|job| queue.job(job));
+        job.is_some_and(|job| slots.has_accepted_request(lender, &queue_info_of(queue, job.class())))
+    }
+
+    /// The cheapest job on a slot of another master of the lab that the claimant could use instead. If that is certain
+    /// for none, each worker is tried once whose master could run the claimant.
     fn borrowed_victim<'v>(
         &self,
         claim: &Claim<'_>,
         victims: &'v [Victim<'a>],
         slots: &SlotLoans,
+        tried: &[ServerId],
     ) -> Option<&'v Victim<'a>> {
         let classes = self.matcher.queue.classes();
         let required = &claim.required;
-        victims.iter().find(|victim| {
+        let mut candidates = victims.iter().filter(|victim| {
             let class = victim.job.class();
             let may_run_there = match claim.remote {
                 Some((_, request)) => !request.except.contains(victim.worker),
-                None => !required.is_local && required.admits(victim.worker, true),
+                None => {
+                    !required.is_local
+                        && required.admits(victim.worker, true)
+                        && slots.workers_without_time(required.time).all(|short| short != victim.worker)
+                }
             };
             may_run_there
                 && slots.runs_in_lab(&victim.attempt)
-                && classes.service(class) == required.service
-                && covers(classes.needs(class), required.needs)
+                && (classes.service(class), classes.method(class)) == (required.service, required.method)
                 && self.justifies(claim, &[victim])
+        });
+        let fit = |victim: &Victim<'_>| fit_in_place_of(classes.needs(victim.job.class()), required.needs);
+        candidates.clone().find(|victim| fit(victim) == Fit::Certain).or_else(|| {
+            candidates.find(|victim| {
+                fit(victim) == Fit::Unknown && !tried.contains(victim.worker) && self.suits_lender(claim, victim, slots)
+            })
         })
     }
 }
 
 impl Matcher<'_> {
+    /// What the user of a job class has, for fair sharing between masters. `None` outside a lab.
+    pub(crate) fn user_share(&self, class: JobClassId, now: Time) -> Option<UserShare> {
+        let mut share = user_share_of(self.queue, class)?;
+        if self.queue.classes().needs(class).gpu_count() > 0 {
+            let gpus = Arbiter::new(*self, now).usage_of(&share.user, true);
+            share.milli_gpus = Some(gpus.try_into().unwrap_or(u32::MAX));
+        }
+        Some(share)
+    }
+
     /// The waiting job of each class that has the highest priority, if it could start on a worker that is not idle.
     fn claimants(&self) -> impl Iterator<Item = JobNumber> + use<'_> {
         let jobs = self.queue.ready().heads().filter_map(|(class, _)| self.queue.ready().highest_priority(class));
@@ -351,31 +436,56 @@ impl Matcher<'_> {
         let better = rivals.into_iter().filter_map(|(other, place)| {
             let claim = arbiter.claim_of(other)?;
             let is_own = claim.user == user;
-            let is_below = arbiter.stays_below(&claim, arbiter.usage_of(user, claim.is_for_gpus()), job.class());
+            let is_below = arbiter.stays_below(&claim, false, arbiter.usage_of(user, claim.is_for_gpus()), job.class());
             (is_own || is_below).then_some(((is_own, std::cmp::Reverse(claim.priority), other), place))
         });
         better.min_by_key(|(rank, _)| *rank).map(|((.., other), place)| (other, place))
     }
 }
 
+/// How long a claim waits before this master serves it. `rank` is [`OtherMasters::rank`].
+fn delay_of(claim: &Claim<'_>, rank: Option<usize>) -> Duration {
+    match claim.remote {
+        Some(_) => BORROWING_TIME + STAGGER * (1 + rank.unwrap_or(0) % MAX_STAGGERS) as u32,
+        None if rank.is_some() && !claim.required.is_local => BORROWING_TIME,
+        None => Duration::ZERO,
+    }
+}
+
 impl Preemption {
-    /// Finds jobs to preempt, given that no waiting job fits anywhere. A master that `is_retiring` lends nothing.
+    /// Records the current claims, and keeps those that have waited long enough.
+    fn keep_due(&mut self, claims: &mut Vec<Claim<'_>>, rank: Option<usize>, now: Time) {
+        let mut earlier = std::mem::take(&mut self.claims);
+        claims.retain_mut(|claim| {
+            let known = earlier.remove(&claim.key()).unwrap_or_default();
+            let record = self.claims.entry(claim.key()).or_insert(known);
+            record.last_seen = now;
+            let seen_for = now.since(*record.first_seen.get_or_insert(now));
+            if claim.remote.is_some() {
+                claim.waited = seen_for + REQUEST_LATENCY;
+            }
+            seen_for.min(claim.waited) >= delay_of(claim, rank)
+        });
+        for (key, record) in earlier {
+            if record.handover.is_some() && now < record.last_seen + RECORD_LIFETIME {
+                self.claims.insert(key, ClaimRecord { first_seen: None, ..record });
+            }
+        }
+    }
+
+    /// Finds jobs to preempt, given that no waiting job fits anywhere.
     pub(crate) fn search(
         &mut self,
         matcher: Matcher<'_>,
-        slots: Option<&SlotLoans>,
-        is_retiring: bool,
+        others: &OtherMasters<'_>,
         now: Time,
     ) -> Option<PlacementDecision> {
+        let slots = others.slots.as_deref();
         let arbiter = Arbiter::new(matcher, now);
-        let mut claims = arbiter.claims(if is_retiring { None } else { slots });
-        let mut earlier = std::mem::take(&mut self.claims);
-        for claim in &mut claims {
-            let known = earlier.remove(&claim.key()).unwrap_or(ClaimRecord { first_seen: now, handover: None });
-            let record = self.claims.entry(claim.key()).or_insert(known);
-            if claim.remote.is_some() {
-                claim.waited = now.since(record.first_seen) + REQUEST_LATENCY;
-            }
+        let mut claims = arbiter.claims(slots.filter(|_| !others.is_retiring));
+        self.keep_due(&mut claims, others.rank, now);
+        if !matcher.queue.runs_preemptible_jobs() {
+            self.claims.retain(|_, record| record.handover.is_some());
         }
         let victims = arbiter.victims();
         let decision = claims.iter().find_map(|claim| {
@@ -391,9 +501,18 @@ impl Preemption {
                 Some((usage, futile, _)) if claim.usage <= usage => futile + 1,
                 _ => 0,
             };
+            if futile == 0 {
+                record.tried.clear();
+            }
             let (worker, victims) = match plan {
                 Some((worker, victims)) => (Some(worker), victims),
-                None => (None, vec![arbiter.borrowed_victim(claim, &victims, slots?)?]),
+                None => {
+                    let victim = arbiter.borrowed_victim(claim, &victims, slots?, &record.tried)?;
+                    if !record.tried.contains(victim.worker) {
+                        record.tried.push(victim.worker.clone());
+                    }
+                    (None, vec![victim])
+                }
             };
             record.handover = Some((claim.usage, futile, now + HANDOVER_BACKOFF.delay(futile)));
             Some(PlacementDecision::HandOver { victims: numbers(&victims), user, worker })
@@ -406,12 +525,13 @@ impl Preemption {
 }
 
 impl Scheduler {
-    /// Whether a dispatch should search for a job to preempt, even if nothing else has changed.
+    /// Whether a dispatch should search for a job to preempt, even if nothing else has changed. Searches go on while any
+    /// claim is recorded, so that a later claim is not mistaken for one that has gone.
     #[inline]
     pub fn may_preempt(&self, queue: &Queue, slots: Option<&SlotLoans>) -> bool {
-        queue.runs_preemptible_jobs()
+        let has_claims = || queue.ready().waiting() > 0 || slots.is_some_and(SlotLoans::has_competing_masters);
+        (queue.runs_preemptible_jobs() && has_claims() || !self.preemption.claims.is_empty())
             && self.preemption.next_search.is_none()
-            && (queue.ready().waiting() > 0 || slots.is_some_and(SlotLoans::has_competing_masters))
     }
 }
 

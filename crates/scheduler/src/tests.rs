@@ -41,6 +41,8 @@ struct Bench {
     running: Vec<(String, Attempt, LinkId)>,
     /// Until when the scheduler is keeping a slot free.
     waits_until: Option<Time>,
+    /// [`OtherMasters::rank`].
+    rank: Option<usize>,
 }
 
 impl Bench {
@@ -55,6 +57,7 @@ impl Bench {
             now: Time::ZERO,
             running: Vec::new(),
             waits_until: None,
+            rank: None,
         }
     }
 
@@ -128,11 +131,11 @@ impl Bench {
         let mut sent = Vec::new();
         self.pass_notices(&mut sent);
         loop {
+            let others = OtherMasters { rank: self.rank, ..OtherMasters::default() };
             let Bench { scheduler, queue, farm, now, .. } = self;
             scheduler.refresh(queue, farm, *now);
             let mut send = |link, order| sent.push((link, order));
-            self.waits_until =
-                scheduler.dispatch((queue, farm), OtherMasters::default(), &|_| Watch::No, &mut send, *now);
+            self.waits_until = scheduler.dispatch((queue, farm), others, &|_| Watch::No, &mut send, *now);
             if !scheduler.needs_review() {
                 break;
             }

@@ -312,6 +312,11 @@ impl SimDisk {
     fn store_job(&mut self, write: JobWrite, now: Time) -> Result<(), String> {
         match write {
             JobWrite::Put { number, spec } => {
+                // A job is written again when its options change.
+                if let Some(kept) = self.jobs.get_mut(&number).filter(|kept| kept.spec.params == spec.params) {
+                    kept.spec = spec;
+                    return Ok(());
+                }
                 if self.jobs.keys().next_back().is_some_and(|last| *last >= number) {
                     return Err(format!("{number:?} is stored, but its number is not above all earlier ones"));
                 }

@@ -42,7 +42,7 @@ pub(super) const SMALL: &str = "small";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SimResources {
     slots: u64,
-    memory: u64,
+    pub(super) memory: u64,
     gpus: u64,
     licences: u64,
 }

@@ -721,11 +721,12 @@ impl StateMachine for WorkerMachine {
                 line.min(self.timeout_due(session))
             }
         };
-        let due = due.min(self.lifetime_deadline());
+        let due = due.min(self.lifetime_deadline()).min(self.jobs.reservations.wait_report_due.unwrap_or(Time::FAR));
         Some(due.min(self.drain_deadline().unwrap_or_else(|| self.ownership.deadline()))).filter(|due| *due < Time::FAR)
     }
 
     fn tick(&mut self, now: Time) {
+        self.report_waiting_runs(now);
         for _ in 0..MAX_STEPS {
             self.tick_lifetime(now);
             if let Some(until) = self.drain_deadline().filter(|_| self.attachment != AttachState::Gone) {

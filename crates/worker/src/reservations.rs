@@ -20,11 +20,17 @@ use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::gpus::{GPU, Gpu};
 use mutirao_wire::needs::{AttemptNeeds, ResourceGrant, WorkerResources};
 use mutirao_wire::time::Time;
-use mutirao_wire::traffic::SLOTS_RELEASED;
+use mutirao_wire::traffic::{SLOTS_RELEASED, TransferProgress, TransferTotals};
 use mutirao_wire::{Attempt, AttemptProgress, Json, Needs, ServiceName};
 
 use super::gpus::gpus_of;
 use super::phases::WorkerMachine;
+
+/// When a waiting run is first reported. A master allows an attempt a second more than its time limit.
+const FIRST_WAIT_REPORT: Duration = Duration::from_millis(500);
+
+/// The interval between further reports. Each one gives the attempt 40 seconds more than its time limit.
+const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum RunReservation {
@@ -45,6 +51,8 @@ pub(super) struct ResourceReservations {
     pub(super) measured_gpus: Option<Vec<Gpu>>,
     /// The needs that the master announced for the next job.
     pub(super) announced: Option<Box<AttemptNeeds>>,
+    /// When the waiting runs are next reported to the master.
+    pub(super) wait_report_due: Option<Time>,
     /// The reservation of each run. Running jobs without needs have none.
     runs: SortedMap<RunId, RunReservation>,
     /// The user of each run, if the master named one. A stopped run keeps its entry until it has ended.
@@ -310,6 +318,32 @@ impl WorkerMachine {
         if let Some(attempt) = self.jobs.release_slots(run) {
             self.progress(Box::new(AttemptProgress { attempt, result: Json::trusted(SLOTS_RELEASED) }));
             self.start_waiting_runs();
+        }
+    }
+
+    /// Starts a job that was accepted with a reservation, or lets it wait for stopped runs.
+    pub(super) fn start_or_wait(&mut self, now: Time) {
+        self.start_waiting_runs();
+        if !self.jobs.reservations.waiting().is_empty() {
+            let due = self.jobs.reservations.wait_report_due.get_or_insert(Time::FAR);
+            *due = (*due).min(now + FIRST_WAIT_REPORT);
+        }
+    }
+
+    /// Keeps the waiting runs from timing out at their masters, which may not know that another master's job is still
+    /// stopping here. A report of fetching restarts an attempt's time limit in every release, and the empty report
+    /// after it takes back the claim that files are moving.
+    pub(super) fn report_waiting_runs(&mut self, now: Time) {
+        if self.jobs.reservations.wait_report_due.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+        let fetching = TransferTotals { jobs: 1, ..TransferTotals::default() };
+        for run in self.jobs.reservations.waiting() {
+            let Some(attempt) = self.jobs.attempt_of(run).cloned() else { continue };
+            for traffic in [TransferProgress { fetching, ..TransferProgress::default() }, TransferProgress::default()] {
+                self.progress(Box::new(traffic.report(attempt.clone())));
+            }
+            self.jobs.reservations.wait_report_due = Some(now + WAIT_REPORT_INTERVAL);
         }
     }
 

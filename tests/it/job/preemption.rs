@@ -2,6 +2,7 @@
 
 use crate::lab::invited;
 use crate::support::account::Account;
+use crate::support::site::SecuredDir;
 
 /// A command that prints its checkpoint if it has one, and otherwise runs until it is stopped and then saves one.
 const SAVES: &str = "--attempts 1 --checkpoint state -- sh -c 'test -e state && exec cat state; \
@@ -31,4 +32,22 @@ fn a_preempted_or_requeued_job_resumes_from_its_checkpoint() {
     ana.ok(&format!("node job requeue {older}"));
     assert_resumed(&older);
     ana.fails(&format!("node job requeue {older}"), "only a running job");
+}
+
+#[test]
+fn a_token_requeues_only_the_jobs_of_its_own_user_even_if_either_has_no_name() {
+    let site = SecuredDir::new();
+    site.token("ana", "--role client --subject ana");
+    site.token("nameless", "--role client");
+    site.token("admin", "--role admin");
+    let master = site.node("--secret-file secret");
+    let to = master.address();
+    for (owner, other) in [("ana", "nameless"), ("nameless", "ana")] {
+        let submitted = site.ok(&format!("submit --to {to} --token-file {owner} primes.count"));
+        let requeue = format!("job requeue --to {to} {}", submitted.split_whitespace().next().unwrap());
+        site.fails(&format!("{requeue} --token-file {other}"), 1, "only that user or an administrator");
+        for allowed in [owner, "admin"] {
+            site.fails(&format!("{requeue} --token-file {allowed}"), 1, "only a running job");
+        }
+    }
 }

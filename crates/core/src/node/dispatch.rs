@@ -61,7 +61,10 @@ impl JobHandler<'_> {
 
     fn dispatch(&mut self, now: Time) {
         let is_retiring = self.maintenance.is_stopping() || self.drains.has_master(&self.own.identity.server_id);
-        let others = OtherMasters { slots: self.slots.as_deref_mut(), is_retiring };
+        let masters = if self.queue.runs_preemptible_jobs() { self.registry.masters() } else { Vec::new() };
+        let earlier = masters.iter().filter(|master| master.presence.server_id < self.own.identity.server_id);
+        let rank = (!masters.is_empty()).then(|| earlier.count());
+        let others = OtherMasters { slots: self.slots.as_deref_mut(), is_retiring, rank };
         let watch = watch(self.waiters, self.readers);
         let mut send = |link, order| self.outbox.send(link, Message::plain(Body::Job(order)));
         if let Some(until) = self.scheduler.dispatch((self.queue, self.farm), others, &watch, &mut send, now) {

@@ -3,21 +3,25 @@
 
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::needs::MAX_NEEDED;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobOptions, JobTask, JobView, preemption};
+use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobOptions, JobTask, JobView, ServerId, preemption};
 
 use super::QueueNotice;
 use super::job::{Job, JobState};
 use super::signed_time::SignedTime;
-use super::state_machine::{AttemptFailure, Queue, refusal, wrong_state};
+use super::state_machine::{AttemptFailure, MAX_HANDED_BACK, Queue, refusal, wrong_state};
 
 /// A job with this many uncounted attempts is no longer preempted, because their count saturates at 255.
 const MAX_UNCOUNTED: u8 = 200;
 
 /// The time that a preempted job is given to upload its checkpoint, before its successor's time limit begins.
 const UPLOAD_TIME: Duration = Duration::from_secs(600);
+
+/// The workers on which a preempted job may still be stopping, and until when.
+pub(super) type StoppingWorkers = SortedMap<ServerId, Time>;
 
 /// What a job has saved, and how often it was preempted. Not persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -46,6 +50,12 @@ impl Job {
     #[inline]
     pub fn is_preemptible(&self) -> bool {
         self.options().is_some_and(|options| options.preemptible) && self.uncounted < MAX_UNCOUNTED
+    }
+
+    /// Whether the job was handed back or lost so often that further such attempts count. Preemptions are not its fault.
+    pub(super) fn has_spent_free_attempts(&self) -> bool {
+        self.uncounted == u8::MAX
+            || u32::from(self.uncounted).saturating_sub(self.preemptions().count) >= u32::from(MAX_HANDED_BACK)
     }
 
     #[inline]
@@ -86,13 +96,17 @@ impl Queue {
         self.table.subtotals.preemptible > 0
     }
 
-    /// Extends the time for which this master waits for a job that takes the place of `victims`. Its worker starts it,
-    /// and its time limit, only once they have stopped.
-    pub fn allow_time_to_stop(&mut self, number: JobNumber, victims: &[JobNumber]) {
-        let longest = victims.iter().filter_map(|victim| self.job(*victim)).map(Job::time_to_stop).max();
-        self.update_history(number, |history| {
-            history.preemptions.start_delay = longest.unwrap_or_default() + UPLOAD_TIME
-        });
+    /// Extends the time for which this master waits for a job that is about to start beside preempted ones. Its worker
+    /// may start it, and its time limit, only once they have stopped.
+    #[inline]
+    pub(super) fn allow_time_to_stop(&mut self, number: JobNumber, worker: &ServerId, now: Time) {
+        if self.stopping.is_empty() {
+            return;
+        }
+        self.stopping.retain(|_, until| now < *until);
+        if let Some(&until) = self.stopping.get(worker) {
+            self.update_history(number, |history| history.preemptions.start_delay = until.since(now));
+        }
     }
 
     /// Stops a job's running attempt, and requeues the job in its old position. Returns the attempt, or `None` if the
@@ -101,6 +115,9 @@ impl Queue {
         let (nth, worker) = self.running_attempt(number)?;
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
         let worker = worker.clone();
+        let stopped_by = now + self.job(number)?.time_to_stop() + UPLOAD_TIME;
+        let until = self.stopping.entry(worker.clone()).or_insert(stopped_by);
+        *until = stopped_by.max(*until);
         self.out.notice(QueueNotice::Preempted { attempt: attempt.clone(), worker, reason: reason.clone() });
         self.fail(number, nth, AttemptFailure::Preempted, reason, now);
         self.update_history(number, |history| {

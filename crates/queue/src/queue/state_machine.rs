@@ -33,7 +33,8 @@ use super::{FinishResult, QueueNotice, SchedulingEvent};
 pub(super) const TICK_BATCH: usize = 1000;
 
 /// An attempt that its worker returns unfinished normally does not count towards the attempt limit. It does count once
-/// the job has this many uncounted attempts. Otherwise a job that stops its own worker would be retried for ever.
+/// the job has this many uncounted attempts, not including preemptions. Otherwise a job that stops its own worker would
+/// be retried for ever.
 pub(super) const MAX_HANDED_BACK: u8 = 100;
 
 /// How an attempt failed.
@@ -80,6 +81,7 @@ pub struct Queue {
     pub(super) fetching: super::fetching::FetchingJobs,
     pub(super) traffic: super::transfer_reports::TransferReports,
     pub(super) speculation: super::speculation::SpeculativeAttempts,
+    pub(super) stopping: super::preemption::StoppingWorkers,
     pub(super) out: Outbox<QueueNotice>,
     /// The numbers of successful and failed (NOK or BURIED) jobs removed since startup.
     pub(super) removed_counts: (u64, u64),
@@ -115,6 +117,7 @@ impl Queue {
             fetching: Default::default(),
             traffic: Default::default(),
             speculation: Default::default(),
+            stopping: Default::default(),
             out: Outbox::default(),
             removed_counts: (0, 0),
             is_muted: false,
@@ -162,7 +165,10 @@ impl Queue {
             _ if self.may_lack_outputs(number, job, attempt.attempt) => {
                 if !matches!(job.state, JobState::Ended(_)) && attempt.attempt < self.first_unused_attempt(number, job)
                 {
-                    let why = "the master was restored from a backup, which may be missing the job's files";
+                    let why = match self.may_predate_backup_restore(number, job, attempt.attempt) {
+                        true => "the master was restored from a backup, which may be missing the job's files",
+                        false => "the master's salvaged job log does not show this attempt as running",
+                    };
                     self.out.log(LogLevel::Warn, format!("job {} starts again: {why}", attempt.job_id));
                     self.table.change(number, |job| job.failure_reason = Some(why.into()));
                 }
@@ -282,7 +288,7 @@ impl Queue {
             AttemptLoss::TimeUp { has_outlasted } => {
                 return self.on_worker_expired(number, attempt, has_outlasted, now);
             }
-            AttemptLoss::HandedBack if job.uncounted >= MAX_HANDED_BACK => AttemptFailure::TimedOut,
+            AttemptLoss::HandedBack if job.has_spent_free_attempts() => AttemptFailure::TimedOut,
             AttemptLoss::HandedBack | AttemptLoss::Preempted | AttemptLoss::Recalled | AttemptLoss::LenderLost => {
                 AttemptFailure::Preempted
             }

@@ -22,7 +22,7 @@ use mutirao_wire::{Attempt, ServerId, ServiceName};
 use super::QueueNotice;
 use super::job::{Job, JobState};
 use super::signed_time::SignedTime;
-use super::state_machine::{MAX_HANDED_BACK, Queue};
+use super::state_machine::Queue;
 
 /// How many consecutive losses are attributed to network or power outages. A new checkpoint resets the count.
 const MAX_OUTAGE_LOSSES: u8 = 5;
@@ -139,8 +139,11 @@ impl Queue {
         }
         // The job log records how many attempts did not count towards the limit, but not why. Estimate how many were
         // lost to outages, so that a job that keeps crashing its master still runs out of attempts.
-        job.retry_history_mut().outages.outage_losses =
-            if job.has_checkpoint() { job.uncounted / MAX_OUTAGE_LOSSES } else { job.uncounted };
+        job.retry_history_mut().outages.outage_losses = if job.has_checkpoint() || job.is_preemptible() {
+            job.uncounted / MAX_OUTAGE_LOSSES
+        } else {
+            job.uncounted
+        };
         job.add_unreachable(job.attempt, worker, begun, now.since(begun));
         self.grace_policy.rerun_after(now.since(begun))
     }
@@ -150,7 +153,7 @@ impl Queue {
         let count = |job: &mut Job| {
             let outage_losses = &mut job.retry_history_mut().outages.outage_losses;
             *outage_losses = outage_losses.saturating_add(1);
-            *outage_losses <= MAX_OUTAGE_LOSSES && job.uncounted < MAX_HANDED_BACK
+            *outage_losses <= MAX_OUTAGE_LOSSES && !job.has_spent_free_attempts()
         };
         self.grace_policy == GracePolicy::Growing && self.table.change(number, count) == Some(true)
     }

@@ -424,12 +424,15 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
         Body::Requeue(named) => {
             job(named)?;
-            match node.owner_of(named).zip(rights.owner()) {
-                Some((owner, user)) if owner != user && !rights.has(Permission::Admin) => Err(mutirao_auth::forbidden(
-                    format!("the job belongs to {owner}; only that user or an administrator can requeue it"),
-                )),
-                _ => Ok(()),
+            let owner = node.owner_of(named);
+            // An unknown job is left to the core, which answers that it was not found.
+            if owner == rights.owner() || rights.has(Permission::Admin) || node.method_of(named).is_none() {
+                return Ok(());
             }
+            let owner = owner.unwrap_or("another user");
+            Err(mutirao_auth::forbidden(format!(
+                "the job belongs to {owner}; only that user or an administrator can requeue it"
+            )))
         }
         Body::Retry(retry) => {
             job(&retry.job)?;

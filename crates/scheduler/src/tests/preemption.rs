@@ -1,6 +1,10 @@
 //! Tests of which jobs are preempted, and for whom. Each job's name begins with the initial of its user.
 
+use mutirao_wire::Needs;
+use mutirao_wire::traffic::{TransferProgress, TransferTotals};
+
 use super::*;
+use crate::preemption::{Fit, fit_in_place_of};
 
 impl Bench {
     fn submit_as(&mut self, name: &str, is_preemptible: bool, mut fields: Value) -> Vec<String> {
@@ -76,7 +80,8 @@ fn a_job_runs_twice_as_long_after_each_preemption() {
     let mut bench = Bench::new(1, &Value::Null);
     bench.submit_as("a", true, json!({}));
     let waits = [0, 1, 2, 3].map(|nth| {
-        let (name, since) = (format!("b{nth}"), bench.now);
+        let name = format!("b{nth}");
+        let since = bench.now;
         bench.submit_as(&name, false, json!({}));
         while bench.running_names() != name {
             bench.wait(1);
@@ -121,4 +126,61 @@ fn a_job_that_is_requeued_by_hand_goes_to_the_end_of_its_queue() {
     bench.queue.requeue_running(bench.number("a1"), bench.now).unwrap();
     assert_eq!(bench.settle(), ["a2"]);
     assert_eq!(bench.end("a2"), ["a1"]);
+}
+
+#[test]
+fn a_job_does_not_time_out_while_a_requeued_one_is_stopping() {
+    let mut bench = Bench::new(1, &json!({"MEMORY": 100, "CHECKPOINTS": true}));
+    bench.submit_as("a1", false, json!({"SERVICE": "shell", "STOP_WITHIN_MS": 1_200_000}));
+    bench.submit("a2", json!({"TIMEOUT_MS": 1000}));
+    bench.wait(1);
+    bench.queue.requeue_running(bench.number("a1"), bench.now).unwrap();
+    assert_eq!(bench.settle(), ["a2"]);
+    assert!(bench.wait(1200).is_empty());
+    assert_eq!(bench.running_names(), "a2");
+}
+
+#[test]
+fn a_job_that_is_delivering_its_outputs_is_not_preempted() {
+    let mut bench = Bench::new(1, &Value::Null);
+    bench.submit_as("a", true, json!({}));
+    let delivering = TransferTotals { jobs: 1, ..TransferTotals::default() };
+    let traffic = TransferProgress { delivering, ..TransferProgress::default() };
+    bench.queue.on_transfer_report(&bench.running[0].1, traffic, bench.now);
+    assert!(bench.submit_as("b", false, json!({})).is_empty());
+}
+
+#[test]
+fn each_claim_first_waits_for_the_idle_slots_of_other_masters() {
+    let mut bench = Bench::new(1, &Value::Null);
+    bench.rank = Some(0);
+    bench.submit_as("a", true, json!({}));
+    assert!(bench.submit_as("b1", false, json!({})).is_empty());
+    bench.receive(CLIENT, &json!({"TASK": "CANCEL", "KEY": "b1"}));
+    bench.wait(1);
+    bench.wait(60);
+    assert!(!bench.scheduler.may_preempt(&bench.queue, None) && bench.scheduler.deadline().is_none());
+    assert!(bench.submit_as("b2", false, json!({})).is_empty());
+    assert_eq!(bench.wait(2), ["b2"]);
+}
+
+#[test]
+fn only_what_a_guest_has_declared_is_certain_to_be_freed() {
+    let named = |name| Needs::default().with_named([name]).unwrap();
+    let part = |bytes| Needs::default().with_gpu_memory(bytes);
+    let memory = |bytes| Needs::default().with_memory(bytes);
+    for (taken, wanted, fit) in [
+        (named("gpu"), Needs::default(), Fit::Certain),
+        (part(4), named("gpu"), Fit::Certain),
+        (part(4), part(4), Fit::Certain),
+        (part(4), part(80), Fit::Unknown),
+        (named("gpu"), part(80), Fit::Unknown),
+        (named("gpu"), named("typo"), Fit::Unknown),
+        (named("gpu"), memory(8), Fit::Unknown),
+        (memory(4), memory(8), Fit::TooLarge),
+        (named("gpu"), named("gpu=2"), Fit::TooLarge),
+        (Needs::default(), part(4), Fit::TooLarge),
+    ] {
+        assert_eq!(fit_in_place_of(&taken, &wanted), fit, "{wanted:?} in place of {taken:?}");
+    }
 }

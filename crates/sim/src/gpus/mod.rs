@@ -12,6 +12,8 @@
 //!
 //! As in all worlds, every job must end.
 
+#[cfg(test)]
+mod across_masters;
 mod cards;
 mod preemption;
 #[cfg(test)]
@@ -27,6 +29,7 @@ use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{Run, RunId};
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Attempt, JobId};
@@ -95,6 +98,8 @@ pub(super) struct GpuPlan {
     users: SortedMap<HostId, (&'static str, Option<Time>)>,
     /// What each job of a full lab takes.
     usual_demand: GpuDemand,
+    /// The most whole cards that a job takes. Only a job with one card moves away from a bad one within its worker.
+    max_cards: u64,
 }
 
 /// What a job takes of a worker's GPUs.
@@ -186,7 +191,7 @@ pub(super) fn plan(seed: u64, rng: &mut SimRng) -> Plan {
         loans: Some(LoanPlan { config, ..LoanPlan::with_timeout(timeout) }),
         slots,
         resources,
-        gpus: Some(GpuPlan { cards, users, usual_demand }),
+        gpus: Some(GpuPlan { cards, users, usual_demand, max_cards: if has_faults { 2 } else { 1 } }),
         ..Plan::draw(seed)
     }
 }
@@ -211,17 +216,19 @@ impl GpuPlan {
             Some(_) if is_long => (self.usual_demand, SECOND * 80),
             Some(_) => (self.usual_demand, rng.duration(SECOND, SECOND * 3)),
             None => {
-                let whole = [0, 1, 1, 2].map(GpuDemand::Cards);
+                let whole = [0, 1, 1, self.max_cards].map(GpuDemand::Cards);
                 let shared = [4, 6, 10, 20].map(|size| GpuDemand::Memory(size * GIB));
                 let demands = rng.one_of(&[whole, shared]);
                 (rng.one_of(&demands), rng.duration(SECOND * 2, SECOND * 15))
             }
         };
+        let mut params = CommandSpec::new(vec!["train".to_owned()]).to_value();
+        params["USER"] = submit["PARAMS"]["USER"].take();
+        submit["PARAMS"] = params;
         demand.add_to(submit);
         submit["SERVICE"] = json!("shell");
         submit["OWNER"] = json!(user);
         submit["BATCH"] = json!(user);
-        submit["PARAMS"]["command"] = json!("train");
         submit["PARAMS"]["OWNER"] = json!(user);
         submit["PARAMS"]["MICROS"] = json!(micros(work));
         // With one attempt, a job fails for good if its preemption is counted.

@@ -1,5 +1,5 @@
 //! Recognises preemptions in what a master sends, and checks them. A master preempts an attempt of its own if it stops
-//! it, requeues its job, and gives its worker another job, all in one step.
+//! it, requeues its job, and gives its worker another job as soon as that job's start is stored.
 //!
 //! 1. **Only jobs that opted in are preempted**, and that costs them no attempt.
 //! 2. **Preemption does not thrash.** Two jobs never displace each other, and a job that was preempted before runs for
@@ -30,6 +30,9 @@ const MAX_HANDOVER: Duration = Duration::from_secs(5);
 /// Five seconds, less the time for storing an attempt's start before it is sent.
 const MIN_RUN_TIME: Duration = Duration::from_millis(4800);
 
+/// How long the job that takes a stopped one's place may wait for its start to be stored.
+const MAX_STORE_TIME: Duration = Duration::from_secs(1);
+
 /// An attempt that its master has assigned, and still considers to be running.
 struct RunningAttempt {
     since: Time,
@@ -51,6 +54,8 @@ struct Handover {
 pub(crate) struct PreemptionOracle {
     running: SortedMap<Attempt, RunningAttempt>,
     runs: SortedMap<Attempt, RunId>,
+    /// The stopped attempts whose workers have got no other job yet, each with its worker and the time of the stop.
+    stopped: Vec<(HostId, Attempt, Time)>,
     /// Each preempted job, with the job that displaced it.
     displaced: SortedSet<(JobId, JobId)>,
     handovers: SortedMap<Attempt, Handover>,
@@ -114,7 +119,7 @@ impl Oracle for PreemptionOracle {
         }
         let Some(node) = machine.node() else { return Ok(()) };
         let is_own = |attempt: &Attempt| master_of(attempt.job_id.as_str()) == Some(host);
-        let mut stopped = Vec::new();
+        let mut stopped = std::mem::take(&mut self.stopped);
         for observation in observations {
             match observation {
                 NodeObservation::Sent { to, body: Body::JobStop(stop), .. } if is_own(&stop.attempt) => {
@@ -122,7 +127,7 @@ impl Oracle for PreemptionOracle {
                     let is_requeued =
                         node.running_attempt(&stop.attempt.job_id).is_none_or(|(nth, _)| nth > stop.attempt.attempt);
                     if is_requeued && self.running.contains_key(&stop.attempt) {
-                        stopped.push((*to, stop.attempt.clone()));
+                        stopped.push((*to, stop.attempt.clone(), world.now));
                     }
                 }
                 NodeObservation::Sent { to, body: Body::Job(order), .. } if is_own(&order.attempt) => {
@@ -133,7 +138,7 @@ impl Oracle for PreemptionOracle {
                         is_preemptible: params["YIELDS"] == true,
                         owner: params["OWNER"].to_string(),
                     });
-                    let victims = Vec::from_iter(stopped.extract_if(.., |(worker, _)| worker == to).map(|it| it.1));
+                    let victims = Vec::from_iter(stopped.extract_if(.., |(worker, ..)| worker == to).map(|it| it.1));
                     victims.iter().try_for_each(|victim| self.check_preemption(host, victim, &order.attempt, world))?;
                     if !victims.is_empty() && !has_faults(world) {
                         let handover = Handover { worker: *to, victims, blocked_at: world.now };
@@ -143,10 +148,14 @@ impl Oracle for PreemptionOracle {
                 _ => {}
             }
         }
-        if let (Some((_, attempt)), false) = (stopped.first(), has_faults(world)) {
+        // Amid faults, attempts are also stopped for other reasons, so only a job in the same step counts.
+        stopped.retain(|_| !has_faults(world));
+        if let Some((_, attempt, _)) = stopped.iter().find(|(.., at)| *at + MAX_STORE_TIME < world.now) {
             return Err(format!("{attempt:?} is stopped, but no job takes its place"));
         }
-        self.running.retain(|attempt, _| !is_own(attempt) || node.is_running(attempt));
+        let is_stopped = |attempt: &Attempt| stopped.iter().any(|(_, other, _)| other == attempt);
+        self.running.retain(|attempt, _| !is_own(attempt) || node.is_running(attempt) || is_stopped(attempt));
+        self.stopped = stopped;
         // A job may itself be displaced or refused before it has started.
         self.handovers.retain(|attempt, _| self.running.contains_key(attempt));
         Ok(())

@@ -314,7 +314,8 @@ declare! {
         /// `EXCEPT`: workers that must not be offered for these jobs.
         pub except: Vec<ServerId> = "EXCEPT" as Sparse,
         /// `HAS_HOME`: the borrower's own workers can also run these jobs, so they should not wait for a busy core at
-        /// the lender. If the lender would sandbox them, it offers only slots that have an idle core.
+        /// the lender. If the lender would sandbox them, it offers only slots that have an idle core. Within a lab, it
+        /// says that preempting a job on those workers may help.
         pub can_run_locally: bool = "HAS_HOME" as Sparse,
         /// `NEEDS`: each job's resource requirements. If present, `COUNT` is a number of jobs rather than slots.
         pub needs: Needs = "NEEDS" as NestedNeeds,
@@ -336,6 +337,8 @@ declare! {
         pub slots: u32 = "SLOTS",
         /// `WEIGHT` of the queue in which the jobs wait: 1 to 100.
         pub weight: u32 = "WEIGHT",
+        /// `MILLI_GPUS`: the GPUs that the user's running jobs take, in thousandths. Sent only for jobs that need a GPU.
+        pub milli_gpus: Option<u32> = "MILLI_GPUS",
     }
 
     /// The reason why a lender refuses slots for some jobs.
@@ -442,6 +445,17 @@ declare! {
 }
 
 impl UserShare {
+    /// One whole GPU in `milli_gpus`.
+    pub const WHOLE_GPU: u32 = 1000;
+
+    /// Whether this user is served before `other`. If both wait for a GPU, having more GPUs rules that out.
+    pub fn precedes(&self, other: &UserShare) -> bool {
+        let has_more_gpus = self.milli_gpus.zip(other.milli_gpus).is_some_and(|(own, others)| {
+            u64::from(own) * u64::from(other.weight.max(1)) > u64::from(others) * u64::from(self.weight.max(1))
+        });
+        self.user != other.user && self.load() < other.load() && !has_more_gpus
+    }
+
     /// The user's slots relative to the weight. The user with the lowest load is served next.
     pub fn load(&self) -> u64 {
         (u64::from(self.slots) << 16) / u64::from(self.weight.max(1))

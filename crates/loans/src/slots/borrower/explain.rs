@@ -89,6 +89,15 @@ impl SlotLoans {
         lender.is_some_and(|lender| self.is_same_lab(&lender.partner))
     }
 
+    /// Whether a lender has been asked for slots for a ready queue, and has not refused.
+    pub fn has_accepted_request(&self, lender: &ServerId, ready_queue: &ReadyQueueInfo) -> bool {
+        self.borrowing.lenders.get(lender).and_then(|lender| lender.session.as_ref()).is_some_and(|session| {
+            let refusal = session.refusal.as_ref().and_then(|it| find_applicable(&session.refusals, it, ready_queue));
+            refusal.is_none()
+                && session.sent_wants.iter().any(|it| it.method == ready_queue.method && it.needs == ready_queue.needs)
+        })
+    }
+
     /// The number of jobs running at a lender, and the lender's refusal message, if any.
     pub(in crate::slots) fn borrowed_from(&self, id: &ServerId) -> (u32, Option<&str>) {
         let Some(lender) = self.borrowing.lenders.get(id) else { return (0, None) };

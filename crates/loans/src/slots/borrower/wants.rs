@@ -215,7 +215,8 @@ impl SlotLoans {
             let except =
                 Vec::from_iter(unwanted.filter(|it| session.is_some_and(|own| own.workers.contains(*it))).cloned());
             let may_be_sandboxed = partner.grant.is_some() && ready_queue.method.service.as_str() == "shell";
-            let can_run_locally = may_be_sandboxed && self.shortage.can_run_locally(ready_queue);
+            let may_preempt = self.is_same_lab(partner) && !ready_queue.needs.is_plain();
+            let can_run_locally = (may_be_sandboxed || may_preempt) && self.shortage.can_run_locally(ready_queue);
             let new = SlotRequest {
                 method: ready_queue.method.clone(),
                 count: 0,
@@ -310,9 +311,15 @@ impl SlotLoans {
                 && want.count <= sent.count.saturating_mul(2)
                 && excepts_no_more
         };
-        // The lender may be reserving capacity for a large job, so it must learn when none is waiting any more.
-        let is_outdated =
-            |sent: &SlotRequest| sent.needs.is_large() && wants.iter().all(|want| want.needs != sent.needs);
+        // The lender may be reserving capacity for a large job, or about to preempt a job for a user, so it must learn
+        // when none is waiting any more.
+        let is_outdated = |sent: &SlotRequest| {
+            let mut alike = wants.iter().filter(|want| want.needs == sent.needs);
+            match sent.next_user {
+                Some(_) => alike.all(|want| want.method != sent.method),
+                None => sent.needs.is_large() && alike.next().is_none(),
+            }
+        };
         if !force
             && !session.sent_wants.iter().any(is_outdated)
             && wants.iter().all(|want| session.sent_wants.iter().any(|sent| covers(sent, want)))

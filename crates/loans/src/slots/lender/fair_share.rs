@@ -23,9 +23,12 @@ impl BorrowerState {
     /// corrected for the slots that this master has granted or freed since it was sent.
     fn user_share(&self, want: &SlotRequest) -> Option<UserShare> {
         let mut user = want.next_user.clone()?;
-        let [before, now] =
-            [want.running, self.running + self.offered].map(|jobs| jobs.saturating_mul(want.needs.slots()));
-        user.slots = user.slots.saturating_add(now).saturating_sub(before);
+        let corrected = |sent: u32, per_job: u32| {
+            let [before, now] = [want.running, self.running + self.offered].map(|jobs| jobs.saturating_mul(per_job));
+            sent.saturating_add(now).saturating_sub(before)
+        };
+        user.slots = corrected(user.slots, want.needs.slots());
+        user.milli_gpus = user.milli_gpus.map(|sent| corrected(sent, want.needs.gpu_count() * UserShare::WHOLE_GPU));
         Some(user)
     }
 }
@@ -85,7 +88,7 @@ impl SlotLoans {
             .filter(|borrower| borrower.competes_in_lab() && self.is_within_cap(borrower, spare.worker));
         let wants = competitors.flat_map(|borrower| borrower.wants.iter().map(move |want| (borrower, want)));
         let earlier = wants.filter_map(|(borrower, want)| {
-            let user = borrower.user_share(want).filter(|user| user.user != next.user && user.load() < next.load())?;
+            let user = borrower.user_share(want).filter(|user| user.precedes(next))?;
             let fits = spare.free.fits(&want.needs)
                 && borrower.wants_more(spare, &want.needs, &self.links.hello)
                 && borrower.servable_requests(spare, &want.needs, &self.links.hello).any(|usable| usable == want);

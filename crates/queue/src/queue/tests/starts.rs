@@ -119,3 +119,16 @@ fn a_job_that_is_handed_back_for_ever_is_buried_in_the_end() {
     }
     assert_eq!(harness.status(number), JobStatus::Buried);
 }
+
+#[test]
+fn preemptions_leave_a_job_its_free_hand_backs() {
+    let mut harness = QueueHarness::memory();
+    let number = harness.submit(Submit { attempts: Some(1), ..job("query") });
+    for _ in 0..120 {
+        harness.start(number, "W1");
+        harness.queue.preempt(number, String::new(), harness.now).unwrap();
+    }
+    let assignment = harness.start(number, "W1");
+    harness.queue.on_attempt_lost(&assignment.attempt, AttemptLoss::HandedBack, "it left", harness.now);
+    assert_eq!(harness.status(number), JobStatus::Queued);
+}
