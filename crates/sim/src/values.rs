@@ -77,7 +77,9 @@ impl ValuesOracle {
                 missing.push(format!("master {host} lacks {key}, which was acknowledged in version {version}"));
             }
         }
-        if let Some(record) = table.all().find(|record| record.expires.is_some()) {
+        // The parts of batches outlast a simulation.
+        let mut records = table.all().filter(|record| !record.key.starts_with(mutirao_wire::batch::PART_PREFIX));
+        if let Some(record) = records.find(|record| record.expires.is_some()) {
             missing.push(format!("{} has not expired at master {host}", record.key));
         }
         let is_watched = |key: &str| key.starts_with(PREFIX) && table.live().contains_key(key);

@@ -56,7 +56,8 @@ pub(crate) struct PreemptionOracle {
     runs: SortedMap<Attempt, RunId>,
     /// The stopped attempts whose workers have got no other job yet, each with its worker and the time of the stop.
     stopped: Vec<(HostId, Attempt, Time)>,
-    /// Each preempted job, with the job that displaced it.
+    preempted: SortedSet<JobId>,
+    /// Each preempted job, with the job that displaced it, where that is certain.
     displaced: SortedSet<(JobId, JobId)>,
     handovers: SortedMap<Attempt, Handover>,
     /// The users of whom a job has started.
@@ -70,15 +71,13 @@ fn uncounted(master: HostId, job: &JobId, world: &WorldView<'_>) -> u32 {
 }
 
 impl PreemptionOracle {
-    fn was_preempted(&self, job: &JobId) -> bool {
-        self.displaced.iter().any(|(victim, _)| victim == job)
-    }
-
+    /// `is_certain` says that `victim` was stopped for `by`, and not for another job that starts in the same step.
     fn check_preemption(
         &mut self,
         master: HostId,
         victim: &Attempt,
         by: &Attempt,
+        is_certain: bool,
         world: &WorldView<'_>,
     ) -> InvariantResult {
         let running = &self.running[victim];
@@ -88,9 +87,9 @@ impl PreemptionOracle {
         if uncounted(master, &victim.job_id, world) <= running.uncounted {
             return Err(format!("{victim:?} is preempted, but master {master} counts it"));
         }
-        let is_repeated = self.was_preempted(&victim.job_id);
+        let is_repeated = !self.preempted.insert(victim.job_id.clone());
         let age = world.now.since(running.since);
-        let is_reversal = self.displaced.contains(&(by.job_id.clone(), victim.job_id.clone()));
+        let is_reversal = is_certain && self.displaced.contains(&(by.job_id.clone(), victim.job_id.clone()));
         if !has_faults(world) && (is_reversal || is_repeated && age < MIN_RUN_TIME) {
             return Err(format!("thrashing: {by:?} preempts {victim:?} after {age:?}; before: {:?}", self.displaced));
         }
@@ -99,7 +98,9 @@ impl PreemptionOracle {
         self.coverage.count("preemption by a more urgent job", is_same_user);
         self.coverage.count("repeated preemption", is_repeated);
         self.coverage.count("preemption amid faults", world.faults_stopped_at.is_none());
-        self.displaced.insert((victim.job_id.clone(), by.job_id.clone()));
+        if is_certain {
+            self.displaced.insert((victim.job_id.clone(), by.job_id.clone()));
+        }
         Ok(())
     }
 }
@@ -139,7 +140,9 @@ impl Oracle for PreemptionOracle {
                         owner: params["OWNER"].to_string(),
                     });
                     let victims = Vec::from_iter(stopped.extract_if(.., |(worker, ..)| worker == to).map(|it| it.1));
-                    victims.iter().try_for_each(|victim| self.check_preemption(host, victim, &order.attempt, world))?;
+                    for victim in &victims {
+                        self.check_preemption(host, victim, &order.attempt, victims.len() == 1, world)?;
+                    }
                     if !victims.is_empty() && !has_faults(world) {
                         let handover = Handover { worker: *to, victims, blocked_at: world.now };
                         self.handovers.insert(order.attempt.clone(), handover);
@@ -167,7 +170,7 @@ impl Oracle for PreemptionOracle {
         self.runs.insert(attempt.clone(), run.run);
         self.served.extend(params["OWNER"].as_str().map(str::to_owned));
         self.coverage.count("handover in time", self.handovers.remove(attempt).is_some());
-        let is_resumed = params["SAVES"] == true && self.was_preempted(&attempt.job_id);
+        let is_resumed = params["SAVES"] == true && self.preempted.contains(&attempt.job_id);
         self.coverage.count("restart with a checkpoint", is_resumed);
         Ok(())
     }

@@ -107,7 +107,7 @@ pub struct StoredUsage {
 #[derive(Debug, Default)]
 pub struct UsageMeter {
     pub state: UsageState,
-    /// Every report before deduplication, if a simulation has asked for them.
+    /// Every report before deduplication, if a simulation has asked for them. Skipped time has a report without slots.
     pub journal: Option<Vec<RunReport>>,
     /// [`StoredUsage::uncounted`], until [`UsageMeter::start`] takes it.
     uncounted: Option<Vec<(u64, u64)>>,
@@ -328,7 +328,21 @@ impl History {
         let job = RunJob::Own(number);
         let end_ms = meter.epoch_ms + end_ms.unwrap_or(millis(now));
         if matches!(stage, RunStage::Skipped | RunStage::Counted) {
-            let mark = meter.state.watermarks.entry((job, worker)).or_default();
+            let mark = meter.state.watermarks.entry((job.clone(), worker.clone())).or_default();
+            if let (RunStage::Skipped, Some(journal)) = (stage, &mut meter.journal) {
+                let start_ms = mark.until_ms;
+                journal.push(RunReport {
+                    job,
+                    attempt,
+                    worker,
+                    start_ms,
+                    end_ms,
+                    slots: 0,
+                    milli_gpus: 0,
+                    cpu: None,
+                    is_final: false,
+                });
+            }
             mark.until_ms = mark.until_ms.max(end_ms);
             mark.counted = if stage == RunStage::Counted { attempt } else { mark.counted };
             return;
