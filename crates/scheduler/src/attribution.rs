@@ -141,7 +141,8 @@ impl Scheduler {
         if !job.is_run_by(nth, site.worker) {
             // A worker resends its result if the acknowledgement is lost.
             let is_repeated = earlier.is_some_and(|undecided| nth <= undecided.attempt);
-            return if is_repeated {
+            // A failure that has crossed a preemption must not end the job, which may have been on a bad GPU.
+            return if is_repeated || job.preemptions().count > 0 {
                 FinishResult::Late
             } else {
                 self.finish(queue, attempt, site.worker, report, now)
@@ -181,6 +182,10 @@ impl Scheduler {
         let undecided_count = job.retry_history().map_or(0, |it| it.undecided_count);
         let may_retry = job.max_attempts() > 1 && (is_borrowed || undecided_count + 1 < job.max_attempts());
         let failed_before_on = earlier.filter(|it| it.attempt + 1 == nth).map(Site::of_failure);
+        // The retry on another GPU was interrupted, and the job has come back to the same one.
+        let has_returned =
+            key.gpu.is_some() && failed_before_on.is_none() && earlier.is_some_and(|it| Site::of_failure(it) == key);
+        let may_retry = may_retry || has_returned;
         if may_be_worker_fault && has_others {
             if key.gpu.is_some() && took < QUICK_GPU_FAILURE && failed_before_on.is_none() && is_compared && may_retry {
                 self.constraints.workloads[class].health.doubt(&key);
@@ -196,7 +201,9 @@ impl Scheduler {
                     UndecidedFailure { attempt: nth, worker, gpu: key.gpu, took, cause, detail: detail.clone(), retry };
                 queue.keep_undecided(number, undecided, result.clone());
                 // Do not count a second GPU of the same worker, so that a broken worker cannot use up the comparisons.
-                let is_counted = !is_borrowed && failed_before_on.is_none_or(|it| it == key || it.worker != key.worker);
+                let is_counted = !is_borrowed
+                    && !has_returned
+                    && failed_before_on.is_none_or(|it| it == key || it.worker != key.worker);
                 queue.update_history(number, |history| history.undecided_count += u32::from(is_counted));
                 return retry_in(queue, number, PlacementScope::AfterFailure, site.describe(&error), now);
             }

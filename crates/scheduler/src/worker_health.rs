@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::PlacementScope;
+use mutirao_state_machine::refusals::mentions_gpu;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::{Backoff, Time};
 
@@ -50,6 +51,10 @@ const FIRST_WORKER_TIMEOUT: Duration = seconds(2);
 
 /// How long a failed job waits to be retried on an untested worker that is busy with other work.
 const BUSY_WORKER_TIMEOUT: Duration = seconds(10);
+
+/// How long a job waits instead if its error names the GPU. A bad GPU is often the only free one, because jobs stay for
+/// hours on the others.
+const BUSY_GPU_TIMEOUT: Duration = seconds(3600);
 
 /// How long jobs that failed on a clearly broken worker wait for a previously successful worker to return.
 const PROVEN_WORKER_TIMEOUT: Duration = seconds(60);
@@ -505,7 +510,9 @@ impl WorkerHealth {
         if candidates().any(|other| failure.is_borrowed || is_proven(other)) {
             return None;
         }
-        Some(if failure.is_cleared {
+        Some(if worker.gpu.is_some() && mentions_gpu(&failure.error) && candidates().next().is_some() {
+            BUSY_GPU_TIMEOUT
+        } else if failure.is_cleared {
             Duration::ZERO
         } else if self.is_batch && self.has_proven_worker() && self.is_failing(worker) {
             PROVEN_WORKER_TIMEOUT

@@ -20,6 +20,12 @@ impl Oracle for WaitReasonOracle {
             for (job, reason) in waiting {
                 let (mut workers, _) = node.workers_after(None, now);
                 workers.retain(|worker| worker.services.contains(job.service));
+                // A worker lists its GPUs only after the master's welcome.
+                let has_listed =
+                    |worker: &WorkerView| node.gpus().any(|(id, _, gpus)| *id == worker.worker && !gpus.is_empty());
+                if world.plan.gpus.is_some() && !workers.iter().all(has_listed) {
+                    continue;
+                }
                 // An idle worker is not available if its slots have been offered to a borrower.
                 let is_idle =
                     |worker: &WorkerView| worker.status == WorkerState::Idle && node.has_free_slot(&worker.worker);

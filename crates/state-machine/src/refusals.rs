@@ -48,6 +48,13 @@ pub fn last_error(detail: &str, result: Option<&Json>) -> String {
     }
 }
 
+/// Whether an excerpt from [`last_error`] names a GPU or one of its libraries, as in `CUDA error: out of memory`.
+pub fn mentions_gpu(error: &str) -> bool {
+    let line = error.to_lowercase();
+    let words = ["cuda", "cudnn", "cublas", "nccl", "rocm", "hip error", "hip out of", "gpu", "resource_exhausted"];
+    words.iter().any(|word| line.contains(*word))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

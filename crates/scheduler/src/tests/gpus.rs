@@ -117,6 +117,21 @@ fn jobs_move_from_bad_gpus_to_good_ones_even_if_these_have_worked_before() {
 }
 
 #[test]
+fn only_an_error_that_names_the_gpu_waits_long_for_a_busy_one() {
+    for (error, waits) in [("RuntimeError: CUDA error: out of memory", true), ("SyntaxError: invalid syntax", false)] {
+        let mut bench = Bench::with_cards(&json!([{}, {}]));
+        bench.submit("long", json!({"SERVICE": "shell", "BATCH": "other", "NEEDS": ["gpu"]}));
+        bench.submit("job", json!({"SERVICE": "shell", "BATCH": "b", "NEEDS": ["gpu"]}));
+        bench.end_with("job", json!({"STATUS": "NOK", "DETAIL": error, "RETRY": false}));
+        for second in 1..=15 {
+            bench.tick(Time::ZERO + Duration::from_secs(second));
+        }
+        assert_eq!(bench.queue.counts().nok, u64::from(!waits), "{error}");
+        assert_eq!(bench.end("long") == ["job"], waits, "{error}");
+    }
+}
+
+#[test]
 fn jobs_that_fail_on_every_gpu_end() {
     let mut bench = Bench::with_cards(&json!([{}, {}, {}, {}]));
     for nth in 0..20 {

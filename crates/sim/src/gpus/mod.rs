@@ -153,6 +153,10 @@ pub(super) fn plan(seed: u64, rng: &mut SimRng) -> Plan {
             false => Vec::from_iter((0..rng.between(1, 3)).map(|_| rng.one_of(&[8 * GIB, 16 * GIB, LARGEST_CARD]))),
         };
         let mut own = Vec::from_iter(sizes.into_iter().map(|memory| random_card(memory, !is_full_lab, rng)));
+        if nth == 0 && scenario == GpuScenario::BadCard {
+            // A job can only move if some good card is available to the lab.
+            own[0].outside_use = None;
+        }
         if nth == 0 && (scenario == GpuScenario::BadCard || has_faults && rng.chance(50)) {
             own.insert(rng.pick(own.len()), SimCard { is_bad: true, ..random_card(LARGEST_CARD, false, rng) });
         }

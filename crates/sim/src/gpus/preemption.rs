@@ -2,8 +2,8 @@
 //! it, requeues its job, and gives its worker another job as soon as that job's start is stored.
 //!
 //! 1. **Only jobs that opted in are preempted**, and that costs them no attempt.
-//! 2. **Preemption does not thrash.** Two jobs never displace each other, and a job that was preempted before runs for
-//!    at least [`MIN_RUN_TIME`].
+//! 2. **Preemption does not thrash.** A job that was preempted before runs for at least [`MIN_RUN_TIME`]. Among jobs of
+//!    equal size and priority, no two displace each other.
 //! 3. **A preemption serves a purpose.** The job that displaces another starts within [`MAX_HANDOVER`] after that one
 //!    has stopped and uploaded its checkpoint.
 //! 4. **Nobody blocks a lab with preemptible jobs.** A colleague waits only for one such handover.
@@ -57,7 +57,7 @@ pub(crate) struct PreemptionOracle {
     /// The stopped attempts whose workers have got no other job yet, each with its worker and the time of the stop.
     stopped: Vec<(HostId, Attempt, Time)>,
     preempted: SortedSet<JobId>,
-    /// Each preempted job, with the job that displaced it, where that is certain.
+    /// Each preempted job, with the job that displaced it.
     displaced: SortedSet<(JobId, JobId)>,
     handovers: SortedMap<Attempt, Handover>,
     /// The users of whom a job has started.
@@ -71,13 +71,11 @@ fn uncounted(master: HostId, job: &JobId, world: &WorldView<'_>) -> u32 {
 }
 
 impl PreemptionOracle {
-    /// `is_certain` says that `victim` was stopped for `by`, and not for another job that starts in the same step.
     fn check_preemption(
         &mut self,
         master: HostId,
         victim: &Attempt,
         by: &Attempt,
-        is_certain: bool,
         world: &WorldView<'_>,
     ) -> InvariantResult {
         let running = &self.running[victim];
@@ -89,7 +87,8 @@ impl PreemptionOracle {
         }
         let is_repeated = !self.preempted.insert(victim.job_id.clone());
         let age = world.now.since(running.since);
-        let is_reversal = is_certain && self.displaced.contains(&(by.job_id.clone(), victim.job_id.clone()));
+        let are_jobs_equal = world.plan.gpus.iter().flat_map(|plan| plan.users.values()).all(|(_, at)| at.is_some());
+        let is_reversal = are_jobs_equal && self.displaced.contains(&(by.job_id.clone(), victim.job_id.clone()));
         if !has_faults(world) && (is_reversal || is_repeated && age < MIN_RUN_TIME) {
             return Err(format!("thrashing: {by:?} preempts {victim:?} after {age:?}; before: {:?}", self.displaced));
         }
@@ -98,9 +97,7 @@ impl PreemptionOracle {
         self.coverage.count("preemption by a more urgent job", is_same_user);
         self.coverage.count("repeated preemption", is_repeated);
         self.coverage.count("preemption amid faults", world.faults_stopped_at.is_none());
-        if is_certain {
-            self.displaced.insert((victim.job_id.clone(), by.job_id.clone()));
-        }
+        self.displaced.insert((victim.job_id.clone(), by.job_id.clone()));
         Ok(())
     }
 }
@@ -141,7 +138,7 @@ impl Oracle for PreemptionOracle {
                     });
                     let victims = Vec::from_iter(stopped.extract_if(.., |(worker, ..)| worker == to).map(|it| it.1));
                     for victim in &victims {
-                        self.check_preemption(host, victim, &order.attempt, victims.len() == 1, world)?;
+                        self.check_preemption(host, victim, &order.attempt, world)?;
                     }
                     if !victims.is_empty() && !has_faults(world) {
                         let handover = Handover { worker: *to, victims, blocked_at: world.now };

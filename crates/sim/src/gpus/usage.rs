@@ -53,13 +53,23 @@ impl World {
 
 /// The slot time that these records cover, in milliseconds.
 fn covered_ms(journal: &[RunReport]) -> u64 {
-    let mut reports = Vec::from_iter(journal);
-    reports.order_by_key(|report| report.start_ms);
+    // Skipped time does not count, whatever later reports say.
+    let mut skipped = SortedMap::new();
+    let mut reports = Vec::new();
+    for report in journal {
+        let until = skipped.entry((&report.job, &report.worker)).or_insert(i64::MIN);
+        if report.slots == 0 {
+            *until = report.end_ms;
+        } else {
+            reports.push((report.start_ms.max(*until), report));
+        }
+    }
+    reports.order_by_key(|(start, _)| *start);
     let mut ends = SortedMap::new();
     let mut sum = 0;
-    for report in reports {
+    for (start, report) in reports {
         let end = ends.entry((&report.job, &report.worker)).or_insert(i64::MIN);
-        let start = report.start_ms.max(*end);
+        let start = start.max(*end);
         *end = report.end_ms.max(start);
         sum += end.abs_diff(start) * u64::from(report.slots);
     }
