@@ -50,9 +50,10 @@ pub fn last_error(detail: &str, result: Option<&Json>) -> String {
 
 /// Whether an excerpt from [`last_error`] names a GPU or one of its libraries, as in `CUDA error: out of memory`.
 pub fn mentions_gpu(error: &str) -> bool {
+    const PREFIXES: [&str; 7] = ["cuda", "cudnn", "cublas", "nccl", "rocm", "hiperror", "resource_exhausted"];
     let line = error.to_lowercase();
-    let words = ["cuda", "cudnn", "cublas", "nccl", "rocm", "hip error", "hip out of", "gpu", "resource_exhausted"];
-    words.iter().any(|word| line.contains(*word))
+    let mut words = line.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    words.any(|word| ["gpu", "gpus", "hip"].contains(&word) || PREFIXES.iter().any(|prefix| word.starts_with(*prefix)))
 }
 
 #[cfg(test)]

@@ -26,8 +26,9 @@ fn a_finished_batch_reaches_the_command() {
 
 #[test]
 fn a_command_can_be_tried_and_gets_no_secrets() {
-    let mut test = command(["admin", "test-event", "cat; env"]);
-    let (printed, _) = exits(0, test.env("NODE_TOKEN", "hidden").env("NODE_MQTT_PASSWORD", "hidden"));
-    assert!(printed.contains(r#""EVENT":"TEST""#) && printed.contains("PATH=") && !printed.contains("hidden"));
+    let mut test = command(["admin", "test-event", "cat; echo \"[$NODE_TOKEN$NODE_MQTT_PASSWORD$MAILTO]\""]);
+    let variables = [("NODE_TOKEN", "hidden"), ("NODE_MQTT_PASSWORD", "hidden"), ("MAILTO", "ana")];
+    let (printed, _) = exits(0, test.envs(variables));
+    assert!(printed.contains(r#""EVENT":"TEST""#) && printed.contains("[ana]"), "{printed}");
     fails(["admin", "test-event", "echo no route; false"], 1, "failed with exit status 1: no route");
 }

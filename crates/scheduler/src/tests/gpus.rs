@@ -118,7 +118,7 @@ fn jobs_move_from_bad_gpus_to_good_ones_even_if_these_have_worked_before() {
 
 #[test]
 fn only_an_error_that_names_the_gpu_waits_long_for_a_busy_one() {
-    for (error, waits) in [("RuntimeError: CUDA error: out of memory", true), ("SyntaxError: invalid syntax", false)] {
+    for (error, waits) in [("RuntimeError: CUDA error: out of memory", true), ("no such file: train_gpu.py", false)] {
         let mut bench = Bench::with_cards(&json!([{}, {}]));
         bench.submit("long", json!({"SERVICE": "shell", "BATCH": "other", "NEEDS": ["gpu"]}));
         bench.submit("job", json!({"SERVICE": "shell", "BATCH": "b", "NEEDS": ["gpu"]}));
