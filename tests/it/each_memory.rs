@@ -22,6 +22,11 @@ impl MemoryCgroup {
         fs::write(group.0.join("memory.swappiness"), "0").unwrap();
         group
     }
+
+    fn kills(&self) -> u64 {
+        let control = fs::read_to_string(self.0.join("memory.oom_control")).unwrap();
+        control.lines().find_map(|line| line.strip_prefix("oom_kill ")).unwrap().parse().unwrap()
+    }
 }
 
 impl Drop for MemoryCgroup {
@@ -54,10 +59,12 @@ fn a_hidden_oom_kill_fails_only_its_own_attempt() {
     let bystander = format!("mkfifo go; {} | (head -c 1 > ready; cat go); echo spared", fill("50M"));
     let victim = format!("until [ -s ready ]; do sleep 0.1; done; sleep 2; {} || true; sleep 2; : > go", fill("300M"));
     let line = format!("if [ {{}} = 1 ]; then {bystander}; else {victim}; fi");
+    let earlier_kills = group.kills();
     let (printed, output) = exits(1, &mut each(&master, &site, "--attempts 1", &line));
     assert_eq!(printed, "spared\n");
     assert!(output.contains("out of memory: the kernel killed a process, which may have been part of"), "{output}");
-    assert_eq!(master.count("BURIED"), 1);
+    // If the victim's memory is freed too slowly, the kernel kills the next largest process too: the bystander's.
+    assert_eq!(master.count("BURIED"), group.kills() - earlier_kills);
 }
 
 #[test]
