@@ -147,7 +147,8 @@ def test_no_call_reads_the_stale_clone_of_a_worker(repository, nodes, tmp_path, 
     expected = values(sweep(repository, "loky"))
     master = nodes.master("master")
     monkeypatch.setenv("NODE_TO", master.address)
-    nodes.worker(master, "stale", "--slots=2", through=mount)
+    # With a second slot, a call could be blamed for what another one reads at the same time.
+    nodes.worker(master, "stale", "--slots=1", through=mount)
     for name, line in sweep(repository, "mutirao").items():
         # With no worker that has the caller's file, a call may fail and name it.
         file = EDITS.get(name, (None, None))[1]
