@@ -447,6 +447,8 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     // These only avoid showing the same sentence twice.
     ("crates/core/src/node/why.rs", "(&denial)"),
     ("crates/state-machine/src/refusals.rs", "(&denial)"),
+    // This oracle reads what a master tells its worker.
+    ("crates/sim/src/gpus/preemption.rs", "was preempted for"),
     // The demo reads the logs of nodes that it has started and named itself.
     ("crates/demo/src/phases.rs", ""),
     ("crates/demo/src/testbed.rs", "dashboard: "),

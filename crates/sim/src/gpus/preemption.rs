@@ -71,6 +71,18 @@ fn uncounted(master: HostId, job: &JobId, world: &WorldView<'_>) -> u32 {
 }
 
 impl PreemptionOracle {
+    /// Checks that a preempted attempt had opted in, and is not counted.
+    fn check_victim(&self, master: HostId, victim: &Attempt, world: &WorldView<'_>) -> InvariantResult {
+        let running = &self.running[victim];
+        if !running.is_preemptible {
+            return Err(format!("{victim:?} is preempted, but has not opted in"));
+        }
+        if uncounted(master, &victim.job_id, world) <= running.uncounted {
+            return Err(format!("{victim:?} is preempted, but master {master} counts it"));
+        }
+        Ok(())
+    }
+
     fn check_preemption(
         &mut self,
         master: HostId,
@@ -78,25 +90,19 @@ impl PreemptionOracle {
         by: &Attempt,
         world: &WorldView<'_>,
     ) -> InvariantResult {
+        self.check_victim(master, victim, world)?;
         let running = &self.running[victim];
-        if !running.is_preemptible {
-            return Err(format!("{victim:?} is preempted by {by:?}, but has not opted in"));
-        }
-        if uncounted(master, &victim.job_id, world) <= running.uncounted {
-            return Err(format!("{victim:?} is preempted, but master {master} counts it"));
-        }
         let is_repeated = !self.preempted.insert(victim.job_id.clone());
         let age = world.now.since(running.since);
         let are_jobs_equal = world.plan.gpus.iter().flat_map(|plan| plan.users.values()).all(|(_, at)| at.is_some());
         let is_reversal = are_jobs_equal && self.displaced.contains(&(by.job_id.clone(), victim.job_id.clone()));
-        if !has_faults(world) && (is_reversal || is_repeated && age < MIN_RUN_TIME) {
+        if is_reversal || is_repeated && age < MIN_RUN_TIME {
             return Err(format!("thrashing: {by:?} preempts {victim:?} after {age:?}; before: {:?}", self.displaced));
         }
         let is_same_user = self.running.get(by).is_some_and(|other| other.owner == running.owner);
         self.coverage.count("preemption by a colleague", !is_same_user);
         self.coverage.count("preemption by a more urgent job", is_same_user);
         self.coverage.count("repeated preemption", is_repeated);
-        self.coverage.count("preemption amid faults", world.faults_stopped_at.is_none());
         self.displaced.insert((victim.job_id.clone(), by.job_id.clone()));
         Ok(())
     }
@@ -124,8 +130,15 @@ impl Oracle for PreemptionOracle {
                     // If the job still has its earlier attempt, the master has merely stopped a replacement.
                     let is_requeued =
                         node.running_attempt(&stop.attempt.job_id).is_none_or(|(nth, _)| nth > stop.attempt.attempt);
-                    if is_requeued && self.running.contains_key(&stop.attempt) {
+                    if !is_requeued || !self.running.contains_key(&stop.attempt) {
+                        continue;
+                    }
+                    if !has_faults(world) {
                         stopped.push((*to, stop.attempt.clone(), world.now));
+                    } else if stop.reason.contains("was preempted for") {
+                        // Amid faults, attempts are also stopped for other reasons.
+                        self.check_victim(host, &stop.attempt, world)?;
+                        self.coverage.count("preemption amid faults", world.faults_stopped_at.is_none());
                     }
                 }
                 NodeObservation::Sent { to, body: Body::Job(order), .. } if is_own(&order.attempt) => {
@@ -140,7 +153,7 @@ impl Oracle for PreemptionOracle {
                     for victim in &victims {
                         self.check_preemption(host, victim, &order.attempt, world)?;
                     }
-                    if !victims.is_empty() && !has_faults(world) {
+                    if !victims.is_empty() {
                         let handover = Handover { worker: *to, victims, blocked_at: world.now };
                         self.handovers.insert(order.attempt.clone(), handover);
                     }
@@ -148,8 +161,6 @@ impl Oracle for PreemptionOracle {
                 _ => {}
             }
         }
-        // Amid faults, attempts are also stopped for other reasons, so only a job in the same step counts.
-        stopped.retain(|_| !has_faults(world));
         if let Some((_, attempt, _)) = stopped.iter().find(|(.., at)| *at + MAX_STORE_TIME < world.now) {
             return Err(format!("{attempt:?} is stopped, but no job takes its place"));
         }
