@@ -5,10 +5,10 @@
 
 #[path = "1508f714.rs"]
 mod commit_1508f714;
-#[path = "1ba7900c.rs"]
-mod commit_1ba7900c;
 #[path = "432211c6.rs"]
 mod commit_432211c6;
+#[path = "b2bc6b99.rs"]
+mod commit_b2bc6b99;
 #[path = "b9a1b22d.rs"]
 mod commit_b9a1b22d;
 #[path = "d550743.rs"]

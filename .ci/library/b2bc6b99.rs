@@ -1,4 +1,4 @@
-//! What 1ba7900c added to the library: this file compiles while it exists. Written by record.py; do not edit.
+//! What b2bc6b99 added to the library: this file compiles while it exists. Written by record.py; do not edit.
 #![cfg_attr(rustfmt, rustfmt::skip)]
 #![allow(warnings, clippy::all)]
 use mutirao as m;
