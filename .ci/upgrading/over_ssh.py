@@ -181,7 +181,8 @@ class Trial:
         options = self.options()
         jobs = {name: self.master.type_in(f"submit --needs {name} -- /mnt/job {name}").split()[0] for name in WORKERS}
         wait_until("the jobs run", lambda: all((self.root / name / "tmp/started").exists() for name in WORKERS))
-        load = f"until [ -e /mnt/signals/done ]; do {program('old')} each --needs pc 'sleep 0.{{}}' ::: 1 2 3 4; done"
+        sweep = "each --needs pc 'echo {} >>/tmp/started; sleep 0.{}' ::: 1 2 3 4"
+        load = f"until [ -e /mnt/signals/done ]; do {program('old')} {sweep}; done"
         self.master.install("new")
         self.master.type_in("up")
         self.workers()
@@ -197,7 +198,10 @@ class Trial:
         (self.root / "common/signals/done").touch()
         expect(client.wait(90) == 0, "a client has failed")
         listed = self.master.listed("job ls")
-        expect(len(listed) > len(jobs) and {(job["STATUS"], job["ATTEMPT"]) for job in listed} == {("OK", 1)}, listed)
+        expect(len(listed) > len(jobs) and {job["STATUS"] for job in listed} == {"OK"}, listed)
+        # Attempts would also count the jobs that a restarting worker hands back without starting them.
+        starts = sum((self.root / name / "tmp/started").read_text().count("\n") for name in WORKERS)
+        expect(starts == len(listed), f"{len(listed)} jobs have started {starts} times")
         expect(self.workers() == ids and self.options() == options, "an id or an option has changed")
         expect("/home/.local/bin" not in self.files("pc-2"), "pc-2 has a second executable")
         expect(".mutirao-old-" in self.files("pc-3"), "the executable that pc-4 ran was not kept")
