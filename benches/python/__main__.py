@@ -4,7 +4,7 @@
 finds none. Each system has two worker processes and default options. They take turns in each round, and only one of
 them runs at a time. Start-up is not counted, except in the rows for packages. The figures are medians, and the results
 of calls are checked.
-It needs the packages mutirao, numpy, pandas and dask[distributed], and pip must be able to fetch scikit-learn.
+It needs the packages mutirao, numpy, pandas, scikit-learn and dask[distributed], and pip must be able to download.
 --ray also needs the package ray, and Linux with `unshare` and `ip`: Ray listens on every interface and probes for a
 route to the internet, so all systems then run in a network namespace that has only loopback.
 
