@@ -48,7 +48,7 @@ pub struct AttemptRun {
 /// The reports that the node has not taken yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct RunBuffer {
-    /// `None` if nobody takes reports, as in the model checker.
+    /// `None` while reporting is off, as in the model checker, which has no usage accounting.
     runs: Option<Vec<AttemptRun>>,
     /// A user has removed jobs, which a restart therefore cannot count any more.
     has_removed_jobs: bool,
@@ -114,7 +114,8 @@ impl RunBuffer {
 }
 
 impl Queue {
-    /// Starts reporting, with the finished jobs whose numbers are in these ascending, half-open ranges.
+    /// Turns reporting on, and reports the finished jobs that the stored totals lack. `uncounted` has their numbers, as
+    /// ascending, half-open ranges.
     pub fn start_reporting_runs(&mut self, uncounted: &[(u64, u64)]) {
         self.runs.runs.get_or_insert_default();
         // Without a snapshot, the log may be from a release that did not record which master finished a job. Each

@@ -56,7 +56,7 @@ pub struct UsageTotals {
     pub periods: SortedMap<u32, Accounts>,
     /// Always the first day of a month.
     pub daily_from: u32,
-    /// Usage on this day and before may be missing.
+    /// The totals may be incomplete up to and including this day, because the master ran without stored totals.
     pub incomplete_until: Option<u32>,
 }
 
