@@ -189,7 +189,7 @@ impl<'a> Arbiter<'a> {
         if !is_gpus {
             return WHOLE * u64::from(needs.slots());
         }
-        let shared = needs.gpu_memory().filter(|_| !is_guest);
+        let shared = if is_guest { None } else { needs.gpu_memory() };
         let part = shared.map_or(WHOLE, |bytes| (bytes * WHOLE / self.gpu_bytes).clamp(1, WHOLE));
         part * u64::from(needs.gpu_count())
     }
@@ -227,7 +227,7 @@ impl<'a> Arbiter<'a> {
             let is_gpus = request.needs.gpu_count() > 0;
             let slots_there = WHOLE * u64::from(share.slots);
             // An older master says only how many slots its user has. Each of them may come with a GPU.
-            let there = share.milli_gpus.filter(|_| is_gpus).map_or(slots_there, u64::from);
+            let there = if is_gpus { share.milli_gpus.map_or(slots_there, u64::from) } else { slots_there };
             claims.push(Claim {
                 job: None,
                 remote: Some((master, request)),
@@ -482,7 +482,7 @@ impl Preemption {
     ) -> Option<PlacementDecision> {
         let slots = others.slots.as_deref();
         let arbiter = Arbiter::new(matcher, now);
-        let mut claims = arbiter.claims(slots.filter(|_| !others.is_retiring));
+        let mut claims = arbiter.claims(if others.is_retiring { None } else { slots });
         self.keep_due(&mut claims, others.rank, now);
         if !matcher.queue.runs_preemptible_jobs() {
             self.claims.retain(|_, record| record.handover.is_some());

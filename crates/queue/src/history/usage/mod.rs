@@ -203,7 +203,7 @@ impl UsageMeter {
             end_ms,
             slots: guest.slots,
             milli_gpus: 1000 * u64::from(gpus),
-            cpu: guest.cpu.filter(|_| guest.state != AttemptState::Running),
+            cpu: if guest.state == AttemptState::Running { None } else { guest.cpu },
             is_final: matches!(guest.state, AttemptState::Done | AttemptState::Failed),
         };
         let accounts = [(AccountKind::Lent, neighbour), (AccountKind::Machine, machine_of(&guest.worker_name))];
