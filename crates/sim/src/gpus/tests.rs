@@ -54,6 +54,13 @@ fn all_jobs_succeed_despite_a_bad_card_and_outside_users() {
     assert_reached(GpuScenario::BadCard, &situations);
 }
 
+/// In this world, a job fails on the bad card just as its master preempts it.
+#[test]
+#[ignore = "slow without optimisation"]
+fn a_failure_that_crosses_a_preemption_does_not_end_the_job() {
+    World::new(world_of(GpuScenario::BadCard, 15)).run_to_end().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 #[test]
 #[ignore = "slow without optimisation"]
 fn an_overcommitted_card_is_noticed() {
