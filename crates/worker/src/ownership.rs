@@ -624,7 +624,6 @@ impl WorkerMachine {
         let Some(loan) = self.ownership.loan.as_ref().filter(|loan| loan.lease_end <= now) else {
             return self.leave_if_idle(now);
         };
-        let lease = Seconds(loan.lease.unwrap_or_default());
         let at_borrower =
             matches!(&self.attachment, AttachState::Attached(session) if session.address == loan.borrower);
         let Some(home) = self.ownership.home.clone() else {
@@ -632,12 +631,13 @@ impl WorkerMachine {
             return true;
         };
         if at_borrower {
-            let why = format!("its lease of {lease} s expired and was not renewed");
             if let Some(loan) = &mut self.ownership.loan {
                 loan.lease_end = Time::FAR;
             }
-            self.begin_move(home, None, now + LEASE_GRACE, &why, now);
+            // The reason names no length, because the borrower's answers may have shortened or extended the lease.
+            self.begin_move(home, None, now + LEASE_GRACE, "its lease expired and was not renewed", now);
         } else {
+            let lease = Seconds(loan.lease.unwrap_or_default());
             let text = format!(
                 "returning to {home}: the lease of {lease} s expired before {} accepted this worker",
                 loan.borrower

@@ -155,10 +155,10 @@ impl WorkerMachine {
     /// Discards the reported task and starts the next pushed one. Returns false if there is none.
     fn start_next_pushed_task(&mut self) -> bool {
         self.jobs.task_reported();
-        let closed = self.refuses_jobs();
-        let Some(user) = self.session_mut().filter(|_| !closed).and_then(|session| session.pushed.pop_front()) else {
+        if self.refuses_jobs() {
             return false;
-        };
+        }
+        let Some(user) = self.session_mut().and_then(|session| session.pushed.pop_front()) else { return false };
         let run = self.jobs.accept_task(&user);
         self.out.notice(WorkerNotice::Start(Box::new(run)));
         self.set_stage(SessionStage::Working);

@@ -60,7 +60,9 @@ fn is_new_worker(before: &MachineConfig) -> bool {
 /// Carries a new worker's consent into the options that are `restored` after its start has failed, because the next
 /// attempt no longer counts as the first.
 pub(super) fn keep_first_consent(before: &MachineConfig, failed: &MachineConfig, restored: &mut MachineConfig) {
-    if let Some(detects) = consent(failed).filter(|_| is_new_worker(before)) {
+    if is_new_worker(before)
+        && let Some(detects) = consent(failed)
+    {
         restored.worker.insert(DETECT_OPTION.to_owned(), vec![detects.to_string()]);
     }
 }

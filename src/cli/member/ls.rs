@@ -87,7 +87,7 @@ struct MemberRow {
     /// A master's role in the consensus group: `leads`, `votes` or `learns`.
     #[serde(rename = "PART")]
     group_role: Option<&'static str>,
-    /// The name of the master that a worker belongs to.
+    /// The name of the master that a worker belongs to, or that has this neighbour.
     farm: Option<String>,
     lent_to: Option<String>,
     address: Option<String>,
@@ -428,10 +428,12 @@ impl MemberRow {
     fn row(&self, with_version: bool) -> Vec<String> {
         let number = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
         let more = self.group_role.map(str::to_owned).or_else(|| Some(format!("lent to {}", self.lent_to.as_ref()?)));
+        let farm = self.farm.clone().unwrap_or_default();
         let mut cells = vec![
             self.title() + &self.kind.map(|kind| format!(" ({kind})")).unwrap_or_default(),
             more.map_or_else(|| self.role.to_owned(), |more| format!("{}, {more}", self.role)),
-            self.farm.clone().unwrap_or_default(),
+            // A neighbour is not part of the farm of the master that reports it.
+            if self.role == "neighbour" && !farm.is_empty() { format!("of {farm}") } else { farm },
             self.address.clone().unwrap_or_default(),
             self.status.to_owned(),
             number(self.running) + &self.slots.map(|slots| format!("/{slots}")).unwrap_or_default(),

@@ -103,7 +103,11 @@ impl CheckpointWarnings {
             && let Some(paths) = result_field::<Vec<String>>(result, NEVER_SEEN)
         {
             self.reported_missing_path = true;
-            warn(format!("finished without ever writing its --checkpoint {}; check the path", paths.join(", ")));
+            warn(format!(
+                "finished without ever writing its --checkpoint {}; check the path, unless the job saves only on \
+                 SIGTERM",
+                paths.join(", ")
+            ));
         }
     }
 }

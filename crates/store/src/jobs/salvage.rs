@@ -318,7 +318,7 @@ impl SalvagedJobs {
                 let id = stored.original.as_ref().map_or_else(|| ids.id(*number), |it| it.job_id.clone());
                 report.held.push(id);
             }
-            if let Some(batch) = batch.filter(|_| is_own) {
+            if is_own && let Some(batch) = batch {
                 own_batches.entry(batch).or_insert_with(|| spec.clone());
             }
         }
