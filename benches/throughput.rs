@@ -121,8 +121,7 @@ impl ComparedServers {
         cores: &[usize],
         (task, conns, depth): (&'static str, usize, usize),
     ) -> Result<Measurement, BenchError> {
-        // Without pipelining, waking the other core costs more than the request: see "How to measure here" of
-        // performance.md.
+        // Without pipelining, waking the other core costs more than the request.
         let one_core = cores.len() < 2 || conns == 1 || depth == 1;
         let (own, theirs) = if one_core { (cores[0], cores[0]) } else { (cores[0], cores[1]) };
         machine::pin_self(&[own])?;
