@@ -401,7 +401,9 @@ impl MachineChange {
         text += &format!("dashboard  https://{master}/ (the browser will warn about the lab's certificate)\n");
         text += &format!("password   cat {}\n", word("client.token"));
         text += &format!("log        {}\n", word("log"));
-        text += &format!("try        {program} each 'echo hello {{}}' ::: 1 2 3\n");
+        // cmd.exe does not treat single quotes as quotes.
+        let example = if cfg!(windows) { r#""echo hello {}""# } else { "'echo hello {}'" };
+        text += &format!("try        {program} each {example} ::: 1 2 3\n");
         if machine.role == MemberRole::Master {
             text += &format!("add more   {program} invite\n");
         }
