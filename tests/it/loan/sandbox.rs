@@ -2,7 +2,7 @@
 //! `plain` the sandbox has no namespaces, and in `docker` no `pidfd_getfd` either.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -74,9 +74,18 @@ impl SandboxFixture {
         submit
     }
 
-    /// Runs a command as the neighbour, and returns its output.
+    /// Runs a command as the neighbour, and returns its output. A failure lists the owner's threads, to show where a
+    /// guest hangs.
     fn guest(&self, options: &str, line: &str) -> String {
-        succeeds(&mut self.submit(&self.borrower, options, line))
+        let output = self.submit(&self.borrower, options, line).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}\n{}", self.owner_threads());
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    fn owner_threads(&self) -> String {
+        let owner = fs::metadata(&self.home).unwrap().uid().to_string();
+        let listing = Command::new("ps").args(["-L", "-u", &owner, "-o", "pid,ppid,stat,time,wchan:24,args"]).output();
+        listing.map_or_else(|error| format!("ps: {error}"), |it| String::from_utf8_lossy(&it.stdout).into_owned())
     }
 
     /// Runs a command as the owner, and returns its output.
