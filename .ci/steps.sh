@@ -519,6 +519,8 @@ fuzz() {
     # The fuzz targets have a workspace of their own, with Cargo's defaults. They also show that the library builds as a dependency.
     export CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_RELEASE_DEBUG=0
     has cargo-fuzz || cargo install --locked --debug cargo-fuzz
+    # `cargo fuzz` has no --locked, and would silently update a stale lock file.
+    cargo metadata --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
     cargo +nightly fuzz build "${options[@]}"
     mapfile -t targets < <(basename -s .rs fuzz/fuzz_targets/*.rs)
     # New inputs go beside the committed corpus, not into it.
