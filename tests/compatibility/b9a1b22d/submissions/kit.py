@@ -98,7 +98,8 @@ post() {{
     local head='POST %s HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: %s\r\n\r\n'
     send "$(printf "$head%s" "$1" "${{#2}}" "$2")"
 }}
-results() {{ mutirao batch results --wait "$BATCH"; }}
+# Waits first, because `results --wait` would print running jobs in the order in which they finish.
+results() {{ mutirao batch show --wait "$BATCH" >/dev/null && mutirao batch results "$BATCH"; }}
 """
 
 
