@@ -1,5 +1,6 @@
 """Masters and workers on 127.0.0.1, each with a directory of its own for its state, its cache and its log."""
 
+import json
 import os
 import random
 import shutil
@@ -21,6 +22,14 @@ def until(what, condition):
         assert time.monotonic() < deadline, f"gave up waiting until {what}"
         time.sleep(0.02)
     return value
+
+
+def ask(program, *words):
+    return json.loads(subprocess.run([program, "tool", "send", *words], capture_output=True, check=True).stdout)
+
+
+def counts(program, batch):
+    return ask(program, json.dumps({"TASK": "BATCHES", "NAME": batch}))["BATCHES"][0]
 
 
 def is_free(port):

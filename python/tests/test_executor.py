@@ -18,21 +18,13 @@ import mutirao
 import numpy as np
 import pandas
 import pytest
-from nodes import PATIENCE, free_port, until
+from nodes import PATIENCE, ask, counts, free_port, until
 
 
 @pytest.fixture
 def pool(cluster):
     with mutirao.Executor() as pool:
         yield pool
-
-
-def ask(program, *words):
-    return json.loads(subprocess.run([program, "tool", "send", *words], capture_output=True, check=True).stdout)
-
-
-def counts(program, batch):
-    return ask(program, json.dumps({"TASK": "BATCHES", "NAME": batch}))["BATCHES"][0]
 
 
 def script(directory, text, **options):

@@ -15,7 +15,7 @@ import mutirao
 import pytest
 from mutirao import _answers, _classes, _data
 from mutirao._identity import Digest, has_state
-from nodes import until
+from nodes import counts, until
 
 
 @pytest.fixture
@@ -247,7 +247,7 @@ def test_a_long_result_is_loaded_whole():
     assert _data.load(memoryview(_data.dump(value))) == value
 
 
-def test_a_result_that_the_program_has_not_seen_answers_one_later_call(cluster, options, tmp_path_factory):
+def test_a_result_that_the_program_has_not_seen_answers_one_later_call(program, cluster, options, tmp_path_factory):
     marks = tmp_path_factory.mktemp("marks")
 
     def draw(_):
@@ -256,7 +256,8 @@ def test_a_result_that_the_program_has_not_seen_answers_one_later_call(cluster, 
     with mutirao.Executor(**options, env={"MARKS": str(marks)}) as pool:
         results = pool.map(draw, [0] * 4)
         seen = [next(results)]
-        until("all have run", lambda: len(os.listdir(marks)) == 4)
+        # A listing of `marks` during a call would count as that call's, and make its result stale.
+        until("all have run", lambda: counts(program, options["batch"])["OK"] == 4)
         results.close()
         seen += pool.map(draw, [0] * 5)
     assert sorted(seen) == sorted(os.listdir(marks))
