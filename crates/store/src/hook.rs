@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::DataDir;
 use super::writer::SnapshotWriter;
 
-const FILE: &str = "hook.json";
+pub(super) const FILE: &str = "hook.json";
 const FORMAT: u64 = 1;
 
 /// The kinds of things that a hook reports on.

@@ -66,6 +66,7 @@ mod writer;
 
 pub use dir_names::Owner;
 pub use encryption::keyring::{Keyring, SealError, SealKey};
+pub use encryption::leftovers::PlaintextLeftovers;
 pub use encryption::{Cipher, DataDir};
 pub use error::StateError;
 pub use log::writer::LogWriter;

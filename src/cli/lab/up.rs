@@ -18,6 +18,7 @@ use mutirao_lab::roster::MemberRole;
 use mutirao_lab::{CredentialError, LabResult, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
+use mutirao_store::PlaintextLeftovers;
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::readiness::{self, NotReady};
 use mutirao_supervisor::{SUPERVISOR, autostart, clones, launch, lifetime, local_disk, slurm, variables, waiting};
@@ -275,6 +276,7 @@ impl MachineChange {
         if args.now || machine.uses_sandbox() && !before.uses_sandbox() && waiting::has_legacy_worker(home) {
             waiting::skip_drain(home)?;
         }
+        self.warn_of_plaintext();
         if machine.role < MemberRole::Worker {
             return Ok(format!(
                 "{preamble}Commands on this machine go to the lab at {}.",
@@ -326,6 +328,20 @@ impl MachineChange {
         }
         let report = if args.brief { survives } else { self.report(&survives, cfg!(windows))? };
         Ok(format!("{preamble}{report}"))
+    }
+
+    /// Names the old copies that `--seal-key-file` does not encrypt. A node only writes them to the log.
+    fn warn_of_plaintext(&self) {
+        let MachineChange { home, machine, .. } = self;
+        if !machine.worker.contains_key("seal-key-file") {
+            return;
+        }
+        let former_labs = (1..).map(|number| home.0.with_extension(format!("before-{number}")));
+        let former_masters = former_labs.take_while(|dir| dir.exists()).map(|dir| dir.join("master"));
+        let dirs = machine.nodes().iter().filter_map(|node| machine.state_dir(home, *node));
+        if let Some(warning) = PlaintextLeftovers::find(dirs, former_masters).warning() {
+            eprintln!("warning: {warning}");
+        }
     }
 
     /// Restores the previous options if the machine was already up in the same role, and otherwise shuts its nodes

@@ -15,11 +15,14 @@ use mutirao_wire::ServerId;
 use serde::de::IgnoredAny;
 
 use super::keyring::{ConversionTarget, Keyring, SealError, SealKey};
+use super::leftovers::PlaintextLeftovers;
 use super::{Cipher, DataDir};
 use crate::disk::{if_found, remove};
 use crate::identity::IDENTITY;
 use crate::state_dir::{io_error, unreadable};
-use crate::{StateDir, StateError, course, credit, dialects, files, group, history, jobs, peers, revocations, values};
+use crate::{
+    StateDir, StateError, course, credit, dialects, files, group, history, hook, jobs, peers, revocations, values,
+};
 
 /// The directory of the converted copy.
 const STAGE: &str = "converting";
@@ -36,6 +39,14 @@ pub(crate) const SMALL_FILES: [&str; 8] = [
 ];
 
 pub(crate) const DIRECTORIES: [&str; 5] = [group::GROUP, jobs::JOBS, values::VALUES, history::HISTORY, files::FILES];
+
+/// The directories in which jobs run, and their caches. They cannot be encrypted, so a conversion deletes them.
+pub(super) const SCRATCH: [&str; 3] = [files::WORK, files::SETUPS, files::DATASETS];
+
+/// All small files that are encrypted, including the one that backups leave out.
+pub(super) fn small_files() -> impl Iterator<Item = &'static str> {
+    SMALL_FILES.into_iter().chain([hook::FILE])
+}
 
 impl StateDir {
     /// Opens the keyring, if the directory is encrypted, and completes an interrupted conversion. Call this before
@@ -60,8 +71,8 @@ impl StateDir {
     }
 
     /// Encrypts the data of the node `owner` if it is still plain or, if `unseal` is set, decrypts it. Without a key,
-    /// nothing is converted. If the directory ends up encrypted, this also starts watching the key file, and switches
-    /// to any new key in it.
+    /// nothing is converted. If the directory ends up encrypted, this also starts watching the key file, switches to
+    /// any new key in it, and warns of any plaintext that remains.
     #[doc(hidden)]
     pub fn use_key(&mut self, key: Option<&SealKey>, unseal: bool, owner: &ServerId) -> Result<(), SealError> {
         let path = self.path().to_owned();
@@ -88,6 +99,9 @@ impl StateDir {
         if let Some(keyring) = &mut self.keyring {
             keyring.watch_key(key).map_err(io_error("start a thread for", &path))?;
             log::info!("seal: the state is encrypted with key {}", keyring.fingerprint());
+            if let Some(warning) = PlaintextLeftovers::find([path], []).warning() {
+                log::warn!("seal: {warning}");
+            }
         }
         Ok(())
     }
@@ -130,15 +144,15 @@ impl StateDir {
         };
         let dir = self.path();
         let stage = self.path().join(STAGE);
-        for name in SMALL_FILES.into_iter().chain(DIRECTORIES) {
+        for name in small_files().chain(DIRECTORIES) {
             if stage.join(name).try_exists()? {
                 remove(&dir.join(name))?;
                 fs::rename(stage.join(name), dir.join(name))?;
             }
         }
         // Crashes and repairs can leave these files behind, and they contain plaintext.
-        let leftovers = SMALL_FILES.iter().flat_map(|name| [format!(".{name}.tmp"), format!("{name}.damaged")]);
-        for name in leftovers.chain([files::WORK, files::SETUPS, files::DATASETS].map(str::to_owned)) {
+        let leftovers = small_files().flat_map(|name| [format!(".{name}.tmp"), format!("{name}.damaged")]);
+        for name in leftovers.chain(SCRATCH.map(str::to_owned)) {
             remove(&dir.join(name))?;
         }
         mutirao_os::sync_dir(dir)?;
@@ -166,6 +180,10 @@ fn copy(from: &DataDir, to: &DataDir, owner: &ServerId) -> Result<(), StateError
             return Err(StateError::Damaged { file, what: format!("not JSON ({error})") });
         }
         to.replace(name, content).map_err(io_error("write", &to.join(name)))?;
+    }
+    // The hook's file counts as empty if it cannot be used, so it must not block the conversion.
+    if let Ok(Some(content)) = from.read(hook::FILE) {
+        to.replace(hook::FILE, content).map_err(io_error("write", &to.join(hook::FILE)))?;
     }
     for name in DIRECTORIES.into_iter().filter(|name| from.join(name).exists()) {
         let path = to.join(name);
@@ -231,6 +249,43 @@ mod tests {
         let group = GroupStore::open_in(&dir.dir(), &id).unwrap().1;
         let boot = JobStore::open_in(&dir.dir(), Durability::Fsync, &id).unwrap().1.boot;
         (dir, id, format!("{:?}", group.state_id), boot)
+    }
+
+    #[test]
+    fn plain_copies_are_kept_and_named_and_encrypted_ones_are_not_named() {
+        let key = SealKey::from(Secret::new("k".repeat(32)).unwrap());
+        let base = tempfile::tempdir().unwrap();
+        let copy_logs = |dir: &StateDir| {
+            let salvaged = crate::backup::unused_archive_dir(dir.path()).join(jobs::JOBS);
+            fs::create_dir_all(&salvaged).unwrap();
+            for segment in fs::read_dir(dir.path().join(jobs::JOBS)).unwrap().map(Result::unwrap) {
+                fs::copy(segment.path(), salvaged.join(segment.file_name())).unwrap();
+            }
+            group::archive(&dir.dir()).unwrap();
+        };
+        let warning = |dir: &StateDir| PlaintextLeftovers::find([dir.path().to_owned()], []).warning();
+        let (dir, ..) = start(base.path(), None, false);
+        copy_logs(&dir);
+        dir.dir().replace(hook::FILE, b"PLANTED".to_vec()).unwrap();
+        let path = dir.path().to_owned();
+        let aside = base.path().join("00000000-10.0.0.7-9101.old1");
+        fs::create_dir(&aside).unwrap();
+        for file in [aside.join(IDENTITY), path.join("backup.tar"), base.path().join("unrelated")] {
+            fs::write(file, "PLANTED").unwrap();
+        }
+        drop(dir);
+
+        let (dir, ..) = start(base.path(), Some(&key), false);
+        copy_logs(&dir);
+        assert_eq!(dir.dir().read(hook::FILE).unwrap().unwrap(), b"PLANTED");
+        let plain = [aside, path.join("backup.tar"), path.join("group.old1"), path.join("replaced-1")];
+        let named = plain.each_ref().map(|path| path.display().to_string()).join(", ");
+        assert!(warning(&dir).unwrap().contains(&format!(" in {named}. ")), "{:?}", warning(&dir));
+        for path in plain {
+            assert!(path.exists());
+            remove(&path).unwrap();
+        }
+        assert_eq!(warning(&dir), None);
     }
 
     #[test]

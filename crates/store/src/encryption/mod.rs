@@ -4,6 +4,7 @@
 //!   mod       Cipher encrypts one piece of data;  DataDir: a directory, its Cipher and its small files
 //!   keyring   the data keys, wrapped with the operator's key; rotation
 //!   convert   opens a state directory with a key, and converts it in either direction
+//!   leftovers finds the old copies that a conversion leaves in plaintext
 //!   content   the files of jobs, in chunks
 //! ```
 //!
@@ -15,6 +16,7 @@
 pub(super) mod content;
 pub(super) mod convert;
 pub(super) mod keyring;
+pub(super) mod leftovers;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};

@@ -46,6 +46,11 @@ pub(crate) fn convert<F: LogFormat>(from: &DataDir, to: &DataDir) -> Result<(), 
     Ok(to.put(file, &copy)?)
 }
 
+/// Whether this file of the log is encrypted. Plain records are text, and ciphertext with its random salt is not.
+pub(crate) fn is_encrypted(file: &[u8]) -> bool {
+    GroupFormat::parse(file).is_some_and(|frame| str::from_utf8(frame.records).is_err())
+}
+
 fn head(batch: u64, body: &[u8]) -> String {
     let mut head = format!("#{batch} {} ", body.len());
     let mut sum = crc32fast::Hasher::new();

@@ -104,6 +104,11 @@ impl SegmentHeader {
     }
 }
 
+/// Whether a segment that starts with these bytes is encrypted. Twelve bytes are enough.
+pub(crate) fn is_encrypted(start: &[u8]) -> bool {
+    start.strip_prefix(&SEGMENT_MAGIC).is_some_and(|rest| rest.starts_with(&ENCRYPTED_VERSION.to_le_bytes()))
+}
+
 fn version(cipher: &Cipher) -> u32 {
     if cipher.is_enabled() { ENCRYPTED_VERSION } else { VERSION }
 }
