@@ -106,7 +106,7 @@ impl CredentialArgs {
         check(self.tls_cert.is_none() || self.tls_ca.is_some(), || {
             "--tls-cert needs --tls-ca, to check the certificate of the node".to_owned()
         })?;
-        // Set up a logger for expiry warnings: these commands have no log, but some outlive their credentials.
+        // Set up a logger for expiry warnings: these commands have no log of their own.
         let _: Result<(), log::SetLoggerError> = env_logger::Builder::new()
             .filter_module(expiry::LOG, log::LevelFilter::Warn)
             .format(|out, record| writeln!(out, "warning: {}", record.args()))
@@ -125,6 +125,10 @@ impl CredentialArgs {
             }
         }
         let certificates = certificates(self.tls_cert, self.tls_key, self.tls_ca, false)?;
+        if let Some(TokenSource::File(token)) = &login {
+            token.warn_of_expiry();
+        }
+        certificates.iter().for_each(Certificates::warn_of_expiry);
         mutirao_cli_support::credentials::set(Credentials { login, certificates });
         Ok(())
     }

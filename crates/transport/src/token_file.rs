@@ -29,6 +29,7 @@ pub struct TokenFile(Arc<SharedToken>);
 struct SharedToken {
     path: Option<PathBuf>,
     state: Mutex<TokenState>,
+    warned: Mutex<ExpiryWarnings>,
 }
 
 struct TokenState {
@@ -67,7 +68,8 @@ impl TokenFile {
     pub fn without_thread(first: Token, path: Option<PathBuf>) -> TokenFile {
         let state = TokenState { newest: first.clone(), accepted: first, is_refused: false, is_refusal_logged: false };
         // A pipe can be read only once.
-        TokenFile(Arc::new(SharedToken { path: path.filter(|path| path.is_file()), state: Mutex::new(state) }))
+        let path = path.filter(|path| path.is_file());
+        TokenFile(Arc::new(SharedToken { path, state: Mutex::new(state), warned: Mutex::default() }))
     }
 
     /// The token for a new connection.
@@ -85,6 +87,16 @@ impl TokenFile {
     /// The validity period of [`TokenFile::token`]. Its `holder` field is empty.
     pub fn lifetime(&self) -> Option<CredentialLifetime> {
         AnyClaims::inspect(&self.token()).ok().map(|claims| claims.lifetime())
+    }
+
+    /// Logs a warning if the token expires soon, unless that was done already. A command must call this itself,
+    /// because it may exit before the thread's first check.
+    pub fn warn_of_expiry(&self) {
+        let Some(lifetime) = self.lifetime() else { return };
+        let source =
+            self.0.path.as_ref().map_or("which has no token file to reload".into(), |path| path.to_string_lossy());
+        let mut warned = self.0.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        warned.warn_if_due(&lifetime.with_holder(&format!("this process ({source})")), wall_clock().as_secs());
     }
 
     /// Records that a node accepted `token`.
@@ -155,7 +167,6 @@ fn purpose(claims: &AnyClaims) -> &'static str {
 fn watch(shared: &Weak<SharedToken>) {
     let mut seen = Ok(());
     let mut is_logged = false;
-    let mut warned = ExpiryWarnings::default();
     loop {
         thread::sleep(RELOAD_INTERVAL);
         let Some(file) = shared.upgrade().map(TokenFile) else { return };
@@ -168,11 +179,7 @@ fn watch(shared: &Weak<SharedToken>) {
         {
             file.warn_unusable(&reason.to_string());
         }
-        let source =
-            file.0.path.as_ref().map_or("which has no token file to reload".into(), |path| path.to_string_lossy());
-        if let Some(lifetime) = file.lifetime() {
-            warned.warn_if_due(&lifetime.with_holder(&format!("this process ({source})")), wall_clock().as_secs());
-        }
+        file.warn_of_expiry();
     }
 }
 

@@ -115,6 +115,19 @@ fn a_worker_whose_token_has_expired_says_so_and_comes_back() {
 }
 
 #[test]
+fn a_command_that_ends_at_once_warns_of_its_token_and_certificate() {
+    let site = SecuredDir::new();
+    old_certificate(&site, "localhost");
+    old_token(&site, "token", "client", HOUR);
+    let tls = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
+    let master = site.node(&format!("{SECRET} {tls}"));
+    let output = site.command(&format!("job ls --to {} --token-file token {tls}", master.address())).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let counts = ["write a new token", "replace its certificate"].map(|remedy| errors.matches(remedy).count());
+    assert!(output.status.success() && counts == [1, 1], "{errors}");
+}
+
+#[test]
 fn a_library_worker_reloads_its_token_file() {
     let site = SecuredDir::new();
     let master = site.node(SECRET);

@@ -95,6 +95,7 @@ impl CertificateFiles {
             configs,
             files: self,
             explain: errors::explain_for_node,
+            warned: Mutex::default(),
             _end: bounded(0).0,
         })))
     }
@@ -106,6 +107,7 @@ impl CertificateFiles {
             configs: Mutex::new(configure(&self, &contents)?),
             files: self,
             explain,
+            warned: Mutex::default(),
             _end,
         });
         let weak = Arc::downgrade(&shared);
@@ -155,6 +157,8 @@ struct CertificateState {
     files: CertificateFiles,
     configs: Mutex<TlsConfigs>,
     explain: ExplainFn,
+    /// The warnings about the certificate and the CA.
+    warned: Mutex<[ExpiryWarnings; 2]>,
     /// Dropping this stops the reload thread.
     _end: Sender<()>,
 }
@@ -196,6 +200,20 @@ impl Certificates {
     #[doc(hidden)]
     pub fn lifetimes(&self) -> Vec<CredentialLifetime> {
         self.configs().lifetimes.to_vec()
+    }
+
+    /// Logs a warning if the certificate or the CA expires soon, unless that was done already. A command must call
+    /// this itself, because it may exit before the thread's first check.
+    #[doc(hidden)]
+    pub fn warn_of_expiry(&self) {
+        let paths = self.0.files.identity.iter().map(|(chain, _)| chain).chain(&self.0.files.authority);
+        let mut warned = self.0.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        for ((lifetime, path), warned) in self.lifetimes().into_iter().zip(paths).zip(warned.iter_mut()) {
+            warned.warn_if_due(
+                &lifetime.with_holder(&format!("this process ({})", path.display())),
+                mutirao_os::wall_clock().as_secs(),
+            );
+        }
     }
 
     /// Whether there is a certificate, so that a node can accept TLS.
@@ -262,7 +280,6 @@ impl Certificates {
 
 /// Reloads the files when they change, until the certificates are dropped.
 fn reload(shared: &Weak<CertificateState>, ended: &Receiver<()>, loaded: PemContents, configure: ConfigureFn) {
-    let mut warned = [ExpiryWarnings::default(), ExpiryWarnings::default()];
     let mut seen = Ok(loaded);
     let mut is_handled = true;
     while ended.recv_timeout(RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -280,15 +297,7 @@ fn reload(shared: &Weak<CertificateState>, ended: &Receiver<()>, loaded: PemCont
                 Err(error) => log::warn!(target: LOG, "tls: {error}; the previous certificates stay in use"),
             }
         }
-        let paths = shared.files.identity.iter().map(|(chain, _)| chain).chain(&shared.files.authority);
-        for ((lifetime, path), warned) in
-            Certificates(Arc::clone(&shared)).lifetimes().into_iter().zip(paths).zip(&mut warned)
-        {
-            warned.warn_if_due(
-                &lifetime.with_holder(&format!("this process ({})", path.display())),
-                mutirao_os::wall_clock().as_secs(),
-            );
-        }
+        Certificates(shared).warn_of_expiry();
     }
 }
 
