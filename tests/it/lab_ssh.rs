@@ -49,6 +49,31 @@ fn a_host_joins_although_others_fail_and_those_stay_as_they_were() {
 }
 
 #[test]
+fn confine_is_set_on_new_running_and_stopped_hosts_and_never_unset() {
+    let alpha = lab("alpha");
+    let pc = Account::new();
+    connect(&alpha, "pc", &pc);
+    if !alpha.ok("node up").contains("can run neighbours' commands in a sandbox") {
+        let before = files(&pc);
+        alpha.fails("node invite --ssh pc --confine", "cannot sandbox commands");
+        return assert_eq!(files(&pc), before);
+    }
+    let wait_for_sandbox = || {
+        pc.ok("node up --has pc");
+        alpha.until("test $(node submit --wait --needs pc -- printenv JOB_CONFINED) = 1");
+    };
+    let printed = alpha.ok("node invite --ssh pc --confine");
+    assert!(printed.contains("runs in a sandbox") && !printed.contains("any command"), "{printed}");
+    alpha.ok("node invite --ssh pc");
+    wait_for_sandbox();
+    for before in ["node up --confine=false", "node up --confine=false; node down"] {
+        pc.ok(before);
+        assert!(alpha.ok("node invite --ssh pc --confine").contains("runs in a sandbox"));
+        wait_for_sandbox();
+    }
+}
+
+#[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_member_is_upgraded_unless_it_is_newer_or_belongs_to_a_package_or_another_lab() {
     let alpha = lab("alpha");

@@ -44,6 +44,10 @@ pub(crate) struct InviteArgs {
     #[arg(conflicts_with_all = ["neighbour", "circle", "list", "uses", "ttl"])]
     ssh: Vec<String>,
 
+    /// With --ssh: sandbox every job's command on these hosts. Without it, each host keeps its setting
+    #[arg(long, requires = "ssh", conflicts_with_all = ["neighbour", "circle", "client", "list", "uses", "ttl"])]
+    confine: bool,
+
     #[arg(long, hide = true)]
     receive: bool,
 
@@ -133,7 +137,7 @@ pub(crate) fn run(args: &InviteArgs) -> LabResult<CommandOutput> {
         if !machine.runs(&env::current_exe()?) {
             eprintln!("note: this master runs another executable than the hosts get; `{PROGRAM} up` switches it too");
         }
-        let installer = SshInstaller::new(&home, &machine, args.role())?;
+        let installer = SshInstaller::new(&home, &machine, args.role(), args.confine)?;
         let invite = || Ok(issue(&home, &machine, args, SSH_TTL)?.0);
         return Ok(super::ssh::run(&installer, &args.ssh, &invite, style));
     }

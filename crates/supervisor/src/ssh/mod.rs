@@ -47,6 +47,8 @@ struct Request {
     addresses: Vec<String>,
     /// The role that the user asked for. With `None`, a member keeps its role and a new machine becomes a worker.
     role: Option<MemberRole>,
+    /// Whether the host must sandbox all commands. With `false`, it keeps its setting.
+    confines: bool,
     /// The fingerprint of the executable.
     digest: String,
 }
@@ -110,8 +112,13 @@ pub struct SshInstaller {
 
 impl SshInstaller {
     /// `home` and `machine` are those of the inviting master, and `role` is the one that the user asked for, if any.
-    /// From now on, Ctrl-C only makes [`SshInstaller::install`] fail.
-    pub fn new(home: &LabHome, machine: &MachineConfig, role: Option<MemberRole>) -> LabResult<SshInstaller> {
+    /// `confines` sets `--confine` on every host. From now on, Ctrl-C only makes [`SshInstaller::install`] fail.
+    pub fn new(
+        home: &LabHome,
+        machine: &MachineConfig,
+        role: Option<MemberRole>,
+        confines: bool,
+    ) -> LabResult<SshInstaller> {
         if cfg!(windows) {
             Err("--ssh does not work on Windows; type `mutirao join` on each machine instead")?;
         }
@@ -131,7 +138,7 @@ impl SshInstaller {
             home: home.clone(),
             script,
             executable: executable.into(),
-            request: serde_json::to_string(&Request { lab, addresses, role, digest })? + "\n",
+            request: serde_json::to_string(&Request { lab, addresses, role, confines, digest })? + "\n",
             signals: interrupts(!is_hangup_ignored())?,
         })
     }

@@ -2,7 +2,7 @@
 //! with the installed executable.
 //!
 //! Every check comes before the first change. A member keeps its role, its options and the path of its executable, and
-//! one that is down stays down.
+//! one that is down stays down. The only option that can be set from afar is `--confine`, and it cannot be unset.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ use mutirao_lab::invitation::Invitation;
 use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::MemberRole;
 use mutirao_lab::{CredentialError, LabResult, renewal};
+use mutirao_process::sandbox::SandboxSupport;
 
 use super::executable::{self, Installed};
 use super::{HostOutcome, HostReport, REPLY_MARK, Reply, Request, own_executable};
@@ -53,6 +54,7 @@ struct PreparedHost {
     found: Installed,
     /// `None` for a member.
     invitation: Option<String>,
+    confines: bool,
 }
 
 /// Checks this machine, and installs the executable. After an error, nothing has changed.
@@ -78,14 +80,35 @@ fn prepare() -> LabResult<PreparedHost> {
     } else {
         executable::inspect(&program, &new)?
     };
-    let invitation = if is_member(&home, &machine, &request)? { None } else { Some(ask(&Reply::NeedsInvitation)?) };
+    let is_member = is_member(&home, &machine, &request)?;
+    if request.confines {
+        check_sandbox(&home, if is_member { Some(machine.role) } else { request.role })?;
+        if let Installed::Newer(version) = &found
+            && is_member
+            && !machine.uses_sandbox()
+        {
+            Err(format!("--confine: this machine has the newer version {version}; type `mutirao up --confine` there"))?;
+        }
+    }
+    let invitation = if is_member { None } else { Some(ask(&Reply::NeedsInvitation)?) };
     if let Some(invitation) = &invitation {
         check_master(&request.lab, invitation.trim().parse::<Invitation>()?.addresses())?;
     }
     if found == Installed::Replaceable {
         executable::install(&home, &program, &new)?;
     }
-    Ok(PreparedHost { home, machine, program, found, invitation })
+    Ok(PreparedHost { home, machine, program, found, invitation, confines: request.confines })
+}
+
+/// Checks that this machine can enforce `--confine`. Without a `role`, it becomes a worker.
+fn check_sandbox(home: &LabHome, role: Option<MemberRole>) -> LabResult<()> {
+    if let Some(role) = role.filter(|role| *role < MemberRole::Worker) {
+        Err(format!("--confine has no effect on a {}, which runs no jobs", role.as_str()))?;
+    }
+    if let Some(why) = SandboxSupport::probe(std::slice::from_ref(&home.0)).unavailable_reason() {
+        Err(format!("--confine: this machine cannot sandbox commands: {why}"))?;
+    }
+    Ok(())
 }
 
 /// The executable that the machine uses, or else the default path. Symbolic links are resolved.
@@ -152,18 +175,32 @@ impl PreparedHost {
             None if is_newer => Ok(Vec::new()),
             // Also if nothing has changed, because this starts nodes that did not come back after a reboot.
             None if self.machine.is_up => run(self.up_command(cli), ""),
-            None => Ok(vec!["It is down, and stays down until you type `mutirao up` there.".to_owned()]),
+            None => self.leave_down(),
         };
         let program = self.program.display().to_string();
-        let notes = notes.map_err(|error| format!("{program} is installed, but failed: {error}"))?;
+        let mut notes = notes.map_err(|error| format!("{program} is installed, but failed: {error}"))?;
         let machine: MachineConfig = self.home.load()?;
+        if machine.uses_sandbox() {
+            notes.push("Every job's command runs in a sandbox (--confine).".to_owned());
+        }
         let version = if let Installed::Newer(version) = self.found { version } else { VERSION.to_owned() };
         Ok(HostReport { outcome, name: machine.name, role: machine.role, version, program, notes })
     }
 
+    /// Stores `--confine` for the next start of a member that is down, and returns its note.
+    fn leave_down(&self) -> LabResult<Vec<String>> {
+        if self.confines {
+            let _lock = self.home.wait_for_lock("command")?;
+            let mut machine: MachineConfig = self.home.load()?;
+            machine.worker.insert("confine".to_owned(), vec!["true".to_owned()]);
+            self.home.save(&machine)?;
+        }
+        Ok(vec!["It is down, and stays down until you type `mutirao up` there.".to_owned()])
+    }
+
     fn join_command(&self) -> LabResult<Command> {
         let mut command = Command::new(&self.program);
-        command.args(["join", "-", "--brief"]);
+        command.args(["join", "-", "--brief"]).args(self.confines.then_some("--confine"));
         // Jobs get this PATH. Usually only a login shell adds `~/.local/bin` to it, and SSH commands have none.
         let mut dirs = Vec::from_iter(env::var_os("PATH").iter().flat_map(env::split_paths));
         let own_dir = self.program.parent().unwrap_or(Path::new("/"));
@@ -177,7 +214,7 @@ impl PreparedHost {
     /// An `up` that sees the machine's stored variables, and takes no option from those of the SSH session.
     fn up_command(&self, cli: CliHooks) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(["up", "--brief"]);
+        command.args(["up", "--brief"]).args(self.confines.then_some("--confine"));
         let mut machine = self.machine.clone();
         variables::capture_account(&mut machine);
         variables::apply(&mut command, &machine, true);
