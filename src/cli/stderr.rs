@@ -1,9 +1,12 @@
 //! Non-panicking replacements for `eprint!` and `eprintln!`. The standard macros panic on a closed pipe, as with
 //! `2>&1 | head`, but a command must still save its files and return its exit code.
+//!
+//! Messages quote names and text that jobs have returned, so these macros also make them safe for a terminal.
 
 macro_rules! eprint {
     ($($text:tt)*) => {{
-        let _: std::io::Result<()> = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($text)*));
+        let text = mutirao_wire::text::printable_with_tabs(&format!($($text)*));
+        let _: std::io::Result<()> = std::io::Write::write_all(&mut std::io::stderr(), text.as_bytes());
     }};
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mutirao_client::engine::spill_map::SpillMap;
 use mutirao_sorted::{SliceOrder, SortedMap};
-use mutirao_wire::text::{printable, to_utf8};
+use mutirao_wire::text::{escape_controls, printable_with_tabs, to_utf8};
 use mutirao_wire::{Address, JobRecord, Json};
 use uuid::Uuid;
 use uuid::fmt::Hyphenated;
@@ -109,6 +109,8 @@ pub struct CsvResultTable {
     outputs: SpillMap<(Option<u8>, NamedCells, String)>,
     fields: ColumnOrder,
     has_text: bool,
+    /// Whether a terminal shows the table. Invisible characters are then escaped; in a file they are data.
+    pub is_for_terminal: bool,
     /// The number of cells that were truncated.
     pub shortened: usize,
     /// Whether the table begins with a byte order mark, by which Excel recognises UTF-8.
@@ -174,7 +176,8 @@ impl CsvResultTable {
 
     /// Escapes text as a CSV field that a spreadsheet displays literally.
     fn cell(&mut self, text: &str) -> String {
-        let mut text = text.replace("\r\n", "\n").split('\t').map(printable).collect::<Vec<_>>().join("\t");
+        let mut text = text.replace("\r\n", "\n");
+        text = if self.is_for_terminal { printable_with_tabs(&text) } else { escape_controls(&text) };
         if text.len() > MAX_CELL {
             let end = (0..=MAX_CELL).rfind(|at| text.is_char_boundary(*at)).unwrap_or_default();
             text.replace_range(end.., " [cut]");

@@ -5,6 +5,8 @@
 
 use std::io::{self, Write};
 
+use mutirao_wire::text::printable_with_tabs;
+
 /// Success, which includes a node that shut down gracefully on request.
 pub const OK: u8 = 0;
 /// A runtime failure: no response, an error response or an operating system error.
@@ -51,6 +53,6 @@ pub fn all() -> Vec<(u8, &'static str)> {
 /// Prints an error on standard error, and returns `code`.
 pub fn error(code: u8, error: impl std::fmt::Display) -> u8 {
     // Ignore write errors: the exit code must be returned even if standard error is a closed pipe.
-    let _: io::Result<()> = writeln!(io::stderr(), "error: {error}");
+    let _: io::Result<()> = writeln!(io::stderr(), "error: {}", printable_with_tabs(&error.to_string()));
     code
 }

@@ -49,23 +49,58 @@ pub fn typographic_quote(text: &str, offset: usize) -> Option<String> {
     is_typographic.then(|| format!("the typographic quote {quote} where the plain quote \" is expected"))
 }
 
-/// Escapes control characters except newlines, so that text from a peer cannot control the terminal.
+/// Escapes control characters except newlines, and invisible characters such as bidirectional overrides, so that
+/// untrusted text can neither control a terminal nor pass for other text. The escapes are those of JSON.
+///
+/// A joiner or variation selector after a non-ASCII character is kept, because many scripts and emoji need it there.
 pub fn printable(text: &str) -> String {
-    let needs_escape = |c: char| c.is_control() && c != '\n';
-    if !text.contains(needs_escape) {
-        return text.to_owned();
-    }
-    text.chars().fold(String::with_capacity(text.len()), |mut out, c| {
-        if needs_escape(c) {
-            out += &format!("\\u{:04x}", u32::from(c));
-        } else {
-            out.push(c);
-        }
-        out
+    let mut may_shape = false;
+    escape(text, |c| {
+        let is_unsafe = c.is_control() && c != '\n' || is_invisible(c) && !(may_shape && is_shaping(c));
+        may_shape = !c.is_ascii() && !is_unsafe;
+        is_unsafe
     })
 }
 
-/// Replaces newlines with spaces, and escapes other control characters.
+/// Like [`printable`], but keeps tabs.
+pub fn printable_with_tabs(text: &str) -> String {
+    Vec::from_iter(text.split('\t').map(printable)).join("\t")
+}
+
+/// Escapes only control characters, except newlines and tabs. This is for data that other programs read.
+pub fn escape_controls(text: &str) -> String {
+    escape(text, |c| c.is_control() && !matches!(c, '\n' | '\t'))
+}
+
+fn escape(text: &str, mut needs_escape: impl FnMut(char) -> bool) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if needs_escape(c) {
+            escaped.extend(c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// Whether a character has no glyph: Unicode's default ignorable code points, which include all bidirectional
+/// controls, and its line separators, annotation marks and hieroglyph format controls.
+fn is_invisible(c: char) -> bool {
+    matches!(
+        u32::from(c),
+        0xad | 0x34f | 0x61c | 0x115f..=0x1160 | 0x17b4..=0x17b5 | 0x180b..=0x180f | 0x200b..=0x200f | 0x2028..=0x202e
+            | 0x2060..=0x206f | 0x3164 | 0xfe00..=0xfe0f | 0xfeff | 0xffa0 | 0xfff0..=0xfffb | 0x13430..=0x1343f
+            | 0x1bca0..=0x1bca3 | 0x1d173..=0x1d17a | 0xe0000..=0xe0fff
+    )
+}
+
+/// Whether an invisible character only selects the shape of the one before it.
+fn is_shaping(c: char) -> bool {
+    matches!(u32::from(c), 0x180b..=0x180f | 0x200c..=0x200d | 0xfe00..=0xfe0f | 0xe0100..=0xe01ef)
+}
+
+/// Like [`printable`], but replaces newlines with spaces.
 pub fn one_line(text: &str) -> String {
     printable(text).replace('\n', " ")
 }
@@ -89,22 +124,26 @@ pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Whether a character could control a terminal or change how text is displayed. These are control characters and
-/// invisible characters, such as zero-width characters and bidirectional marks.
+/// Whether the protocol forbids a character in names: a control character, or a common invisible one. The set cannot
+/// grow, because stored names must stay valid, so use [`printable`] to display text.
 pub fn is_unsafe_char(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
+fn is_quotable(c: &char) -> bool {
+    !is_unsafe_char(*c) && (!is_invisible(*c) || is_shaping(*c))
+}
+
 /// The first `most` characters of an untrusted text, without characters that could control a terminal. The result is
 /// one displayable line.
 pub fn quote(text: &str, most: usize) -> String {
-    text.chars().filter(|c| !is_unsafe_char(*c)).take(most).collect()
+    text.chars().filter(is_quotable).take(most).collect()
 }
 
 /// Like [`quote`], but elides the middle instead of the end, because an error message ends with its cause.
 pub fn abridge(text: &str, most: usize) -> String {
-    let mut chars: Vec<char> = text.chars().filter(|c| !is_unsafe_char(*c)).collect();
+    let mut chars: Vec<char> = text.chars().filter(is_quotable).collect();
     if chars.len() > most {
         chars.splice(most.saturating_sub(1) / 2..chars.len() - most / 2, ['…']);
     }
@@ -153,6 +192,26 @@ mod tests {
     #[test]
     fn text_from_a_peer_cannot_control_the_terminal() {
         assert_eq!(printable("a\x1b[2J\u{9b}2Jé\n"), "a\\u001b[2J\\u009b2Jé\n");
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_invisible_character_hides_in_a_name(
+            hidden in r"[\p{Default_Ignorable_Code_Point}&&\p{Assigned}]|\p{Bidi_Control}|\p{Zl}|\p{Zp}",
+        ) {
+            let name = format!("a{hidden}b");
+            assert!(printable(&name).is_ascii());
+            assert_eq!(serde_json::from_str::<String>(&printable(&format!("\"{name}\""))).unwrap(), name);
+            assert_eq!(escape_controls(&name), name);
+        }
+    }
+
+    #[test]
+    fn scripts_and_emoji_keep_their_joiners_but_nothing_reorders_text() {
+        let text = "می\u{200c}خواهم ❤\u{fe0f}\u{200d}🔥 São\tPaulo";
+        assert_eq!(printable_with_tabs(text), text);
+        assert_eq!(one_line("é\u{202e}\u{200d}txt.sh"), r"é\u202e\u200dtxt.sh");
+        assert_eq!(quote("é\u{202e}\u{61c}\u{e0041}!", 9), "é!");
     }
 
     #[test]

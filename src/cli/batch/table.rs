@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::io::{self, BufWriter, Cursor};
+use std::io::{self, BufWriter, Cursor, IsTerminal};
 use std::time::Instant;
 
 use mutirao_batch::table::{CsvResultTable, in_input_order, missing_rows};
@@ -38,6 +38,7 @@ pub(super) fn print(
     jobs.iter().enumerate().try_for_each(move |(row, job)| add.send((job.view.job_id.clone(), row)))?;
     let mut table = CsvResultTable::default();
     table.has_bom = has_bom;
+    table.is_for_terminal = io::stdout().is_terminal();
     let mut buffer = vec![0; MAX_OUTPUT_BYTES];
     // The row indices of jobs that finished after `list` was called, so that their records are out of date.
     let mut outdated = Vec::new();

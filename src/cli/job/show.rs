@@ -13,7 +13,7 @@ use mutirao_client::failover::{ask_about, is_standby};
 use mutirao_client::files::bundle::packages_of;
 use mutirao_client::waiting::{JobWaiter, record_of, status_query};
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::text::printable;
+use mutirao_wire::text::{printable, printable_with_tabs};
 use mutirao_wire::{
     Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, RecordsQuery, Watch, conda, literal, shell,
 };
@@ -248,7 +248,7 @@ fn format_result(args: &ResultArgs, outcome: Result<NodeReply, AskError>, stream
 fn for_terminal(text: &str) -> String {
     let line = |line: &str| {
         let last = line.rsplit('\r').find(|state| !state.is_empty()).unwrap_or_default();
-        Vec::from_iter(last.split('\t').map(printable)).join("\t") + "\n"
+        printable_with_tabs(last) + "\n"
     };
     text.lines().map(line).collect()
 }

@@ -6,7 +6,7 @@ use mutirao_client::ask::{AskError, job_line};
 use mutirao_client::command_result::{CommandResult, truncation_note};
 use mutirao_client::question::WithLines;
 use mutirao_wire::cause::CauseCodes;
-use mutirao_wire::text::printable;
+use mutirao_wire::text::{printable, printable_with_tabs};
 use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
 
 use super::pretty::pretty;
@@ -107,13 +107,13 @@ impl CommandOutput {
 
     /// An output that reports `error` and exits with a failure code.
     pub(crate) fn error(error: impl std::fmt::Display) -> CommandOutput {
-        CommandOutput { err: format!("error: {error}\n"), code: exit::FAILURE, ..CommandOutput::default() }
+        CommandOutput::default().with_errors([error.to_string()])
     }
 
     /// Adds errors about incomplete output. They turn success into failure.
     pub(crate) fn with_errors(mut self, errors: impl IntoIterator<Item = String>) -> CommandOutput {
         for error in errors {
-            self.err += &format!("error: {error}\n");
+            self.err += &format!("error: {}\n", printable_with_tabs(&error));
             self.code = if self.code == exit::OK { exit::FAILURE } else { self.code };
         }
         self

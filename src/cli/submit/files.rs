@@ -26,6 +26,7 @@ use mutirao_files::attached::{internal_outputs, requested_output};
 use mutirao_files::local::with_path;
 use mutirao_files::{TreeNode, TreePath};
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, JobStatus, JobView, Json, Stream};
 
 use crate::cli::output::command_output::CommandOutput;
@@ -38,7 +39,7 @@ pub(crate) fn show_transfers() {
         progress: |name, bytes| {
             let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
             let bar = ProgressBar::new(bytes).with_style(style.expect("the template is valid"));
-            let bar = bar.with_message(name.to_owned()).with_finish(ProgressFinish::AndClear);
+            let bar = bar.with_message(one_line(name)).with_finish(ProgressFinish::AndClear);
             if bar.is_hidden() && software::SENDS_BUNDLE.load(Ordering::Relaxed) {
                 let lines = software::ProgressLines::begin();
                 let total = DecimalBytes(bytes);
@@ -216,7 +217,7 @@ impl OutputSaver<'_> {
         if !self.is_wanted() && (json || !is_stored()) {
             let mut shown = render(outcome, streamed);
             if result.member(LEFT_BEHIND_FIELD).is_some() {
-                shown.err.extend(left_behind_message(&outputs).map(|text| format!("warning: {text}\n")));
+                shown.err.extend(left_behind_message(&outputs).map(|text| format!("warning: {}\n", one_line(&text))));
             }
             return shown;
         }
@@ -225,7 +226,7 @@ impl OutputSaver<'_> {
         // user has named all wanted files.
         match left_behind_message(&outputs) {
             Some(text) if self.dir.is_some() => shown = shown.with_errors([text]),
-            Some(text) => shown.err += &format!("warning: {text}\n"),
+            Some(text) => shown.err += &format!("warning: {}\n", one_line(&text)),
             None => {}
         }
         let saved = saver.save_and_record(&outputs, &job).and_then(|took_result| {

@@ -15,7 +15,7 @@ use mutirao_cli_support::interrupts::interrupts;
 use mutirao_client::engine::submitter::SubmitProgress;
 use mutirao_client::engine::{self, BatchPlan, BatchRun, EngineEvent, JobDraft, SUBMIT_TIMEOUT};
 use mutirao_os::PROGRAM;
-use mutirao_wire::text::printable;
+use mutirao_wire::text::{printable, printable_with_tabs};
 use serde_json::json;
 
 use crate::cli::exit;
@@ -141,6 +141,7 @@ pub(crate) fn progress_bar(total: usize) -> ProgressBar {
 /// `ProgressBar::suspend` would do that too, but it blocks while nobody reads standard output.
 pub(crate) fn print_over_bar(text: &str) {
     let erase = if io::stderr().is_terminal() { "\r\x1b[2K" } else { "" };
+    let text = printable_with_tabs(text);
     let _: io::Result<()> = io::stderr().write_all(format!("{erase}{text}\n").as_bytes());
 }
 
