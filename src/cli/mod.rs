@@ -22,6 +22,7 @@ mod class;
 mod commands_page;
 #[cfg(test)]
 mod compatibility;
+mod confirmation;
 mod credentials;
 mod demo;
 mod doctor;

@@ -5,6 +5,7 @@ use std::fs;
 
 use crate::lab::{invited, lab};
 use crate::support::account::Account;
+use crate::support::terminal::Terminal;
 use crate::support::wait::{GUEST_DEADLINE, wait_within};
 
 fn wait_for_jobs(account: &Account, user: &str, status: &str, count: usize) {
@@ -58,4 +59,56 @@ fn users_at_two_masters_share_the_workers_of_one_until_they_are_revoked() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_denied_job_is_explained_by_the_account_of_its_worker() {
     lab("alpha").fails("node each 'echo {}: Permission denied >&2; false' ::: out", "account of their worker");
+}
+
+/// Runs a command on a terminal on which `answer` is typed. Returns its exit code and what the terminal shows.
+fn answered(account: &Account, line: &str, answer: &str) -> (Option<i32>, String) {
+    let mut terminal = Terminal::start(&account.shell(&format!("cd; {line}")), 200, 24);
+    terminal.press(answer.as_bytes());
+    (terminal.wait().code(), terminal.screen().rows().join("\n"))
+}
+
+#[test]
+fn a_terminal_asks_before_a_colleagues_work_is_cancelled() {
+    let alpha = lab("alpha");
+    let bob = invited(&alpha, "--client bob", "");
+    bob.ok("node each --detach --batch b --needs absent 'sleep {}' ::: 1 2 3 4 5");
+    let jobs = bob.ok("node job ls --batch b | grep sleep | cut -d ' ' -f 1");
+    let jobs = Vec::from_iter(jobs.lines());
+    let cancel = |nth: usize| format!("node job cancel {}", jobs[nth]);
+    for (line, answer, question) in [
+        (&*cancel(0), "\n", "which belongs to bob? [y/N]"),
+        (&format!("echo {} | xargs node job bury", jobs[0]), "\x04", "which belongs to bob? [y/N]"),
+        ("node batch cancel b", "n\n", "Cancel 5 unfinished jobs of bob?"),
+        ("node batch rm bob__b", "no\n", "the jobs and results of bob?"),
+        ("echo 1 | node each --detach --update --batch bob__b echo", "n\n", "remove jobs of bob."),
+        ("node submit --update --batch bob__b -- true", "n\n", "remove jobs of bob."),
+    ] {
+        let (code, shown) = answered(&alpha, line, answer);
+        assert!(
+            code != Some(0) && shown.contains(question) && shown.contains("nothing was changed"),
+            "{line}: {shown}"
+        );
+    }
+    wait_for_jobs(&alpha, "bob", "QUEUED", 5);
+
+    assert_eq!(answered(&alpha, &cancel(0), "y\n").0, Some(0));
+    for (account, nth) in [(&alpha, 0), (&bob, 1)] {
+        let (code, shown) = answered(account, &cancel(nth), "n\n");
+        assert!(code == Some(0) && !shown.contains("[y/N]"), "an ended job, or one's own: {shown}");
+    }
+    alpha.ok(&cancel(2));
+    wait_for_jobs(&alpha, "bob", "CANCELLED", 3);
+    assert!(answered(&alpha, "node admin revoke bob", "n\n").1.contains("jobs of bob keep running (2)"));
+}
+
+#[test]
+fn a_secret_in_a_jobs_variables_gets_one_warning_at_every_entrance() {
+    let alpha = lab("alpha");
+    let warnings = |line: &str| alpha.ok(&format!("{line} 2>&1")).matches("other users can read").count();
+    alpha.ok(r#"echo '{"SERVICE":"shell","METHOD":"run","PARAMS":{"line":"true","env":{"A_TOKEN":"x"}}}' >jobs"#);
+    assert_eq!(warnings("node submit --env A_TOKEN=x -- true"), 1);
+    assert_eq!(warnings("node each --env A_TOKEN=x true ::: 1 2"), 1);
+    assert_eq!(warnings("node submit --file jobs"), 1);
+    assert_eq!(warnings("A_TOKEN=x node each --inherit-env --env N=2 true ::: 1"), 0);
 }

@@ -38,6 +38,7 @@ use super::job::ls::command_text;
 use super::submit::interruption::warn_on_interrupt;
 use super::submit::work::{WaitLimit, runs_command};
 use crate::cli::all_masters::Gathered;
+use crate::cli::confirmation::{self, NotConfirmed};
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
@@ -160,15 +161,16 @@ pub(crate) fn run(command: BatchCommand) -> BatchCommandResult<u8> {
             }
         }
         BatchCommand::Cancel(batch) => {
+            let open = batch.jobs(|status| !status.is_ended())?;
+            confirmation::for_cancelling(&mut batch.request.to.open(), open.iter().map(|(_, job)| job))?;
             // Cancel the newest jobs first. Otherwise each freed slot would start a job that is about to be cancelled.
-            let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
-            Ok(change_many(&batch.request.to, ids(open), Body::Cancel)
+            Ok(change_many(&batch.request.to, ids(open.into_iter().rev()), Body::Cancel)
                 .into_output("cancelled", batch.request.style())
                 .print())
         }
-        BatchCommand::Close(batch) => batch.change(Client::close_batch, "closed"),
+        BatchCommand::Close(batch) => batch.change(|_, _| Ok(()), Client::close_batch, "closed"),
         BatchCommand::Undo(args) => Ok(args.run()),
-        BatchCommand::Rm(batch) => batch.change(Client::remove_batch, "removed"),
+        BatchCommand::Rm(batch) => batch.change(confirmation::for_removing, Client::remove_batch, "removed"),
         BatchCommand::Results { batch, table: true, bom, wait, .. } => {
             let until = wait.deadline();
             let (jobs, gaps) = batch.all_jobs(until)?;
@@ -192,11 +194,14 @@ impl BatchArgs {
 
     fn change(
         &self,
+        confirm: fn(&BatchSummary, &ServiceName) -> Result<(), NotConfirmed>,
         change: fn(&mut Client, &ServiceName) -> Result<(), mutirao_client::Error>,
         done: &str,
     ) -> BatchCommandResult<u8> {
         let connection = self.request.to.join()?;
-        jobs::print_owner_notes(&BatchSummary::fetch(&connection, Some(&self.name))?, &self.name);
+        let summary = BatchSummary::fetch(&connection, Some(&self.name))?;
+        jobs::print_owner_notes(&summary, &self.name);
+        confirm(&summary, &self.name)?;
         change(&mut Client::from_connection(connection), &self.name)?;
         let fields = serde_json::json!({"BATCH": self.name.as_str(), done.to_uppercase(): true});
         Ok(self.request.style().text_or_json(format!("{}: {done}", self.name), &fields).print())

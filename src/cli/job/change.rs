@@ -21,6 +21,7 @@ use serde_json::json;
 use super::retry::RetryArgs;
 use crate::cli::all_masters::MasterScopeArgs;
 use crate::cli::batch::jobs;
+use crate::cli::confirmation;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle, status_line};
 use crate::cli::submit::work::{JobArgs, parse_job_id};
@@ -72,25 +73,37 @@ pub(crate) enum ChangeCommand {
 
 /// Changes the job and prints its status. A job that has already ended cannot be cancelled and stays unchanged.
 pub(crate) fn run(command: ChangeCommand) -> u8 {
-    let (change, job, request): (fn(JobRef) -> Body, _, _) = match command {
-        ChangeCommand::Cancel(args) => (Body::Cancel, args.job.job(), args.request),
-        ChangeCommand::Bury(args) => (Body::Bury, args.job.job(), args.request),
-        ChangeCommand::Requeue(JobChangeArgs { job, request }) => {
-            return requeue(&mut request.to.open(), &job.job(), OutputStyle::for_stdout(request.json)).print();
+    let output = match command {
+        ChangeCommand::Cancel(args) => {
+            args.confirmed("Cancel", |to, job, style| send_change(to, Body::Cancel, job, style))
         }
-        ChangeCommand::Kick { job_id: Some(id), changes, request, .. } => {
-            return changes.retry_one(&JobRef::Id(id), &request).print();
-        }
-        ChangeCommand::Kick { key: Some(key), changes, request, .. } => {
-            return changes.retry_one(&JobRef::Key(key), &request).print();
-        }
+        ChangeCommand::Bury(args) => args.confirmed("Bury", |to, job, style| send_change(to, Body::Bury, job, style)),
+        ChangeCommand::Requeue(args) => args.confirmed("Stop and requeue", requeue),
+        ChangeCommand::Kick { job_id: Some(id), changes, request, .. } => changes.retry_one(&JobRef::Id(id), &request),
+        ChangeCommand::Kick { key: Some(key), changes, request, .. } => changes.retry_one(&JobRef::Key(key), &request),
         ChangeCommand::Kick { changes, request, scope, .. } => {
             let changed =
                 if scope.local { retry_all_local(&mut request.to.open()) } else { retry_all(&request.to, &changes) };
-            return changed.into_output(if scope.as_before { "kicked" } else { RETRIED }, request.style()).print();
+            changed.into_output(if scope.as_before { "kicked" } else { RETRIED }, request.style())
         }
     };
-    send_change(&mut request.to.open(), change, &job, OutputStyle::for_stdout(request.json)).print()
+    output.print()
+}
+
+impl JobChangeArgs {
+    /// Makes the `change`, unless the job is another user's and the user does not confirm the `action`.
+    fn confirmed(
+        self,
+        action: &str,
+        change: fn(&mut dyn RequestChannel, &JobRef, OutputStyle) -> CommandOutput,
+    ) -> CommandOutput {
+        let job = self.job.job();
+        let mut connection = self.request.to.open();
+        match confirmation::for_job(&mut connection, action, &job) {
+            Ok(()) => change(&mut connection, &job, self.request.style()),
+            Err(error) => CommandOutput::error(error),
+        }
+    }
 }
 
 /// Sends a change to the master that holds the job, and formats the job's new status.

@@ -5,11 +5,13 @@ use mutirao_wire::{Body, RecordsQuery, literal};
 
 use crate::cli::all_masters::Gathered;
 use crate::cli::batch::jobs;
+use crate::cli::confirmation;
 use crate::cli::job::change::{BulkChange, change_many, ids};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::CommandOutput;
 
-/// Cancels the member's jobs unless `keeps_jobs` is set, and adds the outcome to the revocation's `output`.
+/// Cancels the member's jobs unless `keeps_jobs` is set or the user declines, and adds the outcome to the
+/// revocation's `output`.
 pub(super) fn cancel_or_keep(name: &str, keeps_jobs: bool, to: &ToArgs, mut output: CommandOutput) -> CommandOutput {
     let query = literal!(RecordsQuery { owner: Some(name.to_owned()), ..RecordsQuery::default() });
     let listed = to.join().and_then(|connection| jobs::matching(&connection, &query));
@@ -18,14 +20,16 @@ pub(super) fn cancel_or_keep(name: &str, keeps_jobs: bool, to: &ToArgs, mut outp
     for error in unreachable {
         output.err += &format!("warning: jobs of {name} may keep running, so repeat this command later: {error}\n");
     }
-    let open = ids(found.into_iter().filter(|(_, job)| !job.view.status.is_ended()));
+    let open = Vec::from_iter(found.into_iter().filter(|(_, job)| !job.view.status.is_ended()));
     if open.is_empty() {
         return output;
     }
+    let keeps_jobs =
+        keeps_jobs || confirmation::for_cancelling(&mut to.open(), open.iter().map(|(_, job)| job)).is_err();
     let (outcome, BulkChange { count, errors }) = if keeps_jobs {
         ("keep running", BulkChange { count: open.len() as u64, errors: Vec::new() })
     } else {
-        ("are cancelled", change_many(to, open, Body::Cancel))
+        ("are cancelled", change_many(to, ids(open.into_iter()), Body::Cancel))
     };
     output.err +=
         &format!("note: the unfinished jobs of {name} {outcome} ({count}); see `{PROGRAM} job ls --owner {name}`\n");

@@ -31,7 +31,7 @@ use mutirao_wire::{
 
 use super::work::ServiceMethod;
 use crate::cli::node_args::ToArgs;
-use crate::cli::software;
+use crate::cli::{confirmation, software};
 
 /// How jobs are scheduled, grouped and stored.
 #[derive(Args, Debug)]
@@ -82,7 +82,8 @@ pub(crate) struct JobSettings {
     #[arg(long, requires = "batch")]
     pub(crate) update: bool,
 
-    /// Set an environment variable; without =VALUE, use its current value; can be repeated. It is stored with the job
+    /// Set an environment variable; without =VALUE, use its current value; can be repeated. Other users can read
+    /// it, so pass secrets with --inherit-env
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     pub(crate) env: Vec<(String, String)>,
 
@@ -243,6 +244,7 @@ impl JobSettings {
         let mut plan = BatchPlan::new(to.open(), self.options(), mode, super::progress::show);
         plan.again = again;
         plan.is_interactive = std::io::IsTerminal::is_terminal(&std::io::stderr());
+        plan.confirm = confirmation::is_possible().then_some(confirmation::ask);
         plan.survey = Some(TerminalSurvey::new(exported(), std::env::current_dir().unwrap_or_default()));
         plan.inherited.clone_from(&self.inherited);
         plan.misses_edits = self.update && !has_inputs && !again;

@@ -14,6 +14,7 @@ pub use comparison::{KeepPolicy, UpdateReport};
 use mutirao_wire::batch::{BatchChange, BatchQuery, OPTIONS, sort_by_position};
 use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
 pub use open_marks::OpenBatches;
+pub use owners::current_user;
 pub use summary::{BatchSummary, MasterBatches, supports_batch};
 pub(crate) use update::{BatchUpdate, discard_displaced};
 pub(crate) use warnings::UpdateWarnings;

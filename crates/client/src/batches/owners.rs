@@ -18,6 +18,12 @@ fn belongs_to_other_user(batch: &BatchView, name: &BatchName) -> bool {
     batch.is_own == Some(false) && !batch.owners.is_empty() && named_owner(&batch.owners, name).is_none()
 }
 
+/// The name under which the master records the caller's jobs. `None` if the caller has none, or the master does not
+/// answer.
+pub fn current_user(connection: &mut Connection) -> Option<String> {
+    question::<AuthAnswer>(connection, Body::AuthQuestion, Duration::ZERO).ok()?.1.subject
+}
+
 impl BatchSummary {
     /// Fetches the batch to which the user's jobs would be added under this name.
     pub(crate) fn fetch_own(connection: &Connection, name: &BatchName) -> Result<BatchSummary, AskError> {
@@ -47,9 +53,7 @@ impl BatchSummary {
         let mut user = None;
         for holder in self.holders() {
             let mut connection = self.connection.pinned_to(&holder.address);
-            user = user.or_else(|| {
-                question::<AuthAnswer>(&mut connection, Body::AuthQuestion, Duration::ZERO).ok()?.1.subject
-            });
+            user = user.or_else(|| current_user(&mut connection));
             // An older master reports owners only per job, not per batch.
             if user.is_some() && holder.batches.iter().all(|batch| batch.owners.is_empty()) {
                 let query = literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() });
@@ -58,6 +62,13 @@ impl BatchSummary {
             }
         }
         (user, Vec::from_iter(all))
+    }
+
+    /// The users other than the caller who have jobs in the batch.
+    pub fn other_users(&self, name: &BatchName) -> Vec<String> {
+        let (user, mut others) = self.users(name);
+        others.retain(|owner| Some(owner) != user.as_ref());
+        others
     }
 
     /// Warnings about other users who have jobs in this batch, or a batch of the same name.

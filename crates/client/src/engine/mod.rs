@@ -175,6 +175,9 @@ pub enum Error {
     /// An update cannot mark its batch as open.
     #[error("{0}; the batch is unchanged")]
     MarkOpenFailed(Box<AskError>),
+    /// The user did not agree to update a batch with other users' jobs.
+    #[error("not confirmed, so nothing was changed")]
+    Declined,
     /// An update cannot reuse this existing job, because the master did not return its record or key.
     #[error("cannot read the existing job {0}; run the command again")]
     KeptJobUnreadable(JobId),
@@ -196,7 +199,9 @@ impl Error {
             Error::MarkOpenFailed(error) => *error,
             Error::Connection(error) | Error::EarlierMasterUnavailable(error) => error.into(),
             Error::Files(error) | Error::OwnInputs(error) => AskError::Files(error),
-            Error::KeptJobUnreadable(_) | Error::WrittenTwice(..) => AskError::Files(io::Error::other(self)),
+            Error::Declined | Error::KeptJobUnreadable(_) | Error::WrittenTwice(..) => {
+                AskError::Files(io::Error::other(self))
+            }
         }
     }
 }

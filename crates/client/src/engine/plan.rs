@@ -61,6 +61,8 @@ pub struct BatchPlan {
     pub again: bool,
     /// Whether a user is watching, and can interrupt an update that warns about cancelling work.
     pub is_interactive: bool,
+    /// Asks the user a question, and returns whether they agree. `None` if nobody can answer.
+    pub confirm: Option<fn(&str) -> bool>,
     /// Whether each job runs in a private directory. If so, and if the user named the batch, an interrupted run stays
     /// resumable for `LONG_RESUME_WINDOW` instead of 20 hours.
     pub is_private: bool,
@@ -97,6 +99,7 @@ impl BatchPlan {
             shows_answers: false,
             again: false,
             is_interactive: false,
+            confirm: None,
             is_private: false,
             misses_edits: false,
             unsent_files: Default::default(),

@@ -10,10 +10,12 @@ use std::time::Instant;
 use mutirao_wire::batch::OPTIONS;
 use mutirao_wire::command::{CommandSpec, has_space_for_files, may_have_conda, may_have_datasets, with_terminal};
 use mutirao_wire::terminal::TerminalSnapshot;
+use mutirao_wire::text::printable;
 use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
 use super::changes::InputChanges;
+use super::terminal::ExposedSecrets;
 use super::{BatchMode, BatchPlan, EngineEvent, Error};
 use crate::Client;
 use crate::ask::AskError;
@@ -105,6 +107,7 @@ pub struct BatchRun {
     pub(super) master: Connection,
     pub(super) update: Option<BatchUpdate>,
     pub(super) sharing: Option<(SharedInputs, FileSetHold)>,
+    secrets: ExposedSecrets,
     pub(super) inheritance: Option<Arc<CheckpointInheritance>>,
     /// The file set that holds the inherited variables, once they are uploaded.
     pub(super) variables: Option<(ServiceName, Option<FileSetHold>)>,
@@ -120,6 +123,7 @@ impl BatchPlan {
     /// Chooses the master, sends the shared inputs there, and marks the batches as open. No job is changed yet.
     pub fn start(self) -> Result<BatchRun, Error> {
         let mut run = BatchRun::find_batch(self.choose_master()?, self)?;
+        run.confirm_update()?;
         run.warn_of_earlier_jobs();
         run.upload_shared_inputs()?;
         run.mark_open()?;
@@ -203,9 +207,27 @@ impl BatchRun {
             update,
             sharing: None,
             variables: None,
+            secrets: ExposedSecrets::default(),
             inheritance: None,
             supports_batch: has_records,
         })
+    }
+
+    /// Asks before an update of a batch in which other users have jobs. Fails if the user declines.
+    pub(super) fn confirm_update(&self) -> Result<(), Error> {
+        let (Some(confirm), Some(update), Some(batch), true) =
+            (self.plan.confirm, &self.update, &self.plan.options.batch, self.plan.is_update())
+        else {
+            return Ok(());
+        };
+        let others = update.summary.other_users(batch).join(", ");
+        if others.is_empty()
+            || confirm(&format!("Update batch `{batch}`? That may cancel and remove jobs of {others}."))
+        {
+            Ok(())
+        } else {
+            Err(Error::Declined)
+        }
     }
 
     pub(super) fn warn_of_earlier_jobs(&self) {
@@ -315,9 +337,12 @@ impl BatchRun {
         let (Some(survey), true) = (&mut self.plan.survey, is_shell(&submit.service, &submit.method)) else {
             return Ok(());
         };
+        for warning in self.secrets.warnings(&spec.env) {
+            (self.plan.show)(EngineEvent::Explanation(&warning));
+        }
         let terminal = survey.describe(spec);
         for line in survey.sbatch_warning(spec, self.plan.total == Some(1)).iter().flat_map(|text| text.lines()) {
-            (self.plan.show)(EngineEvent::Explanation(&line.replace(char::is_control, " ")));
+            (self.plan.show)(EngineEvent::Explanation(&printable(&line.replace(char::is_control, " "))));
         }
         let essential = TerminalSnapshot { required: terminal.required.clone(), ..TerminalSnapshot::default() };
         let add = |it: TerminalSnapshot| {

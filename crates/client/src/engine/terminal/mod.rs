@@ -3,15 +3,18 @@
 //! ```text
 //!   survey      finds what a command uses from the terminal's environment, so that its worker can compare
 //!   inherited   selects and uploads the variables of `--inherit-env`
+//!   secrets     warns of credentials in `--env`, which other users can read
 //!   warnings    turns the differences that workers report into one warning each
 //! ```
 
 mod inherited;
+mod secrets;
 mod survey;
 mod warnings;
 
 pub use inherited::InheritedEnv;
 use mutirao_wire::terminal::InheritedVariables;
+pub(super) use secrets::ExposedSecrets;
 pub use survey::TerminalSurvey;
 pub use warnings::TerminalWarnings;
 

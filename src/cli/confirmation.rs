@@ -1,0 +1,100 @@
+//! Asks before a command cancels or removes another user's work.
+//!
+//! The question guards against mistakes; masters decide what a token may do. It is asked only if standard error is a
+//! terminal. If standard input is something else, as under `xargs`, the answer is read from the controlling terminal.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, IsTerminal};
+
+use mutirao_client::ask::AskError;
+use mutirao_client::batches::{BatchSummary, current_user};
+use mutirao_client::connection::Connection;
+use mutirao_client::failover::ask_about;
+use mutirao_client::waiting::{record_of, status_query};
+use mutirao_sorted::SortedSet;
+use mutirao_wire::text::{counted, one_line};
+use mutirao_wire::{BatchName, Body, JobRecord, JobRef, JobStatus, RecordsQuery};
+
+use super::stderr;
+
+const TERMINAL: &str = if cfg!(windows) { "CONIN$" } else { "/dev/tty" };
+
+/// Why a command does not go ahead. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotConfirmed {
+    #[error("not confirmed, so nothing was changed")]
+    Declined,
+    /// The owner could not be looked up.
+    #[error(transparent)]
+    Ask(#[from] AskError),
+}
+
+/// Whether a user can see a question and answer it.
+pub(super) fn is_possible() -> bool {
+    stderr::is_terminal() && (io::stdin().is_terminal() || File::open(TERMINAL).is_ok())
+}
+
+/// Asks a question, and returns whether the answer is yes.
+pub(super) fn ask(question: &str) -> bool {
+    eprint!("{} [y/N] ", one_line(question));
+    let mut answer = String::new();
+    let read = if io::stdin().is_terminal() {
+        io::stdin().read_line(&mut answer)
+    } else {
+        File::open(TERMINAL).and_then(|terminal| BufReader::new(terminal).read_line(&mut answer))
+    };
+    if !answer.ends_with('\n') {
+        eprint!("\n");
+    }
+    read.is_ok() && ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes))
+}
+
+fn require(question: &str) -> Result<(), NotConfirmed> {
+    if ask(question) { Ok(()) } else { Err(NotConfirmed::Declined) }
+}
+
+/// Confirms an action such as `Cancel`, if the job is another user's and the action could still change it.
+pub(super) fn for_job(connection: &mut Connection, action: &str, job: &JobRef) -> Result<(), NotConfirmed> {
+    if !is_possible() {
+        return Ok(());
+    }
+    let Body::JobAnswer(answer) = ask_about(connection, job, &status_query(job.clone(), None))?.message.body else {
+        return Ok(());
+    };
+    if matches!(answer.job.status, JobStatus::Ok | JobStatus::Nok | JobStatus::Cancelled) {
+        return Ok(());
+    }
+    let id = &answer.job.job_id;
+    match record_of(connection, id, RecordsQuery::default()).and_then(|record| record.options.owner) {
+        Some(owner) if current_user(connection).as_ref() != Some(&owner) => {
+            require(&format!("{action} job {id}, which belongs to {owner}?"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Confirms cancelling these jobs, if any belong to other users.
+pub(super) fn for_cancelling<'a>(
+    connection: &mut Connection,
+    jobs: impl Iterator<Item = &'a JobRecord>,
+) -> Result<(), NotConfirmed> {
+    let mut owners = Vec::from_iter(jobs.filter_map(|job| job.options.owner.as_deref()));
+    if !owners.is_empty() && is_possible() {
+        let user = current_user(connection);
+        owners.retain(|owner| Some(*owner) != user.as_deref());
+        if !owners.is_empty() {
+            let jobs = counted(owners.len() as u64, "unfinished job");
+            return require(&format!("Cancel {jobs} of {}?", Vec::from_iter(SortedSet::from_iter(owners)).join(", ")));
+        }
+    }
+    Ok(())
+}
+
+/// Confirms removing a batch, if other users have jobs in it.
+pub(super) fn for_removing(summary: &BatchSummary, name: &BatchName) -> Result<(), NotConfirmed> {
+    let others = if is_possible() { summary.other_users(name).join(", ") } else { String::new() };
+    if others.is_empty() {
+        return Ok(());
+    }
+    require(&format!("Remove batch `{name}`, with the jobs and results of {others}?"))
+}
