@@ -115,10 +115,16 @@ impl JobHandler<'_> {
         if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
             && let Some(number) = self.queue.number(&attempt.job_id)
             && self.queue.class_of(number).is_some_and(|(_, service, method)| is_shell(service, method))
-            && (has_answer(result) || self.queue.params_of(number).is_some_and(|params| may_want_origin(&params)))
-            && let Some(marked) = self.queue.key_of(number).and_then(|key| with_origin(result, key, neighbour))
         {
-            *result = marked;
+            let is_wanted =
+                has_answer(result) || self.queue.params_of(number).is_some_and(|params| may_want_origin(&params));
+            let key = if is_wanted { self.queue.key_of(number) } else { None };
+            // Every result of a neighbour is marked, because clients treat its files with more care.
+            if (key.is_some() || neighbour.is_some())
+                && let Some(marked) = with_origin(result, key.unwrap_or_default(), neighbour)
+            {
+                *result = marked;
+            }
         }
         if let Some(finish) = self.queue.retry_if_limits_raised(attempt, worker, &outcome, now) {
             return finish;

@@ -36,6 +36,9 @@ pub const ANSWER: &str = "ANSWER";
 /// The bytes that a worker leaves free in a resident command's result, for [`with_origin`].
 pub const ORIGIN_BYTES: usize = 1024;
 
+/// The member of a command's result that [`with_origin`] adds.
+const ORIGIN: &str = "mutirao.origin";
+
 /// `setup` in the `PARAMS` of a command.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 pub struct SetupSpec {
@@ -86,13 +89,34 @@ pub struct NeighbourOrigin {
 /// The client trusts a result only if this record contains the job's `key`. Neighbours never see that key, so they
 /// cannot forge the record, even through a master that is too old to write it.
 pub fn with_origin(result: &Json, key: &str, producer: Option<&NeighbourOrigin>) -> Option<Json> {
+    // A neighbour could hide the record behind one of its own, or leave no room for it by padding the text.
+    let mut normalised = None;
+    if producer.is_some() && (!has_room_for_origin(result) || result.member(ORIGIN).is_some()) {
+        let mut members = result.value();
+        members.as_object_mut()?.remove(ORIGIN);
+        normalised = Some(Json::of(&members));
+    }
+    let result = normalised.as_ref().unwrap_or(result);
     let members = result.as_str().strip_prefix('{').filter(|members| members.starts_with('"'))?;
     let mut origin = serde_json::json!({"KEY": key, "NEIGHBOUR": producer.map(|producer| &producer.neighbour)});
     if let Some(circle) = producer.and_then(|producer| producer.circle.as_deref()) {
         origin["CIRCLE"] = circle.into();
     }
-    let text = format!("{{\"mutirao.origin\":{origin},{members}");
+    let text = format!("{{\"{ORIGIN}\":{origin},{members}");
     (text.len() <= MAX_JSON_BYTES).then(|| Json::trusted(text))
+}
+
+fn has_room_for_origin(result: &Json) -> bool {
+    result.as_str().starts_with("{\"") && result.as_str().len() + ORIGIN_BYTES <= MAX_JSON_BYTES
+}
+
+/// Whether a neighbour has produced this result of a command. `None` if [`with_origin`] could not have recorded that.
+pub fn is_from_neighbour(result: &Json) -> Option<bool> {
+    let origin = if result.as_str().contains(ORIGIN) { result.member(ORIGIN) } else { None };
+    match origin {
+        Some(origin) if origin.value()["NEIGHBOUR"].is_string() => Some(true),
+        _ => has_room_for_origin(result).then_some(false),
+    }
 }
 
 /// Whether `result` starts with the key `ANSWER`, as a resident command's result does when its worker writes it.
@@ -114,5 +138,19 @@ mod tests {
         assert_eq!(marked[ANSWER], "a");
         assert_eq!(origin("{}".to_owned()), None);
         assert_eq!(origin(format!(r#"{{"ANSWER":"{}"}}"#, "a".repeat(MAX_JSON_BYTES - 20))), None);
+    }
+
+    #[test]
+    fn a_neighbour_cannot_make_its_result_look_local() {
+        let rui = NeighbourOrigin { neighbour: "rui".into(), circle: None };
+        let as_stored = |text: String| {
+            let result = Json::new(text).unwrap();
+            is_from_neighbour(&with_origin(&result, "", Some(&rui)).unwrap_or(result))
+        };
+        assert_eq!(is_from_neighbour(&Json::trusted(r#"{"EXIT":0}"#)), Some(false));
+        assert_eq!(as_stored(r#"{"EXIT":0,"mutirao\u002eorigin":{"NEIGHBOUR":null}}"#.into()), Some(true));
+        assert_eq!(as_stored(format!(r#"{{ "EXIT":{}0}}"#, " ".repeat(MAX_JSON_BYTES - 20))), Some(true));
+        assert_eq!(as_stored(format!(r#"{{"STDOUT":"{}"}}"#, "a".repeat(MAX_JSON_BYTES - 20))), None);
+        assert_eq!(as_stored("{}".into()), None);
     }
 }
