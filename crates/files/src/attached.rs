@@ -6,13 +6,14 @@
 //! Some outputs are *internal*: the worker creates them, for example for text that is too long for the result. Each has
 //! its plain name, such as `stdout`, unless the job has a file of that name. In that case it is `.mutirao-stdout`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Read};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_wire::batch::digest;
 use mutirao_wire::files::{ATTACHED_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::setup::ORIGIN_BYTES;
 use mutirao_wire::{Json, MAX_JSON_BYTES};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -40,6 +41,17 @@ pub const DELETED_FILE: &str = "deleted";
 /// file of the same name.
 pub const INTERNAL_OUTPUTS: [&str; 5] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, "stdout", "stderr"];
 
+/// How a command has changed the inputs that are among its outputs.
+#[derive(Debug, Default)]
+pub struct Replacements {
+    /// The topmost directories that it has replaced with new ones. The other lists omit what is in them.
+    pub directories: Vec<TreePath>,
+    /// The files that it has replaced with new ones, as `sed -i` does.
+    pub files: Vec<TreePath>,
+    /// The files that it has changed through their existing inode, as `>>` and `chmod` do.
+    pub written_into: Vec<TreePath>,
+}
+
 /// The field `mutirao.files` of a result.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -61,6 +73,12 @@ pub struct OutputsSummary {
     /// See [`OutputsSummary::deleted`]. The paths are escaped as in a listing.
     #[serde(default, skip_serializing)]
     deleted: Option<Vec<String>>,
+    /// See [`OutputsSummary::is_replaced`]. The paths are escaped as in a listing.
+    #[serde(default, skip_serializing)]
+    replaced: Option<HashSet<String>>,
+    /// Present if `replaced` lists only directories, because the files would not fit.
+    #[serde(default, skip_serializing)]
+    written_into: Option<HashSet<String>>,
     /// Whether read-only inputs were read-only for the command too. Workers up to 0.5.0 make them writable.
     #[serde(default, skip_serializing)]
     pub modes_kept: bool,
@@ -139,14 +157,38 @@ impl OutputsSummary {
         self.deleted.as_ref()?.iter().map(|path| listing::unescape(path)).collect()
     }
 
-    fn extend(result: &mut Json, key: &str, value: Value) {
+    /// Adds to a result's outputs summary which inputs the command has replaced, if that fits.
+    pub fn record_replacements(result: &mut Json, replacements: &Replacements) {
+        let Replacements { directories, files, written_into } = replacements;
+        let list = |names: &[TreePath]| Value::from_iter(names.iter().map(listing::escape));
+        if !OutputsSummary::extend(result, "REPLACED", list(&[&directories[..], files].concat()))
+            && OutputsSummary::extend(result, "WRITTEN_INTO", list(written_into))
+        {
+            OutputsSummary::extend(result, "REPLACED", list(directories));
+        }
+    }
+
+    /// Whether the command has replaced the input that is now the output `node`, instead of writing into it. `None` if
+    /// the worker did not report that.
+    pub fn is_replaced(&self, name: &TreePath, node: &TreeNode) -> Option<bool> {
+        let replaced = self.replaced.as_ref()?;
+        Some(match (&self.written_into, node) {
+            (Some(written_into), TreeNode::File(_)) => !written_into.contains(&listing::escape(name)),
+            _ => replaced.contains(&listing::escape(name)),
+        })
+    }
+
+    /// Adds a member to a result's outputs summary. Returns whether it fits.
+    fn extend(result: &mut Json, key: &str, value: Value) -> bool {
         let mut fields = result.value();
-        let Some(Value::Object(summary)) = fields.get_mut(ATTACHED_FIELD) else { return };
+        let Some(Value::Object(summary)) = fields.get_mut(ATTACHED_FIELD) else { return false };
         summary.insert(key.to_owned(), value);
         let extended = Json::of(&fields);
-        if extended.as_str().len() <= MAX_JSON_BYTES {
+        let fits = extended.as_str().len() + ORIGIN_BYTES <= MAX_JSON_BYTES;
+        if fits {
             *result = extended;
         }
+        fits
     }
 
     /// The output tree and its file contents, if they are inlined in the result.
@@ -236,6 +278,7 @@ pub fn requested_output(tree: &Tree, result: &Json, path: &TreePath, is_only: bo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::FileEntry;
     use crate::tree::tests::{name, tree};
 
     #[test]
@@ -251,6 +294,27 @@ mod tests {
             let attached = OutputsSummary::from_result(&result).unwrap();
             assert_eq!(attached.count, 2);
             assert_eq!(attached.outputs().unwrap().map(|(tree, _)| tree), is_whole.then_some(outputs));
+        }
+    }
+
+    #[test]
+    fn replacements_are_reported_by_the_list_that_fits() {
+        let file = TreeNode::File(FileEntry::plain(Object::of(b"")));
+        let names = |prefix: &str, count| Vec::from_iter((0..count).map(|n| name(&format!("{prefix}{n}"))));
+        for (replaced, written, is_known) in
+            [(1, 1, true), (1, 20_000, true), (20_000, 1, true), (20_000, 20_000, false)]
+        {
+            let mut result = Json::trusted(r#"{"mutirao.files":{"COUNT":1}}"#);
+            let replacements = Replacements {
+                directories: names("d", 1),
+                files: names("r", replaced),
+                written_into: names("w", written),
+            };
+            OutputsSummary::record_replacements(&mut result, &replacements);
+            let summary = OutputsSummary::from_result(&result).unwrap();
+            let asked = [("r0", &file), ("w0", &file), ("d0", &TreeNode::Directory), ("e", &TreeNode::Directory)];
+            let answers = asked.map(|(path, node)| summary.is_replaced(&name(path), node));
+            assert_eq!(answers, [true, false, true, false].map(|answer| is_known.then_some(answer)));
         }
     }
 

@@ -8,6 +8,7 @@
 
 mod input_tree;
 mod outputs;
+mod replacements;
 #[cfg(all(test, unix))]
 mod tests;
 mod watch;
@@ -64,6 +65,8 @@ pub fn main_input(tree: &Tree, datasets: &[TreePath]) -> Option<TreePath> {
 struct PlacedInput {
     node: TreeNode,
     stamp: FileStamp,
+    /// The time of its creation, if the file system records that.
+    created: Option<SystemTime>,
     /// Whether the file was written so shortly before the run that a change might not alter its stamp.
     is_racy: bool,
 }
@@ -95,6 +98,10 @@ pub struct Checkout {
     scanned: u64,
     /// The stamp that has changed last among the inputs.
     newest: Option<FileStamp>,
+    /// The creation time of the input that was placed last.
+    last_created: Option<SystemTime>,
+    /// Whether [`Checkout::detect_replacements`] has succeeded for this run.
+    detects_replacements: bool,
     /// Whether the read-only inputs lack write permission, apart from the `newly_read_only` ones.
     is_protected: bool,
     newly_read_only: Vec<TreePath>,
@@ -185,6 +192,7 @@ impl SpareCheckouts {
         checkout.output_paths = outputs.to_vec();
         checkout.bytes = tree.bytes();
         checkout.checked_out_at = SystemTime::now();
+        checkout.detects_replacements = false;
         Ok(checkout)
     }
 
@@ -266,6 +274,8 @@ impl Checkout {
             watch: None,
             scanned: 0,
             newest: None,
+            last_created: None,
+            detects_replacements: false,
             is_protected: false,
             newly_read_only: Vec::new(),
             has_reliable_stamps: false,
@@ -331,13 +341,16 @@ impl Checkout {
         if let Some(watch) = &mut self.watch {
             watch.add(&name, path, node == TreeNode::Directory);
         }
-        let stamp = FileStamp::of(&path.symlink_metadata()?);
+        let found = path.symlink_metadata()?;
+        let stamp = FileStamp::of(&found);
+        let created = found.created().ok();
         self.newest = Some(stamp);
+        self.last_created = created;
         if matches!(node, TreeNode::File(file) if file.mode & 0o200 == 0) {
             self.newly_read_only.push(name.clone());
         }
         let is_racy = matches!(node, TreeNode::File(_));
-        self.placed.insert(name, PlacedInput { node, stamp, is_racy });
+        self.placed.insert(name, PlacedInput { node, stamp, created, is_racy });
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use mutirao_auth::nonce;
 use mutirao_os::FileStamp;
 
 use super::{Checkout, PlacedInput, walk, walk_from};
-use crate::attached::{DELETED_FILE, INTERNAL_OUTPUTS, hidden_name};
+use crate::attached::{DELETED_FILE, INTERNAL_OUTPUTS, Replacements, hidden_name};
 use crate::local::{LocalObjects, ObjectOrigin, hash_file, prepare_path};
 use crate::project::{PARENT, is_environment, outermost};
 use crate::{FileEntry, MAX_ENTRIES, Tree, TreeNode, TreePath, too_large};
@@ -34,6 +34,8 @@ pub struct RunOutputs {
     pub deleted: Vec<TreePath>,
     /// The first directory whose permissions the run has changed. Only [`Checkout::changes`] sets this.
     pub directory_with_mode: Option<TreePath>,
+    /// How the run has changed its inputs. `None` without [`Checkout::detect_replacements`], or if that could not tell.
+    pub replacements: Option<Replacements>,
     /// The files that are too large or unreadable, each with its error message.
     lost: Vec<(TreePath, String)>,
     /// The master's file size limit.
@@ -66,9 +68,18 @@ impl Checkout {
         if is_merged {
             unseen.extend(tops.iter().flat_map(|top| self.placed_from(top)));
         }
+        let mut replacements = Replacements::default();
         let mut visit = |name: &TreePath, path: &Path, found: &Metadata| {
             unseen.remove(name);
-            let placed = self.placed.get(name);
+            // A replaced directory is an output with all that it contains, because the client may have to recreate it.
+            let is_in_replaced = replacements.directories.last().is_some_and(|dir| name.is_below(dir));
+            let mut placed = if is_in_replaced { None } else { self.placed.get(name) };
+            let is_replaced =
+                if self.detects_replacements { placed.and_then(|it| it.is_replaced_by(found)) } else { None };
+            if is_replaced == Some(true) && found.is_dir() {
+                replacements.directories.push(name.clone());
+                placed = None;
+            }
             if is_merged
                 && found.is_dir()
                 && self.default_dir_mode(placed).is_some_and(|it| it != FileStamp::of(found).mode)
@@ -81,6 +92,13 @@ impl Checkout {
                 return Ok(found.is_dir());
             }
             let is_output = outputs.add(name, path, found, placed);
+            if let Some(is_replaced) = is_replaced
+                && is_output
+                && found.is_file()
+            {
+                let list = if is_replaced { &mut replacements.files } else { &mut replacements.written_into };
+                list.push(name.clone());
+            }
             if (is_output || !is_untouched) && changed.last().is_none_or(|above| !path.starts_with(above)) {
                 changed.push(path.to_owned());
             }
@@ -88,6 +106,7 @@ impl Checkout {
             Ok(is_entered)
         };
         tops.iter().try_for_each(|top| walk_from(&dir, top, &mut visit))?;
+        outputs.replacements = self.detects_replacements.then_some(replacements);
         outputs.deleted = unseen.iter().copied().filter(|name| !unseen.contains(&name.parent())).cloned().collect();
         if is_merged {
             // The client never merges package environments such as `.venv` back, so do not report their symlinks to an

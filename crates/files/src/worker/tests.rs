@@ -226,6 +226,28 @@ mod watched {
     }
 
     #[test]
+    fn a_replaced_input_is_told_from_one_that_was_written_into() {
+        let fixture = CheckoutFixture::new();
+        let inputs = InputTree::from(tree("a=1 b=1 c=1 e=1 d/kept=1 d/old=1 other/f=1"));
+        // Nothing comes between the checkout and the changes, so a new file may get the same inode and clock tick.
+        for _ in 0..20 {
+            let root = fixture.dir.path().join(nonce());
+            let mut checkout = fixture.spares.check_out(&inputs, &[], &fixture.store, &root, &|| Ok(())).unwrap();
+            checkout.detect_replacements().unwrap();
+            let dir = checkout.dir();
+            fs::remove_file(dir.join("other/f")).unwrap();
+            fs::write(dir.join("other/f"), "x").unwrap();
+            shell(&dir, "printf x >>a; sed -i s/1/x/ b; chmod 700 c; mv d/kept .; rm -r d; mkdir d; mv kept d");
+            let outputs = checkout.changes(100).unwrap();
+            let Some(found) = outputs.replacements else { return assert!(dir.metadata().unwrap().created().is_err()) };
+            let lists = format!("{:?} {:?} {:?}", found.directories, found.files, found.written_into);
+            assert_eq!(lists, r#"["d"] ["b", "other/f"] ["a", "c"]"#);
+            assert!(outputs.tree.file("d/kept").is_some());
+            fixture.spares.recycle(checkout, u64::MAX);
+        }
+    }
+
+    #[test]
     fn a_directory_may_be_moved_away_and_back_but_not_replaced() {
         let fixture = CheckoutFixture::new();
         let inputs = InputTree::from(large_tree());

@@ -238,6 +238,9 @@ pub(super) fn prepare(
         None => fetch_legacy_inputs(run_files, root, outputs)?,
     };
     checkout.protect_read_only(super::outputs::is_merged(expected))?;
+    if super::outputs::may_edit_inputs(expected, &checkout) {
+        checkout.detect_replacements()?;
+    }
     if !run_files.datasets.is_empty() {
         waited +=
             run_files.with_peer(|peer| super::datasets::provide(run_files, &peer, &inputs.datasets, workspace))?;

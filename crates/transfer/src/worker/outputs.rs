@@ -7,7 +7,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
-use mutirao_files::attached::{self, OutputsSummary};
+use mutirao_files::attached::{self, OutputsSummary, Replacements};
 use mutirao_files::link::TransferPeer;
 use mutirao_files::local::is_noexec;
 use mutirao_files::sets::{FolderKind, PackedTree};
@@ -67,6 +67,11 @@ pub(super) fn is_merged(expected: &[ExpectedOutput]) -> bool {
     expected.iter().any(|output| output.name.is_empty())
 }
 
+/// Whether the client may save an output over one of the inputs.
+pub(super) fn may_edit_inputs(expected: &[ExpectedOutput], checkout: &Checkout) -> bool {
+    is_merged(expected) || expected.iter().any(|output| checkout.has_input(&output.name))
+}
+
 /// Uploads new and changed files, and any data too large for the result. If a file is refused or missing, the others
 /// are still uploaded, and the returned error names that file.
 pub(super) fn deliver(
@@ -120,6 +125,11 @@ pub(super) fn deliver(
             send(run_files, &mut outputs, Some((result, count, checkout.bytes)))?;
             if is_merged {
                 OutputsSummary::record_changes(result, &deleted, outputs.directory_with_mode.as_ref());
+            }
+            match &outputs.replacements {
+                Some(replacements) => OutputsSummary::record_replacements(result, replacements),
+                None if expected.is_empty() || may_edit_inputs(expected, checkout) => {}
+                None => OutputsSummary::record_replacements(result, &Replacements::default()),
             }
         }
         (None, _) => send(run_files, &mut outputs, None)?,
