@@ -106,6 +106,8 @@ class Files:
             if aside and not self._has_told:
                 self._has_told = True
                 note(f"calls replaced files that you or other calls wrote; every version is kept, see {some_of(aside)}")
+            if warning := answer.get("WARNING"):
+                note(warning)
             problem = answer.get("DETAIL")
             if common := set(appended).intersection(answer.get("REPEATED", ())):
                 problem = f"several calls append to {some_of(common)}, and each has its own copy; use different names"

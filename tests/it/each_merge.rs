@@ -10,16 +10,20 @@ use crate::support::wait_until;
 const FILES: &str = "mkdir d .git; echo 1 > a; echo 2 > b; echo 3 > d/c; echo 4 > .git/config";
 
 /// A project with [`FILES`], a master and a worker.
-struct MergeProject {
+pub(crate) struct MergeProject {
     _worker: TestProcess,
-    fixture: CliFixture,
+    pub fixture: CliFixture,
 }
 
 impl MergeProject {
-    fn new() -> MergeProject {
+    pub(crate) fn new() -> MergeProject {
         let fixture = CliFixture::new(&[]);
+        MergeProject::with_worker(fixture.worker("2"), fixture)
+    }
+
+    pub(crate) fn with_worker(worker: TestProcess, fixture: CliFixture) -> MergeProject {
         std::fs::create_dir(fixture.directory.path().join("project")).unwrap();
-        let project = MergeProject { _worker: fixture.worker("2"), fixture };
+        let project = MergeProject { _worker: worker, fixture };
         project.sh(0, FILES);
         project
     }
@@ -39,7 +43,7 @@ impl MergeProject {
 
     /// Runs a script that must exit with `code`. Returns all its output, with whitespace collapsed.
     #[track_caller]
-    fn sh(&self, code: i32, script: &str) -> String {
+    pub(crate) fn sh(&self, code: i32, script: &str) -> String {
         let output = self.command(&format!("exec 2>&1; {script}")).output().unwrap();
         let text = Vec::from_iter(String::from_utf8_lossy(&output.stdout).split_whitespace()).join(" ");
         assert_eq!(output.status.code(), Some(code), "{script}: {text}");

@@ -15,6 +15,8 @@ mod cli;
 mod compatibility;
 mod conda;
 #[cfg(target_os = "linux")]
+mod containment;
+#[cfg(target_os = "linux")]
 mod demo;
 pub(crate) mod doctor;
 mod documentation;

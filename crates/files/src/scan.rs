@@ -31,6 +31,8 @@ pub struct InputScan {
     pub local: LocalObjects,
     /// The directory in which hashes are cached between runs. If `None`, every file is read.
     pub hash_cache_dir: Option<PathBuf>,
+    /// Called before the symlinks in a path are followed. Its error ends the scan.
+    pub check_links: Option<fn(&Path) -> io::Result<()>>,
     /// Paths to skip when walking directories, because they are added separately.
     pub added_separately: Vec<TreePath>,
     /// The paths of mutirão credentials that were found in directories and skipped.
@@ -52,6 +54,7 @@ impl InputScan {
     /// never exclude the input itself.
     pub fn add(&mut self, name: TreePath, base: &Path, typed: &Path, exclusions: &Exclusions) -> io::Result<()> {
         let path = &base.join(typed);
+        self.check_links.map_or(Ok(()), |check| check(path)).map_err(with_path(path))?;
         let metadata = path.metadata().map_err(with_path(path))?;
         // Treat an empty file as a stream too, because files in /proc report a size of zero.
         if !metadata.is_dir() && (!metadata.is_file() || metadata.len() == 0) {
@@ -183,6 +186,7 @@ impl InputWalker<'_> {
         if self.ignore_rules.excludes(within, path, &target) || self.skips_credential(path, &target) {
             return Ok(());
         }
+        self.scan.check_links.map_or(Ok(()), |check| check(path)).map_err(with_path(path))?;
         if target.is_dir() {
             let real = fs::canonicalize(path).map_err(with_path(path))?;
             if path.ancestors().skip(1).any(|above| fs::canonicalize(above).is_ok_and(|above| above == real)) {

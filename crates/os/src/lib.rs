@@ -24,7 +24,7 @@ pub use directories::{
 pub use permissions::{copy_extended_attributes, is_write_protected, user_id};
 pub use program::{InvokedName, PROGRAM};
 pub use removal::remove_all;
-pub use replacement::{CommitMode, exchange, rename_new, replace, replace_private};
+pub use replacement::{CommitMode, replace, replace_private};
 #[cfg(unix)]
 pub use signals::is_ignored;
 pub use stamp::{FileStamp, nanoseconds_of, shows_changes};

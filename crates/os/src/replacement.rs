@@ -69,37 +69,6 @@ fn rename_with_retries(from: &Path, to: &Path, retries: u32) -> io::Result<()> {
     fs::rename(from, to)
 }
 
-/// Atomically swaps two files. Fails with `Unsupported` on NFS, FUSE, Windows and others, and changes nothing then.
-pub fn exchange(one: &Path, other: &Path) -> io::Result<()> {
-    rename_with_flag(one, other, true)
-}
-
-/// Renames a file or directory, and fails with `AlreadyExists` instead of replacing anything.
-pub fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
-    match rename_with_flag(from, to, false) {
-        Err(error) if error.kind() != io::ErrorKind::Unsupported => Err(error),
-        Err(_) if to.symlink_metadata().is_ok() => Err(io::ErrorKind::AlreadyExists.into()),
-        Err(_) => fs::rename(from, to),
-        Ok(()) => Ok(()),
-    }
-}
-
-#[cfg(any(target_os = "linux", target_os = "macos"))]
-fn rename_with_flag(from: &Path, to: &Path, swaps: bool) -> io::Result<()> {
-    use rustix::fs::{CWD, RenameFlags, renameat_with};
-    use rustix::io::Errno;
-    let flag = if swaps { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
-    renameat_with(CWD, from, CWD, to, flag).map_err(|error| match error {
-        Errno::INVAL | Errno::NOSYS | Errno::NOTSUP => io::ErrorKind::Unsupported.into(),
-        error => error.into(),
-    })
-}
-
-#[cfg(not(any(target_os = "linux", target_os = "macos")))]
-fn rename_with_flag(_: &Path, _: &Path, _: bool) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
-}
-
 /// Durably replaces the file `name` in `dir` with one whose permissions follow the umask.
 ///
 /// Only one caller at a time may replace a given name, because the temporary file is always `.NAME.tmp`. If a crash or

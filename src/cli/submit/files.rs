@@ -50,6 +50,7 @@ pub(crate) fn show_transfers() {
             Arc::new(move |at| bar.set_position(at))
         },
         note: |text| eprintln!("note: {text}"),
+        warning: |text| eprintln!("warning: {text}"),
     });
 }
 
@@ -304,6 +305,7 @@ impl OutputSaver<'_> {
         for path in self.files {
             let name = requested_output(tree, &outputs.result, &name_in_job(path), self.files.len() == 1);
             match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
+                Some((name, _)) if outputs.save_over_link(name, path, self.saved)? => {}
                 Some((_, TreeNode::File(file))) => {
                     self.saved.clear_path(path, fs::Metadata::is_file)?;
                     found.push((path.clone(), *file));

@@ -69,6 +69,7 @@ pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs)
         let tree = outputs.tree()?;
         let name = requested_output(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
         match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
+            Some((name, _)) if outputs.save_over_link(name, path, saved)? => Ok(()),
             Some((_, TreeNode::File(file))) => {
                 path.parent().map_or(Ok(()), |dir| saved.make_dir(dir)).map_err(with_path(path))?;
                 saved.clear_path(path, fs::Metadata::is_file)?;

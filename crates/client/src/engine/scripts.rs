@@ -13,6 +13,7 @@ use mutirao_wire::{Json, shell};
 
 use super::naming::{choose_naming, named_inputs, nested_inputs, paths_in, words};
 use crate::files::inputs::InputNaming;
+use crate::user_files::links;
 
 /// Words which suggest that a script relies on its inputs being at the top of the job's directory, because it searches
 /// for them there or creates their original subdirectory itself.
@@ -62,7 +63,8 @@ impl InputPlacement {
 
     fn by_scripts(inputs: &[PathBuf], nested: &[TreePath], mut words: Vec<String>) -> InputPlacement {
         let is_named = |path: &&PathBuf| words.iter().any(|word| Path::new(word).file_name() == path.file_name());
-        let scripts = Vec::from_iter(inputs.iter().filter(is_named).filter_map(|path| read_script(path)));
+        let readable = inputs.iter().filter(is_named).filter(|path| links::follow(path).is_ok());
+        let scripts = Vec::from_iter(readable.filter_map(|path| read_script(path)));
         let lines = scripts.iter().flat_map(|script| script.lines()).filter(|line| !line.trim_start().starts_with('#'));
         words.extend(shell::words(lines.filter_map(|line| line.split(" # ").next())));
         InputPlacement::by_words(nested, &words)

@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mutirao_files::project::outermost;
 use mutirao_files::{Object, Tree, TreeNode, TreePath};
 use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
@@ -160,6 +161,11 @@ impl NamedPaths {
 
     pub(super) fn read(&self) -> impl Iterator<Item = &TreePath> {
         self.read.iter()
+    }
+
+    /// Whether the line names this path or a directory above it, other than `.`.
+    pub(super) fn covers(&self, name: &TreePath) -> bool {
+        outermost(name, |it| self.read.contains(it) || self.overwritten.contains(it)).is_some()
     }
 
     pub(super) fn is_only_overwritten(&self, name: &TreePath) -> bool {

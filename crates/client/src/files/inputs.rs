@@ -19,6 +19,7 @@ use mutirao_wire::shell::shell_word;
 use mutirao_wire::text::{TextDecoder, bytes_text, printable, to_utf8};
 
 use super::{bundle, format_paths, is_dash, note};
+use crate::user_files::links;
 
 /// The user is warned about a Git-ignored input of at least this size.
 const LARGE_IGNORED_BYTES: u64 = 10_000_000;
@@ -76,8 +77,11 @@ impl InputFiles {
         naming: InputNaming,
         exclusions: &Exclusions,
     ) -> io::Result<InputFiles> {
-        let mut scan =
-            InputScan { hash_cache_dir: state_directory().ok().map(|dir| dir.join("hashes")), ..InputScan::default() };
+        let mut scan = InputScan {
+            hash_cache_dir: state_directory().ok().map(|dir| dir.join("hashes")),
+            check_links: Some(|path| links::follow(path).map(drop)),
+            ..InputScan::default()
+        };
         let mut named = HashMap::new();
         for typed in datasets.iter().filter(|path| path.is_relative()) {
             let name = name_of(typed, &base.join(typed), InputNaming::AsTyped)?;

@@ -22,7 +22,7 @@ use super::{format_paths, note, open_link};
 use crate::ask::{AskError, job_line};
 use crate::connection::Connection;
 use crate::failover::ask_about;
-use crate::user_files::{FileVersion, canonical};
+use crate::user_files::{Destination, FileVersion, canonical};
 use crate::waiting::{record_of, status_query};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -179,6 +179,7 @@ impl JobDirectory {
         }
         let saved = SavedOutputs::default().for_job(&self.job.job_id);
         saved.make_dir(dir).map_err(with_path(dir))?;
+        let dir = &canonical(dir);
         let mut outcome = Ok(());
         let sent = self.inputs_while_running();
         let mut inputs = Vec::new();
@@ -197,8 +198,9 @@ impl JobDirectory {
             }
             let any_file = TreeNode::File(FileEntry::plain(Object::of(&[])));
             // The file's modification time on the worker is unknown, so treat any unknown local file as newer.
-            let save =
-                |path: PathBuf| replace_as_of(Some(i64::MIN), &path, "live", &saved, |out| self.copy(&name, out));
+            let save = |path: PathBuf| {
+                replace_as_of(Some(i64::MIN), Destination::at(path, "live"), &saved, |out| self.copy(&name, out))
+            };
             match prepare_path(dir, &name, &any_file, &saved).and_then(save) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     note(&format!("{name:?} is skipped, because it no longer exists"))

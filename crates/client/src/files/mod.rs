@@ -5,7 +5,7 @@
 //!   inputs    finds the inputs of jobs;  upload: sends those that the master lacks
 //!   outputs   lists and downloads a job's outputs;  sinks: writes them to hidden files
 //!   saved     decides what an output replaces;  journal: records saved outputs;  incidental: unintended inputs
-//!   merge     applies the jobs' changes to the current directory
+//!   merge     applies the jobs' changes to the current directory;  guests: those of them that get a warning
 //!   edits     tracks in-place edits, so that repeating a command does not apply them twice
 //!   datasets  large inputs that jobs only read
 //!   bundle    the conda environment of jobs
@@ -20,6 +20,7 @@ pub mod apps;
 pub mod bundle;
 pub mod datasets;
 pub mod edits;
+mod guests;
 pub mod incidental;
 pub mod inputs;
 mod journal;
@@ -62,6 +63,8 @@ pub struct TransferObserver {
     pub progress: fn(&str, u64) -> TransferProgressFn,
     /// Shows a message to the user.
     pub note: fn(&str),
+    /// Shows a warning to the user.
+    pub warning: fn(&str),
 }
 
 /// The messages about saved files to show at the end of a run.
@@ -75,10 +78,14 @@ pub struct SaveReport {
 
 /// Formats the first few paths, quoted and relative to the current directory, followed by a count of the rest.
 pub fn format_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
+    format_many_paths(paths, MAX_NAMED)
+}
+
+fn format_many_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>, max_named: usize) -> String {
     let cwd = crate::user_files::canonical(Path::new("."));
     let mut paths = paths.into_iter();
     let quoted =
-        paths.by_ref().take(MAX_NAMED).map(|it| format!("{:?}", it.as_ref().strip_prefix(&cwd).unwrap_or(it.as_ref())));
+        paths.by_ref().take(max_named).map(|it| format!("{:?}", it.as_ref().strip_prefix(&cwd).unwrap_or(it.as_ref())));
     let named = Vec::from_iter(quoted).join(", ");
     match paths.count() {
         0 => named,
@@ -88,6 +95,10 @@ pub fn format_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String
 
 pub(crate) fn note(text: &str) {
     TRANSFER_OBSERVER.get().map_or_else(|| log::warn!("{text}"), |observer| (observer.note)(text));
+}
+
+fn warn(text: &str) {
+    TRANSFER_OBSERVER.get().map_or_else(|| log::warn!("{text}"), |observer| (observer.warning)(text));
 }
 
 fn progress(name: &str, bytes: u64) -> Option<TransferProgressFn> {

@@ -17,16 +17,22 @@ use mutirao_files::local::{LocalObjects, ObjectOrigin, supports_symlinks, with_p
 use mutirao_files::project::{is_in_git, outermost};
 use mutirao_files::sets::{FolderKind, RemoteFolder, Unpacker};
 use mutirao_files::{FileEntry, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, listing, refused};
+use mutirao_os::FileStamp;
 use mutirao_wire::files::is_reserved;
+use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
 use super::incidental::is_cache;
-use super::saved::SavedOutputs;
+use super::saved::{FileSource, SavedOutputs};
 use super::sinks::{FileSink, OnFileComplete, StreamSink, executable};
 use super::{TransferMeter, open_link, remote, transfer_error, with_progress};
 use crate::connection::Connection;
+use crate::engine::saving::save_directory;
 use crate::failover::JobLocation;
-use crate::user_files::{Destination, UserFiles};
+use crate::user_files::links::{self, LinkBounds};
+use crate::user_files::{
+    Destination, FileVersion, OldVersionPolicy, UserFiles, canonical, canonical_parent, delay_exit, narrowed,
+};
 
 /// Where the contents of a job's outputs are stored.
 enum OutputStorage {
@@ -234,10 +240,53 @@ impl JobOutputs {
         sink.end()
     }
 
-    /// Saves output files under these paths. A failure does not stop the other files, and the error names the file.
+    /// Saves output files under paths that the user has named. A failure does not stop the other files, and the error
+    /// names the file.
     pub fn save(&self, files: Vec<(PathBuf, FileEntry)>, saved: &SavedOutputs) -> io::Result<()> {
+        let mut outcome = Ok(());
+        let mut destinations = Vec::new();
+        for (path, file) in files {
+            let destination = Destination::of(&path, &file.content.to_string()).map_err(with_path(&path));
+            outcome = outcome.and(destination.map(|destination| destinations.push((destination, file))));
+        }
+        outcome.and(self.save_at(destinations, saved))
+    }
+
+    /// Saves the output `name` in place of the user's symlink `path`, if the job got that link's target as an input and
+    /// has replaced it. Returns whether it did. Fails if the link leaves the current directory, and the worker has not
+    /// reported what the job did.
+    pub fn save_over_link(&self, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<bool> {
+        let link = &canonical_parent(path);
+        let (Some(node), true) = (self.tree()?.get(name), link.is_symlink()) else { return Ok(false) };
+        let is_outside = || !canonical(path).starts_with(canonical(Path::new("."))) && path.is_file();
+        match OutputsSummary::from_result(&self.result).and_then(|summary| summary.is_replaced(name, node)) {
+            Some(true) => {}
+            None if is_outside() && self.had_as_input(path) => {
+                return Err(io::Error::other(unknown_replacement(&format!("{path:?}"))));
+            }
+            _ => return Ok(false),
+        }
+        let old = FileVersion::at(link);
+        let TreeNode::File(file) = node else {
+            saved.files.remove(link, old, OldVersionPolicy::Trash)?;
+            return save_directory(self, name, link, saved).map(|()| true);
+        };
+        let limit = FileStamp::at(link).map_or(0o600, |target| target.mode);
+        let destination = Destination::at(link.clone(), &file.content.to_string());
+        self.download(vec![(destination, *file)], &saved.files, &mut |mut partial, file| {
+            partial.complete(file.modified, |_, _| narrowed(file.mode, limit))?;
+            let _exit = delay_exit();
+            saved.put(link, Some(file.content), FileSource::Input, false, || {
+                saved.files.remove(link, old, OldVersionPolicy::Trash)?;
+                saved.files.install(partial, FileVersion::Absent, OldVersionPolicy::Trash).map(drop)
+            })
+        })?;
+        Ok(true)
+    }
+
+    fn save_at(&self, files: Vec<(Destination, FileEntry)>, saved: &SavedOutputs) -> io::Result<()> {
         let has_hashes = self.has_hashes()?;
-        let files = files.into_iter().map(|(path, file)| (Destination::of(&path, &file.content.to_string()), file));
+        let files = files.into_iter();
         let missing = files.filter(|(destination, file)| !has_hashes || !saved.is_up_to_date(destination, file));
         self.download(missing.collect(), &saved.files, &mut |mut partial, file| {
             let new_file_mode = |present| if file.is_executable() { executable(present) } else { present };
@@ -273,6 +322,7 @@ impl JobOutputs {
         skipped: &[TreePath],
         saved: &SavedOutputs,
     ) -> io::Result<()> {
+        let dir = &links::follow(dir)?;
         let mut tree = self.tree()?.clone();
         skipped.iter().for_each(|name| _ = tree.remove(name));
         if tree.has_links() && !supports_symlinks(dir) {
@@ -281,7 +331,9 @@ impl JobOutputs {
         if !tree.is_empty() && !within.is_empty() {
             prepare_path(dir, within, &TreeNode::Directory, saved)?;
         }
-        self.save_entries(dir, saved, tree.iter().map(|(name, node)| (within.join(name), node)))
+        let entries = || tree.iter().map(|(name, node)| (within.join(name), node));
+        self.record_if_guest(dir, saved, entries());
+        self.save_entries(dir, saved, entries())
     }
 
     /// Saves the contents of the output directory `name` in `dir`. Symlinks become copies, because they may point
@@ -290,9 +342,41 @@ impl JobOutputs {
         saved.clear_path(dir, fs::Metadata::is_dir)?;
         saved.make_dir(dir).map_err(with_path(dir))?;
         let tree = self.tree()?.without_links()?;
-        self.save_entries(dir, saved, tree.descendants(name).map(|(below, node)| (below.relative_to(name), node)))
+        let dir = &links::follow(dir)?;
+        let entries = || tree.descendants(name).map(|(below, node)| (below.relative_to(name), node));
+        self.record_if_guest(dir, saved, entries());
+        self.save_entries(dir, saved, entries())
     }
 
+    /// Records what a guest's outputs are about to do to a canonical directory. The command has named that directory,
+    /// so changes in it are expected, unless it contains the whole project.
+    fn record_if_guest<'t>(
+        &self,
+        dir: &Path,
+        saved: &SavedOutputs,
+        entries: impl Iterator<Item = (TreePath, &'t TreeNode)>,
+    ) {
+        if is_from_neighbour(&self.result) != Some(true) {
+            return;
+        }
+        let has_project = canonical(Path::new(".")).starts_with(dir);
+        for (relative, node) in entries.filter_map(|(name, node)| Some((name.to_path().ok()?, node))) {
+            let path = dir.join(relative);
+            // Saving fails where a link is in the way, so nothing behind one is read.
+            if path.symlink_metadata().is_err() {
+                saved.record_guest_changes(|changes| changes.add_new(&path, dir));
+            } else if has_project
+                && canonical_parent(&path) == path
+                && let found = FileVersion::at(&path)
+                && !found.matches(FileVersion::of(node))
+                && saved.earlier_output(&path, found).is_none_or(|earlier| earlier.is_edited)
+            {
+                saved.record_guest_changes(|changes| _ = changes.changed.insert(path));
+            }
+        }
+    }
+
+    /// Saves entries in the canonical directory `dir`, without following any symlink in it.
     pub(super) fn save_entries<'t>(
         &self,
         dir: &Path,
@@ -319,16 +403,26 @@ impl JobOutputs {
                     _ if may_clash && has_case_clash(dir, &name) => Err(io::Error::other(format!(
                         "{name:?} differs from another name only in case, which this file system ignores"
                     ))),
-                    TreeNode::File(file) => prepare_path(dir, &name, node, saved).map(|path| files.push((path, *file))),
+                    TreeNode::File(file) => prepare_path(dir, &name, node, saved)
+                        .map(|path| files.push((Destination::at(path, &file.content.to_string()), *file))),
                     _ => prepare_path(dir, &name, node, saved).map(drop),
                 };
                 outcome =
                     outcome.and(placed.map_err(|error| io::Error::other(format!("an output is not saved: {error}"))));
             }
-            outcome = outcome.and(self.save(files, saved));
+            outcome = outcome.and(self.save_at(files, saved));
         }
         outcome
     }
+}
+
+/// The message for symlinks that a job may have replaced or written through.
+pub(super) fn unknown_replacement(names: &str) -> String {
+    format!(
+        "jobs changed {names}, which is outside this directory, behind a symbolic link. Their worker cannot tell \
+         whether they replaced the link or wrote through it, so nothing was changed there. Upgrade that worker, give it \
+         a local disk, or send a copy instead of the link"
+    )
 }
 
 /// Finds a reachable master that has this job's outputs.
@@ -361,8 +455,8 @@ fn is_in_users_repository(dir: &Path, name: &TreePath, saved: &SavedOutputs) -> 
     git.is_some_and(|git| dir.join(&git).is_dir() && !saved.has_created(&dir.join(git)))
 }
 
-/// Creates a directory or symlink, or clears the path for a file. Returns the path. Fails if a symlink or special file
-/// is in the way, because writing through it could escape `dir`.
+/// Creates a directory or symlink, or clears the path for a file. Returns the path below `dir`, which must be canonical.
+/// Fails if a symlink or special file is in the way.
 pub(super) fn prepare_path(dir: &Path, name: &TreePath, node: &TreeNode, saved: &SavedOutputs) -> io::Result<PathBuf> {
     let relative = name.to_path()?;
     let mut path = dir.to_owned();
@@ -386,8 +480,10 @@ pub(super) fn prepare_path(dir: &Path, name: &TreePath, node: &TreeNode, saved: 
                 )));
             }
             (Ok(_), TreeNode::Directory) if parts.peek().is_some() => {}
-            (_, TreeNode::Directory) => saved.make_dir(&path).map_err(with_path(&path))?,
-            (_, TreeNode::Link(text)) => saved.save_link(&path, text).map_err(with_path(&path))?,
+            (_, TreeNode::Directory) => saved.save_dir(&path).map_err(with_path(&path))?,
+            (_, TreeNode::Link(text)) => {
+                saved.save_link(&path, text, &LinkBounds::within(dir)).map_err(with_path(&path))?
+            }
             (_, TreeNode::File(_)) => {}
         }
     }

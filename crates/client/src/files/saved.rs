@@ -20,10 +20,12 @@ use mutirao_wire::batch::digest;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{BatchName, JobId};
 
+use super::guests::GuestChanges;
 pub(super) use super::journal::FileSource;
 pub use super::journal::PostponedOutput;
 use super::journal::{JournalChange, JournalEntry, SaveJournal};
-use super::{format_paths, is_dash, note};
+use super::{format_paths, is_dash, note, warn};
+use crate::user_files::links::LinkBounds;
 use crate::user_files::undo::UndoReport;
 use crate::user_files::{
     Destination, FileVersion, OldVersionPolicy, PartialFile, UserFiles, canonical, canonical_parent, check_writable,
@@ -78,6 +80,7 @@ struct SavedOutputsState {
     removed: BTreeSet<PathBuf>,
     /// The output files that this command overwrote with an older result.
     reverted: BTreeSet<PathBuf>,
+    guests: GuestChanges,
 }
 
 impl Default for SavedOutputs {
@@ -248,9 +251,20 @@ impl SavedOutputs {
         Ok(())
     }
 
-    /// Creates a symlink. It may replace another symlink, but nothing else.
-    pub(super) fn save_link(&self, path: &Path, text: &[u8]) -> io::Result<()> {
-        let path = &canonical_parent(path);
+    /// Creates the directory at this canonical path, unless it exists.
+    pub(super) fn save_dir(&self, path: &Path) -> io::Result<()> {
+        let exists = || path.symlink_metadata().is_ok_and(|found| found.is_dir());
+        match (!exists()).then(|| self.files.create_dir(path)) {
+            Some(Ok(())) => self.record(path, None, FileSource::Written, Vec::new()),
+            // Another command may have created the directory first.
+            Some(Err(error)) if !exists() => return Err(error),
+            _ => self.mark_current(path),
+        }
+        Ok(())
+    }
+
+    /// Creates a symlink at this canonical path. It may replace another symlink, but nothing else.
+    pub(super) fn save_link(&self, path: &Path, text: &[u8], bounds: &LinkBounds) -> io::Result<()> {
         let content = Object::of(text);
         let old = FileVersion::at(path);
         let is_own = old == FileVersion::Absent || self.earlier_output(path, old).is_some();
@@ -268,7 +282,7 @@ impl SavedOutputs {
                 if let FileVersion::Link(_) = old {
                     self.files.remove(path, old, OldVersionPolicy::Trash)?;
                 }
-                self.files.create_link(text, path)
+                self.files.create_link(text, path, bounds)
             },
         )
     }
@@ -377,10 +391,22 @@ impl SavedOutputs {
         }
     }
 
-    /// Tells the user what the command removed or reverted, and how large the trash has grown. Call this when the
+    /// Calls `add` to record a guest's changes for the [warning](SavedOutputs::take_guest_warning).
+    pub(super) fn record_guest_changes(&self, add: impl FnOnce(&mut GuestChanges)) {
+        add(&mut self.state().guests);
+    }
+
+    /// The warning about what guests have changed since the last call, if one is due.
+    pub(crate) fn take_guest_warning(&self) -> Option<String> {
+        let undo = self.files.undo_command().map(|command| format!("; `{PROGRAM} {command}` undoes the run"));
+        std::mem::take(&mut self.state().guests).warning(&undo.unwrap_or_default())
+    }
+
+    /// Tells the user what guests changed, what the command removed or reverted, and how large the trash has grown. Call this when the
     /// command finishes.
     pub fn report(&self) {
         self.files.free_space(false);
+        self.take_guest_warning().iter().for_each(|text| warn(text));
         let undo = self.files.undo_command().map(|command| format!("; `{PROGRAM} {command}` brings them back"));
         let undo = undo.unwrap_or_else(|| format!("; `{PROGRAM} trash ls` shows where they are"));
         let removed = std::mem::take(&mut self.state().removed);

@@ -21,19 +21,19 @@ pub fn replace(
     saved: &SavedOutputs,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<()> {
-    replace_as_of(None, path, source, saved, write)
+    replace_as_of(None, Destination::of(path, source).map_err(with_path(path))?, saved, write)
 }
 
 /// Like [`replace`], with the time at which the job wrote the content, in Unix nanoseconds. [`SavedOutputs::install`]
 /// uses `written` to decide whether the user has edited the existing file.
 pub(super) fn replace_as_of(
     written: Option<i64>,
-    path: &Path,
-    source: &str,
+    destination: Destination,
     saved: &SavedOutputs,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut partial = saved.files.begin(Destination::of(path, source), 0).map_err(with_path(path))?;
+    let path = &destination.path.clone();
+    let mut partial = saved.files.begin(destination, 0).map_err(with_path(path))?;
     write(&mut partial)?;
     let completed = partial.complete(None, |inherited, present| inherited.unwrap_or(present));
     completed.and_then(|()| saved.install(partial, written)).map_err(with_path(path))

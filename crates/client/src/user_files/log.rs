@@ -6,13 +6,15 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mutirao_os::{create_scratch_dir, nanoseconds_of};
+use mutirao_os::nanoseconds_of;
 use serde::{Deserialize, Serialize};
 
-use super::{FileVersion, trash};
+use super::FileVersion;
+use super::directory::{DirEntry, OpenOptions};
+use super::trash::{self, LOGS, Trash};
 use crate::json_lines::{self, StoredPath};
 
 /// The kind of command that wrote a log.
@@ -80,7 +82,9 @@ pub(super) enum UndoLogLine {
 
 /// A stored log.
 pub(super) struct UndoLog {
-    pub path: PathBuf,
+    /// The folder of the log, which is not kept open, because there may be thousands.
+    folder: DirEntry,
+    id: String,
     pub header: UndoLogHeader,
 }
 
@@ -92,47 +96,55 @@ impl UndoLog {
 
     /// Creates a log, and returns it locked. Fails if no trash can be written.
     pub(super) fn create(id: &str, header: &UndoLogHeader) -> io::Result<File> {
-        let create_in = |trash: PathBuf| {
-            let dir = directory_in(&trash, &header.directory);
-            trash::prepare(&trash).and_then(|()| create_scratch_dir(&dir))?;
-            let mut file = File::options().append(true).create_new(true).open(dir.join(id))?;
+        let create_in = |trash: Trash| {
+            let logs = trash.dir.entry(LOGS).private_dir()?;
+            let entry = logs.entry(json_lines::name_for(&header.directory)).private_dir()?.entry(id);
+            let mut file = entry.open(OpenOptions::new().append(true).create_new(true))?;
             // Ignore errors, because some network file systems do not support locks.
             let _: io::Result<()> = file.lock();
             let written = file.write_all(&json_lines::line(&UndoLogLine::Header(header.clone()))?);
-            written.map(|()| file).inspect_err(|_| drop(fs::remove_file(dir.join(id))))
+            written.map(|()| file).inspect_err(|_| drop(entry.remove_file()))
         };
-        let at_home = trash::home().and_then(create_in);
-        at_home.or_else(|error| create_in(trash::trash_in(&header.directory)).map_err(|_| error))
+        let at_home = Trash::create_home().and_then(create_in);
+        at_home.or_else(|error| Trash::create_in(&header.directory).and_then(create_in).map_err(|_| error))
     }
 
     /// The logs of the commands that ran in this directory, oldest first.
     pub(super) fn for_directory(directory: &Path) -> Vec<UndoLog> {
-        UndoLog::read_all(trash::log_trashes(directory).iter().map(|trash| directory_in(trash, directory)))
+        let folder =
+            |trash: &Trash| Some(trash.dir.entry(LOGS).open_dir().ok()?.entry(json_lines::name_for(directory)));
+        UndoLog::read_all(trash::log_trashes(directory).iter().filter_map(folder))
     }
 
     /// Reads the logs in every trash that can be found from `directory`, including the logs of other directories.
     pub(super) fn all(directory: &Path) -> Vec<UndoLog> {
-        UndoLog::read_all(
-            trash::log_trashes(directory).iter().flat_map(|trash| trash::entries(&trash.join(trash::LOGS))),
-        )
+        UndoLog::read_all(trash::log_trashes(directory).iter().flat_map(|trash| trash.dir.entry(LOGS).entries()))
     }
 
-    /// Reads a log's header. `None` if the file is not a log.
-    pub(super) fn open(path: PathBuf) -> Option<UndoLog> {
-        match json_lines::read(File::open(&path).ok()?).next()? {
-            Ok(UndoLogLine::Header(header)) => Some(UndoLog { path, header }),
+    /// Reads the header of a file in `folder`. `None` if the file is not a log.
+    pub(super) fn open(folder: &DirEntry, file: &DirEntry) -> Option<UndoLog> {
+        let id = file.name().to_str()?.to_owned();
+        match json_lines::read(file.read().ok()?).next()? {
+            Ok(UndoLogLine::Header(header)) => Some(UndoLog { folder: folder.clone(), id, header }),
             _ => None,
         }
     }
 
-    fn read_all(dirs: impl Iterator<Item = PathBuf>) -> Vec<UndoLog> {
-        let mut logs = Vec::from_iter(dirs.flat_map(|dir| trash::entries(&dir)).filter_map(UndoLog::open));
+    fn read_all(folders: impl Iterator<Item = DirEntry>) -> Vec<UndoLog> {
+        let mut logs = Vec::new();
+        for folder in folders {
+            logs.extend(folder.entries().iter().filter_map(|file| UndoLog::open(&folder, file)));
+        }
         logs.sort_by(|one, other| one.id().cmp(other.id()));
         logs
     }
 
     pub(super) fn id(&self) -> &str {
-        self.path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+        &self.id
+    }
+
+    pub(super) fn file(&self) -> io::Result<DirEntry> {
+        Ok(self.folder.open_dir()?.entry(&self.id))
     }
 
     /// The start time of the command that wrote the log.
@@ -142,7 +154,7 @@ impl UndoLog {
 
     /// Opens and locks the log for appending. Fails with `WouldBlock` while its command is running.
     pub(super) fn lock(&self) -> io::Result<File> {
-        let file = File::options().append(true).open(&self.path)?;
+        let file = self.file()?.open(OpenOptions::new().append(true))?;
         match file.try_lock() {
             Err(fs::TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             _ => Ok(file),
@@ -150,15 +162,11 @@ impl UndoLog {
     }
 
     pub(super) fn lines(&self) -> io::Result<Vec<UndoLogLine>> {
-        json_lines::read(File::open(&self.path)?).collect()
+        json_lines::read(self.file()?.read()?).collect()
     }
 
     pub(super) fn changes(&self) -> io::Result<Vec<FileChange>> {
         let change = |line| if let UndoLogLine::Change(change) = line { Some(change) } else { None };
         Ok(self.lines()?.into_iter().filter_map(change).collect())
     }
-}
-
-fn directory_in(trash: &Path, directory: &Path) -> PathBuf {
-    trash.join(trash::LOGS).join(json_lines::name_for(directory))
 }

@@ -5,14 +5,17 @@
 //! fails. Callers decide only which version they want, and how the old one is [kept](OldVersionPolicy).
 //!
 //! ```text
-//!   partial   a new version that is being written;  version: identifies the content at a path
-//!   log       records a command's changes;  undo: reverts them
-//!   trash     where old versions are, and for how long
+//!   directory  makes each change, without following any symlink;  links: which symlinks a path may go through
+//!   partial    a new version that is being written;  version: identifies the content at a path
+//!   log        records a command's changes;  undo: reverts them
+//!   trash      where old versions are, and for how long
 //! ```
 //!
 //! Unless stated otherwise, paths are absolute and contain no symlinks except in the last component, as
-//! [`canonical_parent`] returns them.
+//! [`canonical_parent`] returns them. A change to any other path fails.
 
+mod directory;
+pub mod links;
 mod log;
 mod partial;
 pub mod trash;
@@ -20,20 +23,22 @@ pub mod undo;
 mod version;
 
 use std::collections::{HashMap, HashSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use mutirao_files::Object;
-use mutirao_files::local::{create_symlink, set_mode, set_modified, with_path};
-use mutirao_files::project::TRASH_PREFIX;
-use mutirao_os::{FileStamp, create_scratch_dir, exchange, is_write_protected, rename_new};
+use mutirao_files::local::{set_mode, set_modified};
+use mutirao_os::{FileStamp, is_write_protected};
 use mutirao_wire::{BatchName, JobId};
 
+use self::directory::{DirEntry, OpenDir, OpenOptions};
+use self::links::LinkBounds;
 pub use self::log::FileChange;
 use self::log::{LoggedAction, UndoLog, UndoLogHeader, UndoLogLine};
 pub use self::partial::{Destination, PartialFile};
+use self::trash::Trash;
 pub use self::version::{DirListingCache, FileVersion, canonical, canonical_parent};
 use crate::json_lines;
 
@@ -86,9 +91,9 @@ struct UndoRecorder {
     /// A counter that gives each file moved to a trash a unique name.
     count: usize,
     /// For each device number, the trash that received the last file.
-    trashes: HashMap<u64, PathBuf>,
-    /// The trash subdirectories that are known to exist.
-    prepared: HashSet<PathBuf>,
+    trashes: HashMap<u64, Trash>,
+    /// The trash subdirectories that the command has opened.
+    prepared: HashMap<PathBuf, OpenDir>,
     /// The paths in a trash's `outputs` directory to which this command has moved files. They hold the versions from
     /// before the command, and must not be overwritten.
     filled: HashSet<PathBuf>,
@@ -131,7 +136,7 @@ impl UserFiles {
             has_warned: false,
             count: 0,
             trashes: HashMap::new(),
-            prepared: HashSet::new(),
+            prepared: HashMap::new(),
             filled: HashSet::new(),
             download_dirs: HashSet::new(),
             trashed_bytes: 0,
@@ -146,7 +151,7 @@ impl UserFiles {
         recorder.header.batch = Some(batch.to_string());
         recorder.header.action = LoggedAction::Run { id: id.to_owned(), is_shared };
         // Nothing has changed yet, so do not report an error or fall back to a trash in the working directory.
-        let _: io::Result<_> = trash::home().and_then(|home| trash::prepare(&home)).and_then(|()| recorder.log());
+        let _: io::Result<_> = Trash::create_home().and_then(|_| recorder.log());
     }
 
     /// Records that this command continues an earlier run, so that both are undone together.
@@ -219,8 +224,9 @@ impl UserFiles {
             let modified = FileStamp::at(hidden)?.modified_nanoseconds();
             return self.set_attributes(path, old, partial.version.mode(), Some(modified)).map(|()| None);
         } else {
-            Some(self.move_old_version(FileChange::new(path, old, partial.version), retention, &|kept| {
-                swap(hidden, path, kept)
+            let hidden = DirEntry::at(hidden)?;
+            Some(self.move_old_version(FileChange::new(path, old, partial.version), retention, &|entry, kept| {
+                swap(&hidden, entry, kept)
             })?)
         };
         partial.keep();
@@ -230,7 +236,7 @@ impl UserFiles {
     /// Writes and syncs a whole file, as `> path` would. The path need not be canonical. The file gets no permissions
     /// beyond `mode`, and is executable if `mode` allows it.
     pub fn write(&self, path: &Path, mode: u32, content: &mut dyn io::Read) -> io::Result<()> {
-        let destination = Destination::of(path, "write");
+        let destination = Destination::of(path, "write")?;
         check_writable(&destination.path)?;
         let mut partial = self.begin(destination, 0)?;
         // The content may be a secret, so the permissions are narrowed before it is written.
@@ -248,39 +254,45 @@ impl UserFiles {
 
     /// Moves a file whose version is `new` to an unused path. Across file systems it is copied, and the source stays.
     pub fn move_in(&self, from: &Path, path: &Path, new: FileVersion) -> io::Result<()> {
-        check_outside_trash(path)?;
-        match self.apply(FileChange::new(path, FileVersion::Absent, new), || rename_new(from, path)) {
+        let source = trash::locate(from)?;
+        match self.apply(FileChange::new(path, FileVersion::Absent, new), |entry| source.rename_new(entry)) {
             Err(error) if error.kind() == ErrorKind::CrossesDevices => self.copy_in(from, path),
             moved => moved,
         }
     }
 
-    /// Moves a file created by this program into the user's directory, replacing any file at `path`.
+    /// Moves a file created by this program into the user's directory. If it replaces a file, it loses the read and
+    /// write permissions that this file did not give.
     pub fn rename(&self, from: &Path, path: &Path, retention: OldVersionPolicy) -> io::Result<()> {
+        let source = DirEntry::at(from)?;
+        let old = FileVersion::at(path);
+        if let (Some(limit), Ok(file)) = (old.mode(), source.read()) {
+            set_mode(&file, narrowed(FileStamp::of(&file.metadata()?).mode, limit));
+        }
         let new = FileVersion::at(from);
-        match FileVersion::at(path) {
+        match old {
             FileVersion::Absent => return self.move_in(from, path, new),
             FileVersion::Directory => return Err(ErrorKind::IsADirectory.into()),
-            old => {
-                check_writable(path)?;
-                match self.move_old_version(FileChange::new(path, old, new), retention, &|kept| swap(from, path, kept))
-                {
-                    Err(error) if error.kind() == ErrorKind::CrossesDevices => _ = self.remove(path, old, retention)?,
-                    swapped => return swapped.map(drop),
-                }
-            }
+            _ => check_writable(path)?,
+        }
+        match self
+            .move_old_version(FileChange::new(path, old, new), retention, &|entry, kept| swap(&source, entry, kept))
+        {
+            Err(error) if error.kind() == ErrorKind::CrossesDevices => _ = self.remove(path, old, retention)?,
+            swapped => return swapped.map(drop),
         }
         self.move_in(from, path, new)
     }
 
     /// Copies a file or symlink to an unused path.
     fn copy_in(&self, from: &Path, path: &Path) -> io::Result<()> {
-        if let Ok(text) = fs::read_link(from) {
-            return self.create_link(text.as_os_str().as_encoded_bytes(), path);
+        let source = trash::locate(from)?;
+        if let Ok(text) = source.read_link() {
+            return self.put_link(text.as_os_str().as_encoded_bytes(), path);
         }
-        let mut source = File::open(from)?;
+        let mut source = source.read()?;
         let stamp = FileStamp::of(&source.metadata()?);
-        let mut partial = self.begin(Destination::of(path, "copy"), 0)?;
+        let mut partial = self.begin(Destination::at(path.to_owned(), "copy"), 0)?;
         partial.complete(None, |_, _| stamp.mode | 0o600)?;
         io::copy(&mut source, &mut partial)?;
         partial.complete(Some(stamp.modified_nanoseconds()), |_, _| stamp.mode)?;
@@ -290,27 +302,27 @@ impl UserFiles {
     /// Removes a file or link, and returns where its old version is kept. A directory can only be kept with
     /// `OldVersionPolicy::Beside`.
     pub fn remove(&self, path: &Path, old: FileVersion, retention: OldVersionPolicy) -> io::Result<PathBuf> {
-        self.move_old_version(FileChange::new(path, old, FileVersion::Absent), retention, &|kept| {
-            fs::rename(path, kept)
-        })
+        self.move_old_version(FileChange::new(path, old, FileVersion::Absent), retention, &DirEntry::rename)
     }
 
     /// Removes an empty directory.
     pub fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let mode = Some(FileStamp::at(path)?.mode);
-        self.apply(FileChange { mode, ..FileChange::new(path, FileVersion::Directory, FileVersion::Absent) }, || {
-            fs::remove_dir(path)
-        })
+        self.apply(
+            FileChange { mode, ..FileChange::new(path, FileVersion::Directory, FileVersion::Absent) },
+            DirEntry::remove_dir,
+        )
     }
 
     /// Creates a directory in an existing one. Fails with `AlreadyExists` if anything is there.
     pub fn create_dir(&self, path: &Path) -> io::Result<()> {
-        check_outside_trash(path)?;
-        self.apply(FileChange::new(path, FileVersion::Absent, FileVersion::Directory), || fs::create_dir(path))
+        self.apply(FileChange::new(path, FileVersion::Absent, FileVersion::Directory), |entry| entry.create_dir(0o777))
     }
 
-    /// Creates a directory and its parents, and returns the new ones. The path need not be canonical.
+    /// Creates a directory and its parents, and returns the new ones. The path need not be canonical, but its links
+    /// must be safe to [follow](links::follow).
     pub fn create_dirs(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        links::follow(dir)?;
         let missing = Vec::from_iter(dir.ancestors().take_while(|ancestor| !Path::new(".").join(ancestor).is_dir()));
         let mut made = Vec::new();
         for path in missing.into_iter().rev().map(canonical_parent) {
@@ -324,12 +336,27 @@ impl UserFiles {
         Ok(made)
     }
 
-    /// Creates a symlink at an unused path.
-    pub fn create_link(&self, text: &[u8], path: &Path) -> io::Result<()> {
-        check_outside_trash(path)?;
-        self.apply(FileChange::new(path, FileVersion::Absent, FileVersion::Link(Object::of(text))), || {
-            create_symlink(text, path)
-        })
+    /// Creates a symlink that a job has returned, at an unused path. Fails if its text exceeds the bounds.
+    pub fn create_link(&self, text: &[u8], path: &Path, bounds: &LinkBounds) -> io::Result<()> {
+        if !bounds.contain(path, text) {
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "this link would point outside its directory"));
+        }
+        self.record_link(text, path, bounds);
+        self.put_link(text, path)
+    }
+
+    /// Records that a job has returned the symlink that is about to be put at this path.
+    pub fn record_link(&self, text: &[u8], path: &Path, bounds: &LinkBounds) {
+        if let Err(error) = links::record(path, Object::of(text), bounds)
+            && !std::mem::replace(&mut locked(&self.recorder).has_warned, true)
+        {
+            crate::files::note(&format!("cannot record that a job has returned the link {path:?}: {error}"));
+        }
+    }
+
+    fn put_link(&self, text: &[u8], path: &Path) -> io::Result<()> {
+        let new = FileVersion::Link(Object::of(text));
+        self.apply(FileChange::new(path, FileVersion::Absent, new), |entry| entry.create_link(text))
     }
 
     /// Sets the permissions and the modification time (Unix nanoseconds) of a file whose version is `old`, as far as
@@ -348,11 +375,13 @@ impl UserFiles {
         if mode.is_none() && modified.is_none() {
             return Ok(());
         }
-        let Ok(file) = File::options().read(true).write(cfg!(windows)).open(path) else { return Ok(()) };
+        let Ok(file) = DirEntry::at(path)?.open(OpenOptions::new().read(true).write(cfg!(windows))) else {
+            return Ok(());
+        };
         let [old, new] = [before.mode, mode.unwrap_or(before.mode)].map(|mode| FileVersion::File(content, mode));
         self.apply(
             FileChange { modified: Some(before.modified_nanoseconds()), ..FileChange::new(path, old, new) },
-            || {
+            |_| {
                 modified.into_iter().for_each(|modified| set_modified(&file, modified));
                 mode.into_iter().for_each(|mode| set_mode(&file, mode));
                 Ok(())
@@ -361,22 +390,23 @@ impl UserFiles {
     }
 
     /// Makes a change that loses no content, and so goes ahead even if it cannot be logged.
-    fn apply(&self, change: FileChange, step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    fn apply(&self, change: FileChange, step: impl FnOnce(&DirEntry) -> io::Result<()>) -> io::Result<()> {
+        let entry = open_for_change(&change.path)?;
         let line = UndoLogLine::Change(FileChange { job: self.job.clone(), ..change });
         locked(&self.recorder).append_or_warn(&line);
-        step().map(|()| self.record_done(line))
+        step(&entry).map(|()| self.record_done(line))
     }
 
-    /// Logs a change, and calls `step` to move the old version to an unused path. Returns that path.
+    /// Logs a change, and calls `step` to move the old version from its entry to an unused one. Returns the new path.
     fn move_old_version(
         &self,
         change: FileChange,
         retention: OldVersionPolicy,
-        step: &dyn Fn(&Path) -> io::Result<()>,
+        step: &dyn Fn(&DirEntry, &DirEntry) -> io::Result<()>,
     ) -> io::Result<PathBuf> {
         let path = &change.path.0;
-        check_outside_trash(path)?;
-        let before = FileStamp::of(&path.symlink_metadata()?);
+        let entry = open_for_change(path)?;
+        let before = entry.stamp()?;
         let backup_error = |error: io::Error| {
             io::Error::new(
                 error.kind(),
@@ -384,28 +414,33 @@ impl UserFiles {
             )
         };
         let mut recorder = locked(&self.recorder);
-        let attempt = |recorder: &mut UndoRecorder, kept: PathBuf| {
+        let attempt = |recorder: &mut UndoRecorder, kept: DirEntry| {
             let modified = Some(before.modified_nanoseconds());
             let job = self.job.clone();
-            let line =
-                UndoLogLine::Change(FileChange { modified, job, kept: Some(kept.as_path().into()), ..change.clone() });
+            let line = UndoLogLine::Change(FileChange {
+                modified,
+                job,
+                kept: Some(kept.path.as_path().into()),
+                ..change.clone()
+            });
             recorder.append(&line)?;
-            step(&kept).map(|()| self.record_done(line)).map(|()| kept)
+            step(&entry, &kept).map(|()| self.record_done(line)).map(|()| kept.path)
         };
         if let OldVersionPolicy::Beside(label) = retention {
-            return attempt(&mut recorder, free_name_beside(path, label)?).map_err(backup_error);
+            return attempt(&mut recorder, free_name_beside(&entry, label)?).map_err(backup_error);
         }
         let mut failure = io::Error::other("its file system has no trash");
-        let last = recorder.trashes.get(&before.id.0).cloned();
+        let last = recorder.trashes.remove(&before.id.0).filter(Trash::is_unchanged);
         let directory = recorder.header.directory.clone();
         let others = std::iter::once_with(|| trash::candidates(path, &directory)).flatten();
-        for trash in last.into_iter().chain(others) {
-            match recorder.path_in_trash(&trash, path, retention).map(|kept| attempt(&mut recorder, kept)) {
-                Ok(Ok(kept)) => {
+        for trash in last.map(Ok).into_iter().chain(others) {
+            let place = trash.and_then(|trash| Ok((recorder.place_in_trash(&trash, path, retention)?, trash)));
+            match place.map(|(kept, trash)| attempt(&mut recorder, kept).map(|kept| (kept, trash))) {
+                Ok(Ok((kept, trash))) => {
                     // Evict old outputs before the disk is full, because a master on the same disk stops long before a
                     // write would fail here.
                     if recorder.trashed_bytes % EVICT_AFTER_BYTES + before.size >= EVICT_AFTER_BYTES {
-                        trash::evict(&trash, false);
+                        trash::evict(&trash.dir.path, false);
                     }
                     recorder.trashes.insert(before.id.0, trash);
                     recorder.trashed_bytes += before.size;
@@ -451,22 +486,38 @@ impl UndoRecorder {
         }
     }
 
-    /// Chooses a path in this trash for a file's old version. It is either unused, or holds an older version of the
+    /// Chooses a place in this trash for a file's old version. It is either unused, or holds an older version of the
     /// same output.
-    fn path_in_trash(&mut self, trash: &Path, path: &Path, retention: OldVersionPolicy) -> io::Result<PathBuf> {
-        let output_slot = (retention == OldVersionPolicy::Output)
-            .then(|| trash.join(trash::OUTPUTS).join(json_lines::name_for(path)));
-        let target = output_slot.filter(|target| !self.filled.contains(target)).unwrap_or_else(|| {
-            self.count += 1;
-            // The trailing `~` keeps a search for `*.csv` from finding the old version.
-            trash.join(trash::RUNS).join(&self.id).join(format!("{}-{}~", self.count, short_name(path)))
-        });
-        if let Some(dir) = target.parent().filter(|dir| !self.prepared.contains(*dir)) {
-            trash::prepare(trash).and_then(|()| create_scratch_dir(dir).map_err(with_path(dir)))?;
-            self.prepared.insert(dir.to_owned());
+    fn place_in_trash(&mut self, trash: &Trash, path: &Path, retention: OldVersionPolicy) -> io::Result<DirEntry> {
+        if retention == OldVersionPolicy::Output {
+            let slot = self.subdirectory(&trash.dir, trash::OUTPUTS)?.entry(json_lines::name_for(path));
+            if !self.filled.contains(&slot.path) {
+                return Ok(slot);
+            }
         }
-        Ok(target)
+        self.count += 1;
+        let runs = self.subdirectory(&trash.dir, trash::RUNS)?;
+        let own = self.subdirectory(&runs, &self.id.clone())?;
+        // The trailing `~` keeps a search for `*.csv` from finding the old version.
+        Ok(own.entry(format!("{}-{}~", self.count, short_name(path))))
     }
+
+    /// Opens or creates a directory in a trash.
+    fn subdirectory(&mut self, parent: &OpenDir, name: &str) -> io::Result<OpenDir> {
+        let entry = parent.entry(name);
+        if let Some(dir) = self.prepared.get(&entry.path) {
+            return Ok(dir.clone());
+        }
+        let dir = entry.private_dir()?;
+        self.prepared.insert(entry.path, dir.clone());
+        Ok(dir)
+    }
+}
+
+/// `mode` without the read and write permissions that `limit` denies to others than the owner. Whoever may read may
+/// also execute.
+pub fn narrowed(mode: u32, limit: u32) -> u32 {
+    mode & (limit | (limit & 0o044) >> 2 | 0o700)
 }
 
 /// Fails if the file is write-protected, just as `> path` would in a shell.
@@ -482,30 +533,29 @@ pub fn check_writable(path: &Path) -> io::Result<()> {
 
 /// Refuses paths inside a trash. Outputs are untrusted, and a forged log could make an undo move any file.
 fn check_outside_trash(path: &Path) -> io::Result<()> {
-    let is_trash = |part: &std::ffi::OsStr| {
-        part.as_encoded_bytes()
-            .get(..TRASH_PREFIX.len())
-            .is_some_and(|it| it.eq_ignore_ascii_case(TRASH_PREFIX.as_bytes()))
-    };
-    static HOME: LazyLock<Option<PathBuf>> = LazyLock::new(|| trash::home().ok().map(|home| canonical(&home)));
-    if path.iter().any(is_trash) || HOME.as_ref().is_some_and(|home| path.starts_with(home)) {
+    if trash::containing(path).is_some() {
         return Err(io::Error::new(ErrorKind::PermissionDenied, "cannot save outputs in a trash directory"));
     }
     Ok(())
 }
 
-/// Puts the file `hidden` at `path`, and the file that was there at `kept`.
-fn swap(hidden: &Path, path: &Path, kept: &Path) -> io::Result<()> {
+fn open_for_change(path: &Path) -> io::Result<DirEntry> {
+    check_outside_trash(path)?;
+    DirEntry::at(path)
+}
+
+/// Puts the file `hidden` at `entry`, and the file that was there at `kept`.
+fn swap(hidden: &DirEntry, entry: &DirEntry, kept: &DirEntry) -> io::Result<()> {
     // Move the new file to `kept` first, and exchange it from there. The old version then never has the name `hidden`,
     // which a later download could overwrite.
-    fs::rename(hidden, kept)?;
-    let Err(error) = exchange(kept, path) else { return Ok(()) };
-    fs::rename(kept, hidden)?;
+    hidden.rename(kept)?;
+    let Err(error) = kept.exchange(entry) else { return Ok(()) };
+    kept.rename(hidden)?;
     if error.kind() != ErrorKind::Unsupported {
         return Err(error);
     }
-    fs::rename(path, kept)?;
-    rename_new(hidden, path).inspect_err(|_| drop(rename_new(kept, path)))
+    entry.rename(kept)?;
+    hidden.rename_new(entry).inspect_err(|_| drop(kept.rename_new(entry)))
 }
 
 /// The file name, cut to 58 characters: names are limited to 255 bytes, and a character takes up to 4.
@@ -513,10 +563,10 @@ fn short_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().chars().take(58).collect()
 }
 
-fn free_name_beside(path: &Path, label: &str) -> io::Result<PathBuf> {
-    let name = short_name(path);
-    let mut names = (1..u32::MAX).map(|number| path.with_file_name(format!(".{name}.{label}-{number}")));
-    names.find(|aside| aside.symlink_metadata().is_err()).ok_or(ErrorKind::AlreadyExists.into())
+fn free_name_beside(entry: &DirEntry, label: &str) -> io::Result<DirEntry> {
+    let name = short_name(&entry.path);
+    let mut names = (1..u32::MAX).map(|number| entry.sibling(format!(".{name}.{label}-{number}")));
+    names.find(|aside| !aside.exists()).ok_or(ErrorKind::AlreadyExists.into())
 }
 
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

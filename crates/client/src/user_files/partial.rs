@@ -2,7 +2,7 @@
 //! download resumes in the same hidden file.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use mutirao_files::project::is_partial;
 use mutirao_files::{Object, ObjectHasher, for_each_chunk};
 use mutirao_os::{FileStamp, copy_extended_attributes};
 
-use super::{FileVersion, canonical, canonical_parent, trash};
+use super::directory::{DirEntry, OpenDir, OpenOptions};
+use super::{FileVersion, links};
 
 /// Where a file is to be saved.
 #[derive(Clone)]
@@ -23,25 +24,28 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// Resolves `path` to the file that `> path` would write in a shell. `source` is a tag that keeps the name of the
-    /// hidden temporary file distinct from those of other commands.
-    pub fn of(path: &Path, source: &str) -> Destination {
-        let stream = || Destination { path: path.to_owned(), hidden: None };
-        let real = match path.symlink_metadata() {
-            _ if crate::files::is_dash(path) => return stream(),
-            // Do not resolve links in `/dev` or `/proc`, such as `/dev/stdout`. They refer to an open file, and are
-            // written as streams.
-            Ok(found) if found.is_symlink() && !path.starts_with("/dev") && !path.starts_with("/proc") => {
-                match fs::canonicalize(path) {
-                    Ok(real) if real.is_file() => real,
-                    _ => return stream(),
-                }
-            }
-            Ok(found) if !found.is_file() => return stream(),
-            _ => canonical_parent(path),
-        };
-        let dir = real.parent().map_or_else(|| self::canonical(Path::new(".")), Path::to_owned);
-        Destination::staged_in(real, &dir, source)
+    /// Resolves a path that the user has named to the file that `> path` would write in a shell. `source` is a tag that
+    /// keeps the name of the hidden temporary file distinct from those of other commands. Fails if a link on the way
+    /// [must not be followed](links::follow).
+    pub fn of(path: &Path, source: &str) -> io::Result<Destination> {
+        let stream = Destination { path: path.to_owned(), hidden: None };
+        // Links in `/dev` or `/proc`, such as `/dev/stdout`, refer to an open file.
+        let is_descriptor = || (path.starts_with("/dev") || path.starts_with("/proc")) && path.is_symlink();
+        if crate::files::is_dash(path) {
+            return Ok(stream);
+        }
+        let real = links::follow(path)?;
+        Ok(match path.metadata() {
+            _ if is_descriptor() => stream,
+            Ok(found) if !found.is_file() || !real.is_file() => stream,
+            _ => Destination::at(real, source),
+        })
+    }
+
+    /// A destination at a canonical path, whose directory exists.
+    pub fn at(path: PathBuf, source: &str) -> Destination {
+        let dir = path.parent().unwrap_or(&path).to_owned();
+        Destination::staged_in(path, &dir, source)
     }
 
     /// A destination at a canonical path whose directory need not exist yet. The hidden file is created in `dir`, which
@@ -63,7 +67,8 @@ impl Destination {
 
     /// How many bytes an earlier command has left in the hidden file.
     pub fn written(&self) -> u64 {
-        self.hidden.as_ref().and_then(|hidden| hidden.metadata().ok()).map_or(0, |found| found.len())
+        let found = self.hidden.as_ref().and_then(|hidden| hidden.symlink_metadata().ok());
+        found.filter(is_plain_file).map_or(0, |found| found.len())
     }
 }
 
@@ -88,7 +93,7 @@ impl PartialFile {
             None if crate::files::is_dash(&destination.path) => None,
             None => Some(File::create(&destination.path)?),
             Some(hidden) => {
-                let file = File::options().create(true).read(true).write(true).truncate(false).open(hidden)?;
+                let file = open_hidden(&DirEntry::at(hidden)?)?;
                 if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
                     return Err(io::Error::other(
                         "another command is saving the same output in this directory; try again when it has \
@@ -197,20 +202,41 @@ impl Write for PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        let _: Option<io::Result<()>> = self.hidden().map(fs::remove_file);
+        let _: Option<io::Result<()>> = self.hidden().map(|hidden| DirEntry::at(hidden)?.remove_file());
     }
+}
+
+/// Opens or creates a hidden file. Its name is predictable, so a link that has this name is discarded.
+fn open_hidden(hidden: &DirEntry) -> io::Result<File> {
+    let open = |is_new| hidden.open(OpenOptions::new().read(true).write(true).create(true).create_new(is_new));
+    match open(true) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        created => return created,
+    }
+    match open(false) {
+        Ok(file) if is_plain_file(&file.metadata()?) => Ok(file),
+        _ => hidden.remove_file().and_then(|()| open(true)),
+    }
+}
+
+/// Whether this is a regular file with no other name.
+fn is_plain_file(found: &fs::Metadata) -> bool {
+    #[cfg(unix)]
+    return found.is_file() && std::os::unix::fs::MetadataExt::nlink(found) <= 1;
+    #[cfg(not(unix))]
+    found.is_file()
 }
 
 /// Deletes the hidden files in a directory that have not changed for this long, and that no command is writing.
 pub(super) fn remove_abandoned(dir: &Path, age: Duration) {
-    for path in trash::entries(dir) {
-        let is_old = || FileStamp::at(&path).is_ok_and(|it| it.last_change().elapsed().unwrap_or_default() >= age);
+    for entry in OpenDir::open(dir).iter().flat_map(OpenDir::entries) {
+        let is_old = || entry.stamp().is_ok_and(|it| it.last_change().elapsed().unwrap_or_default() >= age);
         let is_written = || {
-            let file = File::options().write(true).open(&path);
+            let file = entry.open(OpenOptions::new().write(true));
             file.is_ok_and(|file| matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)))
         };
-        if path.file_name().and_then(|name| name.to_str()).is_some_and(is_partial) && is_old() && !is_written() {
-            let _: io::Result<()> = fs::remove_file(&path);
+        if entry.name().to_str().is_some_and(is_partial) && is_old() && !is_written() {
+            let _: io::Result<()> = entry.remove_file();
         }
     }
 }

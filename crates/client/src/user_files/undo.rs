@@ -16,8 +16,11 @@ use std::time::Duration;
 
 use mutirao_files::local::set_mode;
 
+use super::directory::DirEntry;
 use super::log::{FileChange, LoggedAction, UndoLog, UndoLogHeader, UndoLogLine};
-use super::{DirListingCache, FileVersion, OldVersionPolicy, UserFiles, canonical, delay_exit, locked, partial, trash};
+use super::{
+    DirListingCache, FileVersion, OldVersionPolicy, UserFiles, canonical, delay_exit, links, locked, partial, trash,
+};
 
 /// The batch or job whose changes are reverted.
 #[derive(Clone, Copy)]
@@ -215,7 +218,9 @@ impl VersionSources {
     /// A path that holds this change's old version, preferably the one to which the change moved it.
     fn find(&mut self, change: &FileChange) -> Option<PathBuf> {
         let has_old_version = |candidate: &&Path| {
-            FileVersion::at(candidate).matches(change.old) || change.old == FileVersion::Unknown && candidate.exists()
+            trash::locate(candidate).is_ok_and(|entry| {
+                FileVersion::at(&entry.path).matches(change.old) || change.old == FileVersion::Unknown && entry.exists()
+            })
         };
         if let Some(own) = change.kept.as_deref().filter(has_old_version) {
             return Some(own.to_owned());
@@ -291,7 +296,7 @@ fn plan<'a>(
     let mut non_directories = HashSet::new();
     let mut reversals = BTreeMap::new();
     for (path, history) in histories {
-        let found = if path.ancestors().any(|ancestor| non_directories.contains(ancestor)) {
+        let found = if path.ancestors().any(|ancestor| non_directories.contains(ancestor)) || relocated(path).is_err() {
             FileVersion::Absent
         } else if history.iter().any(|change| change.old == FileVersion::Absent || change.new == FileVersion::Absent) {
             listings.exact_version(path)
@@ -302,7 +307,7 @@ fn plan<'a>(
             non_directories.insert(path);
         }
         if found.content().is_some() {
-            sources.in_use.insert(found.without_mode(), path.to_owned());
+            sources.in_use.extend(relocated(path).map(|path| (found.without_mode(), path)));
         }
         let mut version = found;
         let mut earliest = None;
@@ -345,12 +350,18 @@ fn wanted_mode(found: FileVersion, change: &FileChange) -> Option<u32> {
     if found.matches(change.old) && change.old == change.new { found.mode() } else { change.old.mode() }
 }
 
+/// The canonical path that a logged path has now. The user may have moved a directory and left a link in its place.
+fn relocated(path: &Path) -> io::Result<PathBuf> {
+    let (dir, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidFilename)?;
+    Ok(links::follow(dir)?.join(name))
+}
+
 fn remove_current(files: &UserFiles, path: &Path, found: FileVersion, sources: &mut VersionSources) -> io::Result<()> {
     match found {
         FileVersion::Absent => Ok(()),
-        FileVersion::Directory => files.remove_dir(path),
+        FileVersion::Directory => files.remove_dir(&relocated(path)?),
         _ => {
-            let kept = files.remove(path, found, OldVersionPolicy::Trash)?;
+            let kept = files.remove(&relocated(path)?, found, OldVersionPolicy::Trash)?;
             sources.kept.entry(found.without_mode()).or_default().push(kept);
             Ok(())
         }
@@ -365,8 +376,9 @@ fn restore(
 ) -> io::Result<()> {
     let PathReversal { found, change } = *reversal;
     let content = change.old.without_mode();
+    path.parent().map(|dir| files.create_dirs(dir)).transpose()?;
+    let path = &relocated(path)?;
     if !found.matches(change.old) {
-        path.parent().map(|dir| files.create_dirs(dir)).transpose()?;
         match sources.find(change) {
             Some(kept) => files.move_in(&kept, path, change.old)?,
             None if change.old == FileVersion::Directory => {
@@ -374,7 +386,11 @@ fn restore(
                 // checking first.
                 files.create_dir(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
                 // Keep the directory writable, because its files are restored later.
-                File::open(path).into_iter().zip(change.mode).for_each(|(dir, mode)| set_mode(&dir, mode | 0o700));
+                DirEntry::at(path)?
+                    .read()
+                    .into_iter()
+                    .zip(change.mode)
+                    .for_each(|(dir, mode)| set_mode(&dir, mode | 0o700));
             }
             None => {
                 let original = sources.in_use.get(&content).filter(|it| FileVersion::at(it).matches(content));

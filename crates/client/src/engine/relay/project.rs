@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use mutirao_files::local::with_path;
 use mutirao_files::{Object, TreeNode, TreePath};
+use mutirao_os::FileStamp;
 use mutirao_wire::JobId;
 use mutirao_wire::command::CommandSpec;
 use serde::Deserialize;
@@ -17,7 +18,8 @@ use crate::files::datasets::JobDatasets;
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::files::outputs::JobOutputs;
 use crate::files::saved::SavedOutputs;
-use crate::user_files::{OldVersionPolicy, UserFiles, canonical};
+use crate::user_files::links::{self, LinkBounds};
+use crate::user_files::{FileVersion, OldVersionPolicy, UserFiles, canonical, canonical_parent, narrowed};
 
 fn work_dir() -> TreePath {
     TreePath::default().child("work".as_ref())
@@ -66,20 +68,25 @@ impl ProjectCollector {
     pub(super) fn install(&self, job: &JobId, from: &Path, dir: &Path) -> io::Result<()> {
         let files = self.saved.files.for_job(job);
         files.create_dirs(dir).map_err(with_path(dir))?;
-        for entry in fs::read_dir(from)? {
+        for entry in fs::read_dir(canonical(from))? {
             let entry = entry?;
-            let path = &canonical(&dir.join(entry.file_name()));
+            let path = &links::follow(&dir.join(entry.file_name()))?;
             if entry.file_type()?.is_dir() {
                 self.install(job, &entry.path(), path)?;
-            } else {
-                files.rename(&entry.path(), path, OldVersionPolicy::Trash).map_err(with_path(path))?;
+                continue;
             }
+            if let Ok(text) = fs::read_link(entry.path()) {
+                // The caller has accepted the link's present target.
+                let bounds = LinkBounds::within(&canonical(Path::new("."))).and_target_of(&path.with_file_name(&text));
+                files.record_link(text.as_os_str().as_encoded_bytes(), path, &bounds);
+            }
+            files.rename(&entry.path(), path, OldVersionPolicy::Trash).map_err(with_path(path))?;
         }
         Ok(())
     }
 
     /// Saves a job's outputs in `dir`. Returns a JSON object in which `REPEATED` lists the files that an earlier job
-    /// also wrote, and `SET_ASIDE` the existing files that were moved out of the way.
+    /// also wrote, `SET_ASIDE` the existing files that were moved out of the way, and `WARNING` is about a guest's changes.
     pub(super) fn save(&mut self, job: &JobId, outputs: &JobOutputs, dir: &Path) -> io::Result<Value> {
         let saved = self.saved.for_job(job);
         let tree = match outputs.tree() {
@@ -89,6 +96,7 @@ impl ProjectCollector {
         let work = work_dir();
         let mut repeated = Vec::new();
         let mut files = Vec::new();
+        let mut limits = Vec::new();
         for (name, node) in tree.descendants(&work) {
             let name = name.relative_to(&work);
             let (TreeNode::File(file), Ok(relative)) = (node, name.to_path()) else { continue };
@@ -96,13 +104,20 @@ impl ProjectCollector {
             if let Some(earlier) = self.written.get(&path) {
                 repeated.push(name.to_string());
                 if *earlier != file.content && path.is_file() {
-                    saved.set_aside(&path, "earlier")?;
+                    let aside = saved.set_aside(&path, "earlier")?;
+                    limits.push((path.clone(), FileStamp::at(aside)?.mode));
                 }
             }
             files.push((path, file.content));
         }
         outputs.save_below(&work, dir, &saved)?;
+        // A file that follows one that was set aside is no more readable than that one.
+        for (path, limit) in limits {
+            let path = &canonical_parent(&path);
+            let found = FileVersion::at(path);
+            saved.files.set_attributes(path, found, found.mode().map(|mode| narrowed(mode, limit)), None)?;
+        }
         self.written.extend(files);
-        Ok(json!({"REPEATED": repeated, "SET_ASIDE": self.saved.take_set_aside()}))
+        Ok(json!({"REPEATED": repeated, "SET_ASIDE": saved.take_set_aside(), "WARNING": saved.take_guest_warning()}))
     }
 }

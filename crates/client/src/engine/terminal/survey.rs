@@ -23,6 +23,8 @@ use mutirao_wire::terminal::{
     DirectoryId, ENVIRONMENTS, InheritedVariables, MAX_NAMES, MAX_UNEXPORTED, MODULES, TerminalSnapshot, checksum,
 };
 
+use crate::user_files::links;
+
 const SHELLS: &str = "sh bash dash zsh ksh";
 
 /// Variables that shells set themselves.
@@ -210,7 +212,9 @@ impl TerminalSurvey {
         let mut found = ScriptMentions::default();
         // Scan a Makefile as a shell script, which finds its variables and the programs in its recipes.
         let is_makefile = file == "Makefile";
-        let script = if is_makefile {
+        let script = if links::follow(&path).is_err() {
+            None
+        } else if is_makefile {
             fs::read_to_string(&path).ok().map(|text| text.replace("$(", "${"))
         } else {
             read_script(&path)

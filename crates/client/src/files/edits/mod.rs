@@ -34,7 +34,7 @@ use super::saved::SavedOutputs;
 use super::{SaveReport, format_paths};
 use crate::engine::record::RESUME_WINDOW;
 use crate::json_lines::StoredPath;
-use crate::user_files::{DirListingCache, FileVersion, canonical, locked};
+use crate::user_files::{DirListingCache, FileVersion, canonical, canonical_parent, locked};
 
 /// The state that earlier runs had left when this command started.
 #[derive(Default)]
@@ -167,7 +167,9 @@ impl EditTracker {
         let values = digest([candidate.values]);
         let count = state.counts.entry(values).or_default();
         let input = (values, std::mem::replace(count, *count + 1));
-        let targets = candidate.targets.iter().map(|path| StoredPath(canonical(path))).collect();
+        // A job may write through a symlink, or replace it.
+        let links = candidate.targets.iter().filter(|path| path.is_symlink()).map(|path| canonical_parent(path));
+        let targets = candidate.targets.iter().map(|path| canonical(path)).chain(links).map(StoredPath).collect();
         let own_inputs = candidate.own_inputs.map(snapshot).unwrap_or_default();
         let named = NamedPaths::of(candidate.line).read().map(digest_of).collect();
         let new = EditJob {

@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use mutirao_files::local::with_path;
 use mutirao_files::{FileEntry, TreeNode};
 
-use super::plan::{MergePlan, PlannedWrite, merged_mode, stamp_at, starts_with};
+use super::modes::ModePolicy;
+use super::plan::{MergePlan, PlannedWrite, stamp_at, starts_with};
 use super::report::MergeDifference;
 use crate::files::incidental::NamedPaths;
 use crate::files::outputs::JobOutputs;
 use crate::files::saved::{FileSource, SavedOutputs};
-use crate::user_files::{Destination, FileVersion, OldVersionPolicy, PartialFile, delay_exit};
+use crate::user_files::{Destination, FileVersion, OldVersionPolicy, PartialFile, delay_exit, narrowed};
 
 /// The reason why a merge plan was not applied. The project is unchanged.
 pub(super) enum MergeAbort {
@@ -26,7 +27,7 @@ pub(super) struct MergeCommit<'a> {
     pub plan: &'a MergePlan,
     pub saved: &'a SavedOutputs,
     pub named: &'a NamedPaths,
-    pub modes_kept: bool,
+    pub modes: ModePolicy,
 }
 
 impl MergeCommit<'_> {
@@ -70,7 +71,7 @@ impl MergeCommit<'_> {
     }
 
     fn download(&self, outputs: &JobOutputs) -> io::Result<HashMap<PathBuf, PartialFile>> {
-        let mut bases = HashMap::new();
+        let mut versions = HashMap::new();
         let mut files = Vec::new();
         for write in self.plan.writes.iter().filter(|write| !write.is_present() && write.rename_source.is_none()) {
             if let TreeNode::File(file) = write.node {
@@ -78,15 +79,16 @@ impl MergeCommit<'_> {
                     Destination::staged_in(write.path.clone(), &write.existing_dir, &file.content.to_string()),
                     file,
                 ));
-                bases.insert(&write.path, write.base);
+                versions.insert(&write.path, (write.base, write.found));
             }
         }
         let mut downloads = HashMap::new();
         outputs.download(files, &self.saved.files, &mut |mut partial, file| {
             let path = partial.destination().path.clone();
-            let mode = |inherited: Option<u32>, present| match bases[&path] {
-                base @ FileVersion::File(..) => merged_mode(file, base, inherited.unwrap_or(present), self.modes_kept),
-                base => merged_mode(file, base, present, self.modes_kept),
+            let (base, found) = versions[&path];
+            let mode = |inherited: Option<u32>, present| {
+                let present = if base.mode().is_some() { inherited.unwrap_or(present) } else { present };
+                self.modes.merged(file, base, found, present)
             };
             partial.complete(file.modified, mode)?;
             partial.close();
@@ -145,7 +147,9 @@ impl MergeCommit<'_> {
             let written = match &write.node {
                 _ if write.is_present() => self.accept_existing(write, source),
                 TreeNode::Directory => self.saved.put(path, None, FileSource::Written, true, || files.create_dir(path)),
-                TreeNode::Link(text) => put(&mut || files.create_link(text, path)),
+                TreeNode::Link(text) => {
+                    put(&mut || files.create_link(text, path, write.bounds.as_ref().ok_or(ErrorKind::InvalidInput)?))
+                }
                 TreeNode::File(file) => put(&mut || {
                     let retention = self.old_version_policy(write, *is_edit);
                     let kept = match write.rename_source {
@@ -179,7 +183,7 @@ impl MergeCommit<'_> {
             content => self.saved.put(&write.path, content, source, true, || Ok(()))?,
         }
         let TreeNode::File(file) = &write.node else { return Ok(()) };
-        self.set_attributes(&write.path, write.found, write.base, file)
+        self.set_attributes(write, write.found, write.base, file)
     }
 
     fn old_version_policy(&self, write: &PlannedWrite, is_edit: bool) -> OldVersionPolicy {
@@ -207,11 +211,22 @@ impl MergeCommit<'_> {
             .then(|| files.remove(&write.path, write.found, retention))
             .transpose()?;
         files.move_in(trashed, &write.path, removal.found)?;
-        self.set_attributes(&write.path, removal.found, removal.base, file).map(|()| kept)
+        self.set_attributes(write, removal.found, removal.base, file).map(|()| kept)
     }
 
-    fn set_attributes(&self, path: &Path, found: FileVersion, base: FileVersion, file: &FileEntry) -> io::Result<()> {
-        let mode = found.mode().map(|present| merged_mode(file, base, present, self.modes_kept));
-        self.saved.files.set_attributes(path, found, mode, file.modified)
+    /// Sets the attributes of the file `found`, which is now at the path of `write`, and which the job knew as `base`.
+    fn set_attributes(
+        &self,
+        write: &PlannedWrite,
+        found: FileVersion,
+        base: FileVersion,
+        file: &FileEntry,
+    ) -> io::Result<()> {
+        let mut mode = found.mode().map(|present| self.modes.merged(file, base, found, present));
+        if self.modes.is_guest {
+            // A renamed file is also limited by the one that it replaces.
+            mode = mode.map(|mode| write.found.mode().map_or(mode, |limit| narrowed(mode, limit)));
+        }
+        self.saved.files.set_attributes(&write.path, found, mode, file.modified)
     }
 }

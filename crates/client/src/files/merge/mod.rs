@@ -1,22 +1,25 @@
 //! Merges the changes that each job made in its private directory into the current directory, for `each --output .`.
 //!
 //! A successful job is merged completely or not at all. For a failed job, only new files are merged. The files of a job
-//! that cannot be merged go to [`CONFLICTS_DIR`]. Results are untrusted: nothing is changed in `.git`, or through a
-//! symlink that a job created.
+//! that cannot be merged go to [`CONFLICTS_DIR`]. Results are untrusted: nothing is changed in `.git`, and nothing
+//! outside the project except through the user's own symlinks.
 //!
 //! The *project* is the current directory. A *run* is one submission of jobs, which a later invocation may resume. A
 //! *local loop* is a shell loop that would run the same commands in the project, one after another.
 //!
 //! ```text
 //!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan
+//!   symlinks  which links are followed, and which are replaced;  modes: the permissions of merged files
 //!   log      what the run has sent and changed
 //!   report   how the result differs from that of a local loop
 //! ```
 
 mod commit;
 mod log;
+mod modes;
 mod plan;
 mod report;
+mod symlinks;
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -28,9 +31,11 @@ use mutirao_files::project::CONFLICTS_DIR;
 use mutirao_files::{Tree, TreeNode, TreePath};
 use mutirao_wire::JobId;
 use mutirao_wire::batch::digest;
+use mutirao_wire::setup::is_from_neighbour;
 
 use self::commit::{MergeAbort, MergeCommit};
 use self::log::MergeLog;
+use self::modes::ModePolicy;
 use self::plan::{MergePlan, MergePlanner};
 use self::report::{MergeDifference, MergeDifferences};
 use super::SaveReport;
@@ -39,7 +44,7 @@ use super::inputs::InputFiles;
 use super::outputs::JobOutputs;
 use super::saved::SavedOutputs;
 use crate::engine::saving::{folder_of, left_behind_message};
-use crate::user_files::{FileVersion, locked};
+use crate::user_files::{FileVersion, canonical, locked};
 
 /// The merge state of one run, shared by the submitting and collecting threads.
 #[derive(Default)]
@@ -130,14 +135,14 @@ impl OutputMerge {
         let attached = OutputsSummary::from_result(&outputs.result).unwrap_or_default();
         let deleted = self.deleted_by(job, &attached, &mut tree)?;
         let named = &NamedPaths::of(job.line);
-        let plan = &MergePlanner::new(self, job, saved, named, attached.modes_kept).plan(&mut tree, deleted)?;
+        let origin = is_from_neighbour(&outputs.result);
+        let modes = ModePolicy { keeps_read_only: attached.modes_kept, is_guest: origin != Some(false) };
+        let plan = &MergePlanner::new(self, job, saved, named, &attached, modes).plan(&mut tree, deleted)?;
         let lost = left_behind_message(outputs);
         let mut obstacles = Vec::from_iter(plan.differences.iter().filter(|(it, _)| it.is_obstacle()).cloned());
         let mut edited = None;
         if obstacles.is_empty() && (lost.is_none() || !is_ok) {
-            match (MergeCommit { plan, saved, named, modes_kept: attached.modes_kept })
-                .run(outputs, || self.log_changes(id, plan))
-            {
+            match (MergeCommit { plan, saved, named, modes }).run(outputs, || self.log_changes(id, plan)) {
                 Ok(paths) => edited = Some(paths),
                 Err(MergeAbort::Obstacle(difference, path)) => obstacles.push((difference, path)),
                 Err(MergeAbort::Failed(error)) => return Err(error),
@@ -145,6 +150,9 @@ impl OutputMerge {
         }
         if edited.is_some() {
             self.record_merged(plan, &attached);
+            if modes.is_guest {
+                record_guest_changes(plan, named, saved, origin.is_none());
+            }
         } else if is_ok {
             obstacles.into_iter().for_each(|(difference, path)| self.add_difference(difference, path));
             self.reject(job, &tree, saved)?;
@@ -215,7 +223,11 @@ impl OutputMerge {
         locked(&self.differences).rejected += 1;
         let folder =
             TreePath::from_path(&folder_of(Path::new(CONFLICTS_DIR), job.id)).ok_or(ErrorKind::InvalidFilename)?;
-        job.outputs.save_entries(Path::new("."), saved, outputs.iter().map(|(name, node)| (folder.join(name), node)))
+        job.outputs.save_entries(
+            &canonical(Path::new(".")),
+            saved,
+            outputs.iter().map(|(name, node)| (folder.join(name), node)),
+        )
     }
 
     fn add_difference(&self, difference: MergeDifference, path: PathBuf) {
@@ -227,4 +239,25 @@ impl OutputMerge {
     pub fn report(&self, batch: &str) -> SaveReport {
         locked(&self.differences).report(batch)
     }
+}
+
+/// Records the changes of a merged guest that its command does not lead the user to expect. `is_uncertain` means that the
+/// job may also have run in the lab.
+fn record_guest_changes(plan: &MergePlan, named: &NamedPaths, saved: &SavedOutputs, is_uncertain: bool) {
+    let project = canonical(Path::new("."));
+    let removed = plan.removals.iter().filter(|it| !it.is_own && it.found != FileVersion::Directory);
+    let rewritten = plan.writes.iter().filter(|write| {
+        let is_own = write.earlier.is_some_and(|it| !it.is_edited && (it.is_same_command || it.is_same_batch));
+        let has_new_mode = || matches!(write.node, TreeNode::File(file) if write.base.mode().is_some_and(|it| (it ^ file.mode) & 0o177 != 0));
+        write.found.content().is_some() && !is_own && (!write.is_present() || has_new_mode())
+    });
+    let changed = removed.map(|it| (&it.name, &it.path)).chain(rewritten.map(|it| (&it.name, &it.path)));
+    saved.record_guest_changes(|changes| {
+        let before = changes.len();
+        changes.changed.extend(changed.filter(|(name, _)| !named.covers(name)).map(|(_, path)| path.clone()));
+        for write in plan.writes.iter().filter(|it| it.found == FileVersion::Absent && it.base == FileVersion::Absent) {
+            changes.add_new(&write.path, &project);
+        }
+        changes.is_uncertain |= is_uncertain && changes.len() > before;
+    });
 }

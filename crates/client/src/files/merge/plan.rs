@@ -9,15 +9,17 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mutirao_files::attached::OutputsSummary;
 use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_environment, is_in_git, outermost};
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_os::{FileStamp, is_write_protected, state_directory, user_id};
 
+use super::modes::ModePolicy;
 use super::report::MergeDifference;
 use super::{JobToMerge, OutputMerge};
 use crate::files::incidental::{NamedPaths, is_cache};
 use crate::files::saved::{EarlierOutput, SavedOutputs};
-use crate::files::sinks::executable;
+use crate::user_files::links::LinkBounds;
 use crate::user_files::{FileVersion, canonical, canonical_parent, locked};
 
 /// If several jobs write the same content to a file of at most this many bytes, and it contains a digit, it is assumed
@@ -50,6 +52,8 @@ pub(super) struct PlannedWrite {
     pub earlier: Option<EarlierOutput>,
     /// The index of a removal whose file has the same content, and can be renamed instead of downloading it.
     pub rename_source: Option<usize>,
+    /// Where a link may lead. `None` for files and directories.
+    pub bounds: Option<LinkBounds>,
 }
 
 impl PlannedWrite {
@@ -74,17 +78,19 @@ struct TargetDirectory {
     path: PathBuf,
     /// The directory itself or, if it is new, its nearest existing ancestor.
     existing: PathBuf,
+    /// The project or, if the directory is outside it, the target of the last link that was followed.
+    root: PathBuf,
     is_protected: bool,
 }
 
 pub(super) struct MergePlanner<'a> {
-    merge: &'a OutputMerge,
-    job: &'a JobToMerge<'a>,
-    saved: &'a SavedOutputs,
+    pub merge: &'a OutputMerge,
+    pub job: &'a JobToMerge<'a>,
+    pub saved: &'a SavedOutputs,
     named: &'a NamedPaths,
-    /// Whether read-only inputs were read-only for the job too.
-    modes_kept: bool,
-    cwd: PathBuf,
+    pub summary: &'a OutputsSummary,
+    modes: ModePolicy,
+    pub cwd: PathBuf,
     state: Option<PathBuf>,
     /// Caches whether each directory is a software environment.
     environments: HashMap<TreePath, bool>,
@@ -93,6 +99,8 @@ pub(super) struct MergePlanner<'a> {
     /// names.
     removed_lowercase: HashSet<String>,
     removed_ids: HashSet<(u64, u64)>,
+    /// The user's links that the job has replaced. Everything at or below them is new.
+    replaced_links: HashSet<TreePath>,
     plan: MergePlan,
 }
 
@@ -102,22 +110,30 @@ impl<'a> MergePlanner<'a> {
         job: &'a JobToMerge<'a>,
         saved: &'a SavedOutputs,
         named: &'a NamedPaths,
-        modes_kept: bool,
+        summary: &'a OutputsSummary,
+        modes: ModePolicy,
     ) -> MergePlanner<'a> {
         let cwd = canonical(Path::new("."));
-        let top = TargetDirectory { path: cwd.clone(), existing: cwd.clone(), is_protected: is_write_protected(&cwd) };
+        let top = TargetDirectory {
+            path: cwd.clone(),
+            existing: cwd.clone(),
+            root: cwd.clone(),
+            is_protected: is_write_protected(&cwd),
+        };
         MergePlanner {
             merge,
             job,
             saved,
             named,
-            modes_kept,
+            summary,
+            modes,
             state: state_directory().ok().map(|state| canonical(&state)).filter(|state| !cwd.starts_with(state)),
             cwd,
             environments: HashMap::new(),
             directories: HashMap::from([(TreePath::default(), top)]),
             removed_lowercase: HashSet::new(),
             removed_ids: HashSet::new(),
+            replaced_links: HashSet::new(),
             plan: MergePlan::default(),
         }
     }
@@ -126,16 +142,23 @@ impl<'a> MergePlanner<'a> {
     /// inputs that the job deleted. Fails if a path is invalid on this system.
     pub(super) fn plan(mut self, outputs: &mut Tree, deleted: Vec<TreePath>) -> io::Result<MergePlan> {
         let has_new_index = outputs.file(".git/index").is_some();
+        let replaced_links = self.replaced_links(outputs)?;
+        self.replaced_links.extend(replaced_links.clone());
         self.drop_non_data(outputs)?;
+        for link in replaced_links.iter().filter(|link| outputs.get(link).is_some()) {
+            self.plan_removal(link)?;
+        }
         for top in deleted {
-            self.plan_tree_removal(&top)?;
+            if !self.is_at_replaced_link(&top) {
+                self.plan_tree_removal(&top)?;
+            }
         }
         let parent = TreePath::default().child(PARENT.as_ref());
         for (name, node) in outputs.iter() {
             if name.parent() == parent {
                 self.add_difference(MergeDifference::InParent, Path::new("..").join(name.last().to_path()?));
             } else if *name != parent {
-                self.plan_write(name, node)?;
+                self.plan_write(name, node, outputs)?;
             }
         }
         // Sort again, because a directory that a file replaces was added after its entries.
@@ -155,7 +178,7 @@ impl<'a> MergePlanner<'a> {
         self.plan.differences.push((if is_skipped { MergeDifference::FromFailedJob } else { difference }, path));
     }
 
-    fn base(&self, name: &TreePath) -> FileVersion {
+    pub(super) fn base(&self, name: &TreePath) -> FileVersion {
         locked(&self.merge.log).base(name, self.job.id.as_str())
     }
 
@@ -194,7 +217,10 @@ impl<'a> MergePlanner<'a> {
         .iter()
         .rev()
         {
-            if outputs.descendants(name).next().is_none() && self.base(name) == FileVersion::Directory {
+            if outputs.descendants(name).next().is_none()
+                && self.base(name) == FileVersion::Directory
+                && !self.is_at_replaced_link(name)
+            {
                 outputs.remove(name);
             }
         }
@@ -220,18 +246,14 @@ impl<'a> MergePlanner<'a> {
         is_in_git(within) || self.state.as_ref().is_some_and(|state| path.starts_with(state))
     }
 
-    /// Whether a symlink at this path is the user's own, so that the merge should write through it. The job never
-    /// received the link itself, at most a copy of its target.
-    fn is_followed(&self, name: &TreePath) -> bool {
-        let log = locked(&self.merge.log);
-        !matches!(log.base(name, self.job.id.as_str()), FileVersion::Link(_)) && !log.has_changed(name)
+    /// Whether this path is a link that the job has replaced, or is below one.
+    fn is_at_replaced_link(&self, name: &TreePath) -> bool {
+        !self.replaced_links.is_empty() && outermost(name, |above| self.replaced_links.contains(above)).is_some()
     }
 
     /// Plans the removal of an input with all inputs below it.
     fn plan_tree_removal(&mut self, top: &TreePath) -> io::Result<()> {
-        let is_unfollowed_link =
-            |dir: &TreePath| dir.to_path().is_ok_and(|it| it.is_symlink()) && !self.is_followed(dir);
-        if outermost(&top.parent(), is_unfollowed_link).is_some() {
+        if self.is_behind_unfollowed_link(top) {
             self.add_difference(MergeDifference::Blocked, top.to_path()?);
             return Ok(());
         }
@@ -266,6 +288,7 @@ impl<'a> MergePlanner<'a> {
             _ if self.is_off_limits(&path) || path.parent().is_some_and(is_write_protected) => {
                 Some(MergeDifference::Protected)
             }
+            _ if self.may_spare_target(name, &path, found) => Some(MergeDifference::ReplacementUnknown),
             _ => None,
         };
         match obstacle {
@@ -301,7 +324,7 @@ impl<'a> MergePlanner<'a> {
         kept.into_iter().for_each(|dir| self.add_difference(MergeDifference::NotSent, dir));
     }
 
-    fn plan_write(&mut self, name: &TreePath, node: &TreeNode) -> io::Result<()> {
+    fn plan_write(&mut self, name: &TreePath, node: &TreeNode, outputs: &Tree) -> io::Result<()> {
         // If the parent directory was rejected, the reason has already been recorded.
         let Some(parent) = self.directories.get(&name.parent()).cloned() else { return Ok(()) };
         let base = self.base(name);
@@ -323,9 +346,11 @@ impl<'a> MergePlanner<'a> {
             existing_dir,
             earlier,
             rename_source: None,
+            bounds: None,
         };
+        write.bounds = matches!(node, TreeNode::Link(_)).then(|| self.bounds_of(&write, &parent.root, outputs));
         let is_protected = || is_dir_protected || self.is_read_only(&write);
-        let obstacle = self.obstacle(&write).or_else(|| {
+        let obstacle = self.link_obstacle(&write).or_else(|| self.obstacle(&write)).or_else(|| {
             (self.is_off_limits(&write.path) || (!write.is_present() && is_protected()))
                 .then_some(MergeDifference::Protected)
         });
@@ -334,6 +359,9 @@ impl<'a> MergePlanner<'a> {
             if difference.is_obstacle() {
                 return Ok(());
             }
+        }
+        if matches!(node, TreeNode::File(file) if self.modes.refuses(file, base)) {
+            self.add_difference(MergeDifference::GuestMode, name.to_path()?);
         }
         let replaces_file = matches!((found, node), (FileVersion::File(..), TreeNode::File(_)));
         if found != FileVersion::Absent && !write.is_present() && !replaces_file {
@@ -346,7 +374,14 @@ impl<'a> MergePlanner<'a> {
             let is_new = !write.is_present();
             let existing = if is_new { write.existing_dir.clone() } else { write.path.clone() };
             let is_protected = !is_new && is_write_protected(&existing);
-            self.directories.insert(name.clone(), TargetDirectory { path: write.path.clone(), existing, is_protected });
+            let is_link = write.path != parent.path.join(name.last().to_path()?);
+            let root = match write.path.starts_with(&self.cwd) {
+                true => self.cwd.clone(),
+                false if is_link => write.path.clone(),
+                false => parent.root,
+            };
+            let directory = TargetDirectory { path: write.path.clone(), existing, root, is_protected };
+            self.directories.insert(name.clone(), directory);
         }
         self.plan.writes.push(write);
         Ok(())
@@ -368,7 +403,7 @@ impl<'a> MergePlanner<'a> {
             self.removed_ids.contains(&stamp.id)
                 || self.removed_lowercase.contains(&path.to_string_lossy().to_lowercase())
         };
-        if base == FileVersion::Absent && is_removed() {
+        if (base == FileVersion::Absent || self.replaced_links.contains(name)) && is_removed() {
             return Ok((path, None, FileVersion::Absent));
         }
         let has_kind_of_target = match node {
@@ -382,6 +417,20 @@ impl<'a> MergePlanner<'a> {
         let stamp = stamp_at(&path);
         let found = FileVersion::at(&path);
         Ok((path, stamp, found))
+    }
+
+    /// Checks that a planned write does not reach further outside the project than the job meant it to.
+    fn link_obstacle(&self, write: &PlannedWrite) -> Option<MergeDifference> {
+        match (&write.node, &write.bounds) {
+            _ if write.is_present() => None,
+            (TreeNode::Link(text), Some(bounds)) if !bounds.contain(&write.path, text) => {
+                Some(MergeDifference::LinkOutside)
+            }
+            _ if write.found == FileVersion::Absent => None,
+            _ => self
+                .may_spare_target(&write.name, &write.path, write.found)
+                .then_some(MergeDifference::ReplacementUnknown),
+        }
     }
 
     /// Checks a planned write against the file on disk. Returns either a conflict that prevents the merge, or a lesser
@@ -400,7 +449,7 @@ impl<'a> MergePlanner<'a> {
             _ => {}
         }
         let is_own_attempt = || locked(&self.merge.log).was_written_by(name, self.job.id.as_str(), *found);
-        if write.is_present() || found.matches(*base) || is_own_attempt() {
+        if write.is_present() || found.matches(*base) || is_own_attempt() || self.is_at_replaced_link(name) {
             return None;
         }
         if *base != FileVersion::Absent {
@@ -441,7 +490,9 @@ impl<'a> MergePlanner<'a> {
         let (FileVersion::File(..), TreeNode::File(file)) = (write.found, &write.node) else { return false };
         let is_writable = |mode: u32| mode & 0o200 != 0;
         let job_made_writable = match write.base.mode() {
-            Some(sent) => self.modes_kept && !is_writable(sent) && is_writable(file.mode),
+            Some(sent) => {
+                self.modes.keeps_read_only && !self.modes.is_guest && !is_writable(sent) && is_writable(file.mode)
+            }
             // The file was not an input. If the job's own output is read-only, the existing file is expected to be
             // read-only too, and may be replaced.
             None => !is_writable(file.mode),
@@ -463,18 +514,6 @@ impl<'a> MergePlanner<'a> {
                 write.rename_source = removed.get_mut(&file.content).and_then(Vec::pop);
             }
         }
-    }
-}
-
-/// The permissions for a merged file whose current mode is `present`. A job's `chmod` is applied, but a new file gets
-/// no permission that the local umask denies.
-pub(super) fn merged_mode(file: &FileEntry, base: FileVersion, present: u32, modes_kept: bool) -> u32 {
-    match base.mode() {
-        // Earlier releases transfer files without a modification time or permissions, so keep the current mode.
-        _ if file.modified.is_none() => present,
-        Some(sent) if file.mode == sent | if modes_kept { 0o400 } else { 0o600 } => present,
-        Some(_) => file.mode,
-        None => executable(present) & file.mode,
     }
 }
 

@@ -8,6 +8,7 @@ use mutirao_files::project::{CONFLICTS_DIR, PARENT};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 
+use crate::files::outputs::unknown_replacement;
 use crate::files::{SaveReport, format_paths};
 
 /// A way in which a merge differs from running the commands in a local loop. Variants from [`MergeDifference::InGit`]
@@ -20,12 +21,15 @@ pub(super) enum MergeDifference {
     InEnvironment,
     GitIndex,
     DirectoryMode,
+    GuestMode,
     HardLink,
     /// The worker is too old to report deletions. This variant lists job ids instead of paths.
     DeletionsUnknown,
     MaybeCumulative,
     InGit,
     InParent,
+    LinkOutside,
+    ReplacementUnknown,
     Protected,
     Blocked,
     NotSent,
@@ -59,6 +63,9 @@ impl MergeDifference {
             MergeDifference::DirectoryMode => {
                 format!("the jobs set the permissions of the directories {names}; those permissions are not merged")
             }
+            MergeDifference::GuestMode => {
+                format!("jobs at a neighbour gave more people access to {names}; those permissions are not merged")
+            }
             MergeDifference::HardLink => {
                 format!("jobs changed {names}, but the other hard links to those files keep the old contents")
             }
@@ -75,6 +82,11 @@ impl MergeDifference {
                 "jobs wrote {names}, outside their directory. Those files are in {CONFLICTS_DIR}/JOB_ID/{PARENT}. Run the \
                  command from the parent directory, as in 'cd code && ...'"
             ),
+            MergeDifference::LinkOutside => format!(
+                "jobs created the symbolic links {names} behind another link, where their `..` would lead somewhere else \
+                 than it did for the job. Have the jobs make copies instead"
+            ),
+            MergeDifference::ReplacementUnknown => unknown_replacement(names),
             MergeDifference::Protected => {
                 format!("jobs changed {names}, which you cannot write to; run `chmod u+w` to allow that")
             }
