@@ -238,6 +238,7 @@ class Executor(concurrent.futures.Executor):
         self._mark_of = functools.cache(_disks.mark_of)
         self._has_directory = False
         self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
+        self._may_leave_lab = not (local or inherit_env or self._calls.is_local)
         weakref.finalize(self, self._calls.close).atexit = False
         try:
             if gpu_bytes or preemptible:
@@ -262,7 +263,7 @@ class Executor(concurrent.futures.Executor):
                 self._variables[_getenv.SWITCH] = "1"
             if inherit_env:
                 self._calls.variables.inherit(environment is not None, batch if update else None)
-            self._kit = Kit(wheels)
+            self._kit = Kit(wheels, self._may_leave_lab)
             setup = {"command": [self._python, "lib/prepare.py"], "name": _unpack.digest_of(wheels)}
             bundles = [self._environment.bundle] if self._environment else []
             self._uploads = Uploads(self._calls, self._kit, setup, bundles)
@@ -346,7 +347,7 @@ class Executor(concurrent.futures.Executor):
         workers = [worker.get("HAS", {}).get("NAMED", []) for worker in self._calls.workers()]
         wanted = _platforms.PLATFORM if self._environment else _packages.PYTHON + build
         targets = _platforms.targets_for([names for names in workers if wanted in names])
-        wheels, target = _packages.wheels_for(packages, requirements, targets)
+        wheels, target = _packages.wheels_for(packages, requirements, targets, self._may_leave_lab)
         is_portable = all(wheel.name.endswith("-any.whl") for wheel in wheels)
         if is_portable or target.platform == _platforms.PLATFORM:
             self._calls.wheels = wheels
@@ -404,6 +405,7 @@ class Executor(concurrent.futures.Executor):
                 if self._identities and isinstance(self._calls, ResumedCalls):
                     identity = self._identities.of((fn, args, kwargs, _directory(), project and project.digest()))
                     identity = identity._replace(digest=self._calls.variables.identity(identity.digest))
+                    self._follow_kit()
                     claimed = self._calls.claim(call, identity, self._job, _directory())
                     named = claimed, identity.paths, _classes.report(identity.classes)
                 place = None
@@ -417,6 +419,7 @@ class Executor(concurrent.futures.Executor):
                     call.is_offered = True
                     call.files = files
                     files = []
+                self._follow_kit()
                 uploaded = self._uploads.set_with(files)
                 setup = self._uploads.setup
                 private = self._private.present()
@@ -451,6 +454,11 @@ class Executor(concurrent.futures.Executor):
             self._calls.give_up([call])
             raise
         return call
+
+    def _follow_kit(self) -> None:
+        """Keeps all further calls in the lab once the kit has a withheld file."""
+        if self._may_leave_lab and not self._kit.may_leave_lab:
+            self._job["LOCAL"] = True
 
     def map(
         self,

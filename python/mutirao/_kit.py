@@ -27,7 +27,10 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 
-from . import _disks, _edits, _installed, _remains, _sources, _surroundings, _wheels
+from . import _disks, _edits, _installed, _remains, _sources, _surroundings, _wheels, _withheld
+from ._console import note
+from ._errors import ClusterError
+from ._home import some_of
 from ._sources import LIBRARIES
 
 _STARTERS = {"run.py": "_runner", "prepare.py": "_unpack"}
@@ -43,7 +46,12 @@ READERS_OF_ARGUMENTS = {"argv", "parse_args", "parse_known_args", "from_cli", "d
 class Kit:
     """Follows what is pickled, and collects the modules that it needs."""
 
-    def __init__(self, wheels: list[Path]) -> None:
+    def __init__(self, wheels: list[Path], may_leave_lab: bool = False) -> None:
+        # While this holds, the kit has no withheld file. It ends when the calls need a withheld module.
+        self.may_leave_lab = may_leave_lab
+        # The modules at the top that lack withheld files, and those that the pickled code itself imports.
+        self._incomplete: set[str] = set()
+        self._imported: set[str] = set()
         self.initializer: bytes | None = None
         # Whether `write` would give something new.
         self.has_changed = True
@@ -85,6 +93,11 @@ class Kit:
         module = subject.__name__ if isinstance(subject, ModuleType) else getattr(subject, "__module__", None)
         self._add(str(module).partition(".")[0])
         if isinstance(mark, CodeType):
+            if self.may_leave_lab:
+                new = {name.partition(".")[0] for name in _imported(mark)} - self._imported
+                self._imported |= new
+                for name in new & self._incomplete:
+                    self._read(name)
             self._follow(mark)
         if self._deleted:
             self._keep({subject.__name__})
@@ -156,6 +169,8 @@ class Kit:
             for module, loaded in self._loaded.items():
                 if module.partition(".")[0] == name and Path(loaded.path).is_relative_to(place):
                     contents[Path(loaded.path)] = loaded.text
+            if self.may_leave_lab and name not in LIBRARIES:
+                self._screen(name, place, contents)
             for real, content in contents.items():
                 single = f"{name}.py" if place.suffix == ".py" else place.name
                 inside = Path(single) if real == place else name / real.relative_to(place)
@@ -168,15 +183,36 @@ class Kit:
                         files[f"{path}.code"] = self._loaded[module].code
                     if kept := self._kept.get(module):
                         files[f"{path}.kept.py.code"] = _remains.code_for(module, kept, needed.append)
-        if files == self._modules.get(name):
-            return
-        self._modules[name] = files
-        self.has_changed |= bool(files)
-        for path, content in files.items():
-            if top == "modules" and (code := _code_in(path, content)):
-                self._follow(code)
-        for value in needed:
-            self.notice(value)
+        if files != self._modules.get(name):
+            self._modules[name] = files
+            self.has_changed |= bool(files)
+            for path, content in files.items():
+                if top == "modules" and (code := _code_in(path, content)):
+                    self._follow(code)
+            for value in needed:
+                self.notice(value)
+        while self._incomplete and not self.may_leave_lab:
+            self._read(self._incomplete.pop())
+
+    def _screen(self, name: str, place: Path, contents: dict[Path, bytes]) -> None:
+        """Removes the withheld files from `contents`, unless one is a needed module. Then the kit stays in the lab."""
+        try:
+            withheld = _withheld.among_modules(place, contents)
+        except ClusterError as error:
+            self.may_leave_lab = False
+            return note(f"the calls stay in this lab, because {error}")
+        needed = {Path(module.path) for module in self._loaded.values()}
+        if name in self._imported or name in sys.modules:
+            needed |= {place, place / "__init__.py"}
+        if module := min(needed.intersection(withheld), default=None):
+            self.may_leave_lab = False
+            why = f"they need {some_of([str(module)])}, and that {next(iter(withheld[module].values()))}"
+            note(f"the calls stay in this lab, because {why}; to let neighbours get it, {_withheld.HOW_TO_NAME}")
+        elif withheld:
+            self._incomplete.add(name)
+            _withheld.tell_of_omitted(withheld)
+            for path in withheld:
+                del contents[path]
 
     def _caller(self) -> bytes:
         path = _surroundings.search_path()

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
-from . import _installed, _kit, _unpack, _wheels
+from . import _installed, _kit, _unpack, _wheels, _withheld
 from ._console import inform, note
 from ._errors import SetupError
 from ._platforms import HERE, Target
@@ -47,16 +47,19 @@ runpy.run_module("pip", run_name="__main__", alter_sys=True)
 """
 
 
-def wheels_for(packages: Sequence[str], requirements: Path | None, targets: list[Target]) -> tuple[list[Path], Target]:
+def wheels_for(
+    packages: Sequence[str], requirements: Path | None, targets: list[Target], may_leave_lab: bool = False
+) -> tuple[list[Path], Target]:
     """The wheels of these packages and of all that they need. Raises `SetupError` with the output of pip.
 
     They are for the first target that can have the versions that are installed here, or else for the last one.
+    If they `may_leave_lab`, editable packages lack their withheld files.
     """
     # What `make_importable` has added must not change the key, or the wheels would be collected again.
     installed = {name: it for name, it in _installed.packages(_wheels.cache()).items() if it.version}
     for target in targets:
         try:
-            wheels = _wheels_on(target, packages, requirements, installed)
+            wheels = _wheels_on(target, packages, requirements, installed, may_leave_lab)
         except SetupError:
             if target == targets[-1]:
                 raise
@@ -73,7 +76,11 @@ def wheels_for(packages: Sequence[str], requirements: Path | None, targets: list
 
 
 def _wheels_on(
-    target: Target, packages: Sequence[str], requirements: Path | None, installed: dict[str, _installed.Package]
+    target: Target,
+    packages: Sequence[str],
+    requirements: Path | None,
+    installed: dict[str, _installed.Package],
+    may_leave_lab: bool,
 ) -> list[Path]:
     if requirements and (requirements.is_dir() or requirements.suffix in (".toml", ".lock", ".yml", ".yaml")):
         raise SetupError(f"{requirements} is not a requirements file; pass it to software= instead")
@@ -90,7 +97,7 @@ def _wheels_on(
     place = _wheels.cached(_wheels.cache(), _wheels.KEPT, key, collect)
     wheels = list(place.glob("*.whl"))
     for package in (installed[_name_of(outline)] for outline in place.glob("*.outline")):
-        files = _with_sources(package) if package.project else package.files()
+        files = _with_sources(package, may_leave_lab) if package.project else package.files()
         wheels.append(_wheels.packed(package.wheel_name(files), files))
     for wheel in wheels:
         if not target.runs(wheel.name):
@@ -101,7 +108,7 @@ def _wheels_on(
     return sorted(wheels, key=_name_of)
 
 
-def _with_sources(package: _installed.Package) -> dict[str, Path | bytes]:
+def _with_sources(package: _installed.Package, may_leave_lab: bool) -> dict[str, Path | bytes]:
     """The content of an editable package's wheel. Raises `SetupError` if its modules cannot be found."""
     installed = package.files()
     tops = package.text("top_level.txt").split() or [package.name.replace("-", "_")]
@@ -110,13 +117,14 @@ def _with_sources(package: _installed.Package) -> dict[str, Path | bytes]:
         entries = (line for hook in hooks for line in hook.read_text(errors="replace").splitlines())
         paths = (path for entry in filter(os.path.isabs, entries) for path in Path(entry).glob("*"))
         tops = [path.stem for path in paths if path.stem.isidentifier()]
-    sources = {
-        path.name if path == place else f"{top}/{path.relative_to(place).as_posix()}": content
-        for top in tops
-        for place in _kit._places_of(top)
-        for path, content in _kit._files_at(place)
-    }
-    if not sources:
+    places = [(top, place, dict(_kit._files_at(place))) for top in tops for place in _kit._places_of(top)]
+    sources = {}
+    for top, place, files in places:
+        withheld = _withheld.reasons_for(place.parent, files, is_package=True) if may_leave_lab else {}
+        _withheld.tell_of_omitted(withheld)
+        for path in files.keys() - withheld.keys():
+            sources[path.name if path == place else f"{top}/{path.relative_to(place).as_posix()}"] = files[path]
+    if not any(files for _, _, files in places):
         raise SetupError(f"found no modules of the editable package {package.name}; list {package.project} in packages")
     outside = {name: file for name, file in installed.items() if name.startswith(f"{package.stem()}.data/")}
     return {**package.metadata(), **outside, **sources}

@@ -35,7 +35,10 @@ _NOT_SENT = re.compile(r"_virtualenv\.(py|pth)|.*\.egg-link|(.*/)?\.(?!(dy)?libs
 
 
 class Snapshot:
-    def __init__(self, has_python_2: bool) -> None:
+    def __init__(self, has_python_2: bool, withheld: set[Path]) -> None:
+        """The `withheld` files are sent only if a package has installed them."""
+        self._withheld = withheld
+        self.left_out: set[str] = set()
         self._python_tag = "py2" if has_python_2 else "py3"
         self.wheels: list[Path] = []
         self.programs: set[str] = set()
@@ -52,6 +55,8 @@ class Snapshot:
         named: Files = {path.relative_to(site).as_posix(): path for path in loose}
         named = {name: it for name, it in named.items() if not OF_THE_INSTALLER.search(name)}
         named = {name: it for name, it in named.items() if not _NOT_SENT.fullmatch(name)}
+        self.left_out.update(name for name, it in named.items() if it in self._withheld)
+        named = {name: it for name, it in named.items() if it not in self._withheld}
         for name in sorted(named):
             if name.endswith(".pth") and "/" not in name:
                 self._relocate(named, [name], name.removesuffix(".pth"), None)
@@ -133,7 +138,8 @@ def _without_urls(files: Files) -> Files:
 
 
 def _answer(request: dict[str, Any]) -> dict[str, Any]:
-    snapshot = Snapshot(any(Path(site).parent.name.startswith("python2") for site in request["sites"]))
+    has_python_2 = any(Path(site).parent.name.startswith("python2") for site in request["sites"])
+    snapshot = Snapshot(has_python_2, set(map(Path, request["withheld"])))
     wanted = set(map(Path, request["files"]))
     loose = {name: file for site in request["sites"] for name, file in snapshot.add_site(Path(site), wanted).items()}
     if loose:
@@ -149,6 +155,7 @@ def _answer(request: dict[str, Any]) -> dict[str, Any]:
         "pip": str(_wheels.installer()) if request["needs_pip"] and snapshot.wheels else None,
         "programs": sorted(snapshot.programs),
         "roots": snapshot.roots,
+        "withheld": sorted(snapshot.left_out),
         "glibc": HERE.glibc or None,
     }
 

@@ -37,6 +37,12 @@ class ExecutorSettings(ExecutorSettingsBase):  # type: ignore[misc]
         default=False, metadata={"help": "Do not check whether steps use files that their rules do not declare."}
     )
 
+    def __post_init__(self) -> None:
+        # Snakemake makes the settings of the chosen executor just before it reads the Snakefile.
+        from . import _reads
+
+        _reads.watch()
+
 
 class Executor(AbstractExecutor):  # type: ignore[misc]
     def __new__(cls, workflow: Any, logger: Any) -> Any:

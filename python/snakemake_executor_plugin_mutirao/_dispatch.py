@@ -24,6 +24,7 @@ from typing import Any
 
 from mutirao import ClusterError
 from mutirao._bridge import Fields
+from mutirao._withheld import HOW_TO_NAME
 from snakemake.benchmark import BenchmarkRecord, write_benchmark_records
 from snakemake.exceptions import WorkflowError
 from snakemake.executors import local
@@ -34,11 +35,12 @@ from snakemake_interface_executor_plugins.settings import SharedFSUsage
 from . import INITIAL_VARIABLES, ExecutorSettings, _resources
 from ._commands import survey_of
 from ._lab import Lab, TooManyThreads
-from ._privacy import Privacy, may_hold_credentials
+from ._privacy import Privacy
 from ._repairs import Need, NeedsFiles, Repairs, is_specific
 from ._returned import Returned
 from ._software import RuleSoftware, UnusableSoftware
 from ._step import Misplaced, Placement, RuleRunsHere, RunsHere, Step
+from ._values import Values
 from ._workspace import write_settings
 
 # A step that fails within so many seconds may lack software on its worker, and is cheap to try again here.
@@ -105,6 +107,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         self._told: set[tuple[str, str]] = set()
         self._rules: dict[str, _Rule] = {}
         self._privacy = Privacy(self.dag)
+        self._values = Values(self.workflow, self._privacy)
         # The steps that ran "remotely" and "locally", and those that were "repeated".
         self._counts: collections.Counter[str] = collections.Counter()
         _resources.apply_global_limits(self.workflow)
@@ -288,13 +291,12 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
                 rule.repairs.apply(job, survey, attempts.needs)
             survey.finish()
             write_settings(step, attempts.arguments["benchmark_repeats"], not self._settings.trust_inputs)
+            self._keep_private(job, step)
         except RunsHere:
             raise
         except Exception as error:
             # If the rule is at fault, Snakemake reports that in its usual way.
             raise RunsHere(f"it cannot be prepared for a worker: {error!r}") from error
-        # A script that uses `config` gets every file that is named there, even one that is meant for another rule.
-        step.stays_in_lab |= any(map(may_hold_credentials, step.inputs - step.declared_inputs))
         # Any program may read these without naming them.
         changed = {name for name, value in os.environ.items() if INITIAL_VARIABLES.get(name) != value}
         step.private_variables.update(self.workflow.envvars, self.workflow.remote_execution_settings.envvars)
@@ -306,6 +308,14 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         if step.private_variables and not self._settings.local:
             self._tell(job, f"stays in this lab, because it gets the value of ${min(step.private_variables)}")
         return step
+
+    def _keep_private(self, job: Any, step: Step) -> None:
+        """Keeps the step in the lab if it has a withheld file, or may have values from one."""
+        if step.stays_in_lab or self._settings.local or self._lab.bridge.local:
+            return
+        if reason := self._privacy.why_kept_in_lab(step) or self._values.why_kept_in_lab(job):
+            step.stays_in_lab = True
+            self._tell(job, f"stays in this lab, because {reason}; to let neighbours get the file, {HOW_TO_NAME}")
 
     def _run_elsewhere(self, job: Any, rule: _Rule, attempts: _Attempts, step: Step) -> None:
         attempts.has_written_in_place = bool(step.shared_outputs)

@@ -1,122 +1,99 @@
-"""Decides which project files the lab's own workers may get although the step does not name them."""
+"""Applies the program's rule for the files that nobody has named to a workflow.
+
+A withheld file never reaches a neighbour. A step that mentions one, or may have got values from one, stays in the lab.
+"""
 
 from __future__ import annotations
 
-import functools
 import os
-import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from ._step import is_hidden, is_inside, is_within
+from mutirao._withheld import Reasons, reasons_for
 
-# Programs read these by themselves. They may be sent although they are hidden or ignored.
+from ._step import Step, is_hidden, is_index, is_within, stamp_of
+
+# Programs read these by themselves. The lab's workers may get them although they are hidden or ignored.
 _SETTINGS = {
     *(".Rprofile", "matplotlibrc", ".latexmkrc", ".editorconfig", ".python-version"),
     *(".here", ".gitignore", ".gitkeep", ".snakemake_timestamp"),
 }
 
-_CREDENTIAL_NAME = re.compile(
-    r"(?i)(^|[^a-z])(secrets?|token|credentials?|passwords?|passwd|api.?key|netrc|Renviron|id_(rsa|dsa|ecdsa|ed25519))"
-    r"($|[^a-z])|\.(env|pem|key|p12|pfx|ngc)$"
-)
-# A private key, a JSON web token such as the lab's, or the lab's secret.
-_CREDENTIAL_TEXT = re.compile(rb"PRIVATE KEY-----|eyJ[\w-]+\.eyJ[\w-]+\.[\w-]+|\A[0-9a-f]{64}\s*\Z")
-_MAX_CREDENTIAL_BYTES = 16 << 10
+_IGNORED = {"GIT_IGNORED", "EXCLUDED"}
 
 
 class Privacy:
+    """Paths start at the working directory, or are absolute. Methods raise `ClusterError` if the program fails."""
+
     def __init__(self, dag: Any) -> None:
         self._dag = dag
         self._job_count = -1
         self._declared: set[str] = set()
+        self._outputs: set[str] = set()
+        self._known: dict[tuple[str, object], Reasons] = {}
         # The undeclared files that workers have written in this run.
         self.returned: set[str] = set()
 
-    def is_declared(self, path: str) -> bool:
-        """Whether any step of the workflow declares the path, or a directory above it."""
+    def _follow_jobs(self) -> None:
         # A checkpoint adds jobs.
         if self._job_count != len(self._dag.jobs):
             jobs = list(self._dag.jobs)
-            paths = {os.path.normpath(path) for job in jobs for path in (*job.input, *job.output, *job.log)}
-            project = f"{os.getcwd()}/"
-            self._declared = {path.removeprefix(project) for path in paths} - {"."}
+            self._outputs = _in_project(path for job in jobs for path in (*job.output, *job.log))
+            self._declared = self._outputs | _in_project(path for job in jobs for path in job.input)
             self._job_count = len(jobs)
+
+    def is_declared(self, path: str) -> bool:
+        """Whether any step of the workflow declares the path, or a directory above it."""
+        self._follow_jobs()
         return is_within(path, self._declared)
 
-    def why_withheld(self, path: str) -> str | None:
-        """For a file of the project. The text completes "it ..."."""
-        if may_hold_credentials(path):
-            return "may hold credentials"
-        for name in _names_of(path):
-            directory, last = os.path.split(re.sub(r"^(\.\./)+", "", name))
-            is_setting = last in _SETTINGS
-            if path in self.returned:
-                continue
-            if is_hidden(directory) or is_hidden(last) and not is_setting:
-                return "is hidden"
-            if is_inside(name) and not is_setting and not self.is_declared(name) and (file := _ignore_file_of(name)):
-                return f"is listed in {file}"
+    def is_result(self, path: str) -> bool:
+        """Whether a step of the workflow writes the path."""
+        self._follow_jobs()
+        return path in self.returned or is_within(path, self._outputs)
+
+    def reasons(self, paths: Iterable[str]) -> dict[str, Reasons]:
+        """For each path, why it must stay in the lab. A file outside the project is judged within its own directory."""
+        keys = {path: (path, stamp_of(path)) for path in paths}
+        by_base: dict[Path, dict[Path, str]] = {}
+        for path in (path for path, key in keys.items() if key not in self._known):
+            base = Path(path).parent if os.path.isabs(path) else Path.cwd()
+            by_base.setdefault(base, {})[Path(path)] = path
+        for base, asked in by_base.items():
+            found = reasons_for(base, asked)
+            self._known.update((keys[path], found.get(name, {})) for name, path in asked.items())
+        return {path: self._known[key] for path, key in keys.items()}
+
+    def why_kept_in_lab(self, step: Step) -> str | None:
+        """The first of the step's undeclared files that no neighbour may get. The text completes "because ..."."""
+        undeclared = sorted(path for path in step.inputs if not is_within(path, step.declared_inputs))
+        for path, reasons in self.reasons(undeclared).items():
+            # The workflow has made it from a file that the step names.
+            is_own_index = is_index(path, step.declared_inputs) and self.is_result(path)
+            if reasons and not (is_own_index and list(reasons) == ["GIT_IGNORED"]):
+                return f"it gets {path} without declaring it, and that {next(iter(reasons.values()))}"
+        return None
+
+    def unsendable(self, paths: Iterable[str]) -> dict[str, str]:
+        """The files that not even the lab's workers get unless a step mentions them. The texts complete "it ..."."""
+        found = {path: self._why_unsendable(path, reasons) for path, reasons in self.reasons(paths).items()}
+        return {path: why for path, why in found.items() if why}
+
+    def _why_unsendable(self, path: str, reasons: Reasons) -> str | None:
+        tolerated = {"RESTRICTED", "OUTSIDE"}
+        if path in self.returned or os.path.basename(path) in _SETTINGS and not is_hidden(os.path.dirname(path)):
+            tolerated |= {"HIDDEN", *_IGNORED}
+        elif self.is_declared(path):
+            tolerated |= _IGNORED
+        for name, text in reasons.items():
+            if name not in tolerated:
+                return text
         if not os.path.isfile(path):
             return "is not a regular file"
         return None if os.access(path, os.R_OK) else "cannot be read"
 
 
-def may_hold_credentials(path: str) -> bool:
-    if any(map(_CREDENTIAL_NAME.search, _names_of(path))):
-        return True
-    try:
-        is_small = os.path.isfile(path) and os.path.getsize(path) <= _MAX_CREDENTIAL_BYTES
-        return is_small and bool(_CREDENTIAL_TEXT.search(Path(path).read_bytes()))
-    except OSError:
-        return False
-
-
-def _names_of(path: str) -> set[str]:
-    return {path, os.path.relpath(os.path.realpath(path))}
-
-
-def _ignore_file_of(path: str) -> str | None:
-    """The file whose patterns exclude the path, if any."""
-    project = Path.cwd()
-    repository = next((it for it in (project, *project.parents) if (it / ".git").exists()), project)
-    # Whether the project as a whole is ignored says nothing about its files.
-    for part in reversed([project / path, *(project / path).parents][: len(Path(path).parts)]):
-        directories = [it for it in part.parents if it.is_relative_to(repository)]
-        of_git = [*((it, it / ".gitignore") for it in directories), (repository, repository / ".git/info/exclude")]
-        for files in of_git, [(it, it / ".mutiraoignore") for it in directories]:
-            matches = (
-                None if is_negated else file
-                for directory, file in files
-                for is_negated, pattern in reversed(_patterns_in(file))
-                if pattern.fullmatch(f"{part.relative_to(directory)}{'/' if part.is_dir() else ''}")
-            )
-            if file := next(matches, None):
-                return os.path.relpath(file)
-    return None
-
-
-@functools.cache
-def _patterns_in(file: Path) -> list[tuple[bool, re.Pattern[str]]]:
-    """Those of a file in the format of `.gitignore`, for paths in which only a directory ends with a slash."""
-    wildcards = {"**/": "(?:.*/)?", "/**": "/.+", "*": "[^/]*", "?": "[^/]"}
-
-    def translate(token: str) -> str:
-        if len(token) > 2 and token[0] == "[":
-            return "[" + re.sub("^!", "^", token[1:-1]).replace("[", r"\[") + "]"
-        return wildcards.get(token) or re.escape(token[-1])
-
-    patterns = []
-    for line in file.read_text("utf-8-sig", "surrogateescape").splitlines() if file.is_file() else ():
-        text = re.sub(r"(?<!\\)\s+$", "", line).removeprefix("!")
-        if text and not line.startswith("#"):
-            name = text.removesuffix("/")
-            tokens = re.findall(r"(?<![^/])\*\*/|/\*\*$|\[[^]]+\]|\\.|.", name.removeprefix("/"))
-            expression = ("" if "/" in name else "(?:.*/)?") + "".join(map(translate, tokens))
-            try:
-                pattern = re.compile(f"{expression}(?<!/)/{'' if text.endswith('/') else '?'}", re.DOTALL)
-            except re.error:
-                # An invalid range matches nothing in Git either.
-                continue
-            patterns.append((line.startswith("!"), pattern))
-    return patterns
+def _in_project(paths: Iterable[str]) -> set[str]:
+    project = f"{os.getcwd()}/"
+    return {os.path.normpath(path).removeprefix(project) for path in paths} - {"."}

@@ -89,10 +89,9 @@ class Repairs:
         needs = set(reason.needs)
         if needs <= own:
             raise RuleRunsHere(str(reason))
-        for kind, path in reason.needs:
-            if kind == "file" and not os.path.isabs(path) and (why := self._privacy.why_withheld(path)):
-                text = f"it uses {path}, which is not among its inputs, and is not sent because it {why}"
-                raise (RunsHere if is_specific(path, job) else RuleRunsHere)(text)
+        for path, why in self._privacy.unsendable(_project_files(reason.needs)).items():
+            text = f"it uses {path}, which is not among its inputs, and is not sent because it {why}"
+            raise (RunsHere if is_specific(path, job) else RuleRunsHere)(text)
         earlier = {os.path.dirname(need.path) for need in own if need.kind == "file"} | reason.listed
         for directory in earlier & {os.path.dirname(need.path) for need in needs - own if need.kind == "file"}:
             if directory and not os.path.isabs(directory):
@@ -118,9 +117,10 @@ class Repairs:
         named = set(step.inputs)
         before = (len(named), len(step.directories), len(step.listed))
         guessed = self._earlier_side_files(job, survey)
+        unsendable = self._privacy.unsendable(filter(os.path.isfile, _project_files(needs | own)))
         for kind, path in sorted(needs | own):
             if kind == "file":
-                if os.path.isfile(path) and (os.path.isabs(path) or not self._privacy.why_withheld(path)):
+                if os.path.isfile(path) and path not in unsendable:
                     survey.add_input(path)
             elif os.path.isdir(path):
                 step.directories.add(path)
@@ -130,8 +130,12 @@ class Repairs:
         for path in guessed:
             _add_guess(path, survey)
         # The added scripts have brought the files that they name.
-        step.inputs -= {path for path in step.inputs - named if self._privacy.why_withheld(path)}
+        step.inputs -= self._privacy.unsendable(step.inputs - named).keys()
         step.stays_in_lab |= before != (len(step.inputs), len(step.directories), len(step.listed))
+
+    def _sendable(self, files: list[str]) -> list[str]:
+        unsendable = self._privacy.unsendable(files)
+        return [path for path in files if path not in unsendable]
 
     def _earlier_side_files(self, job: Any, survey: Survey) -> list[str]:
         """The undeclared files named after the step's outputs. Many programs look for a file before they replace it."""
@@ -141,7 +145,7 @@ class Repairs:
         directories = {os.path.dirname(path) or "." for path in step.outputs}
         found = (path for directory in directories for path in unsent_entries(directory, step.inputs) or ())
         files = [path for path in found if path.startswith(starts) and not self._privacy.is_declared(path)]
-        files = [path for path in files if os.path.isfile(path) and not self._privacy.why_withheld(path)]
+        files = self._sendable(list(filter(os.path.isfile, files)))
         return files if _size(files) <= _MAX_GUESSED_BYTES else []
 
     def _guess(self, top: str, is_recursive: bool, survey: Survey) -> list[str]:
@@ -150,10 +154,14 @@ class Repairs:
             return []
         survey.step.directories.update(filter(os.path.isdir, paths))
         files = [path for path in filter(os.path.isfile, paths) if not is_within(path, survey.step.inputs)]
-        files = [path for path in files if not self._privacy.why_withheld(path)]
+        files = self._sendable(files)
         # A directory of which the workflow declares nothing is usually one index or database, even if it is large.
         is_one_thing = not is_recursive and not any(map(self._privacy.is_declared, paths))
         return files if is_one_thing or _size(files) <= _MAX_GUESSED_BYTES else []
+
+
+def _project_files(needs: Iterable[Need]) -> list[str]:
+    return [path for kind, path in needs if kind == "file" and not os.path.isabs(path)]
 
 
 def _add_guess(path: str, survey: Survey) -> None:

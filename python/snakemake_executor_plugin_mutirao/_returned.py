@@ -1,7 +1,6 @@
 """Judges the report of a step's attempt, and moves its results into the project.
 
-A neighbour may have written both. Its results add only files that would not be run as code, and replace only the step's
-own side files.
+A neighbour may have written both. It may return only the step's declared files, and known kinds of indexes for these.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import Any
 from ._content import may_contain
 from ._repairs import Need, NeedsFiles, is_specific
 from ._software import StartedProgram, private_programs
-from ._step import Misplaced, RuleRunsHere, RunsHere, Step, is_hidden, is_inside, is_within, stamp_of, unsent_entries
+from ._step import Misplaced, RuleRunsHere, RunsHere, Step, is_index, is_inside, is_within, stamp_of, unsent_entries
 
 _OF_THE_RULE = {
     "moved": "it moves the directory {}",
@@ -126,7 +125,7 @@ class Returned:
             self._check_for_workers_path(files)
         with _installing:
             undeclared = [path for path in (*paths, *links) if not is_within(path, declared)]
-            unwanted = {path for path in undeclared if not self._takes(path, path in files or path in links)}
+            unwanted = {path for path in undeclared if not self._takes(path, path in files, path in links)}
             wanted = {str(above) for path in set(paths) - unwanted for above in (path, *Path(path).parents)}
             for path in reversed(everything):
                 if path not in wanted:
@@ -166,28 +165,26 @@ class Returned:
             raise Misplaced(f"it creates the link {path}", {"stays_in_lab": True})
         return target
 
-    def _takes(self, path: str, is_file: bool) -> bool:
+    def _takes(self, path: str, is_file: bool, is_link: bool) -> bool:
         """Whether to install this undeclared path. Raises `RunsHere` if the step must not have written it."""
         step = self._step
-        if not is_file and os.path.isdir(path):
+        if not is_file and not is_link and os.path.isdir(path):
             return False
         text = f"it writes {path}, which is not among its outputs"
         parts = path.lower().split("/")
         exists = os.path.lexists(path)
         if ".git" in parts or parts[0] == ".snakemake" or exists and not (is_file and os.path.isfile(path)):
             raise RuleRunsHere(text)
-        is_safe = not is_hidden(path) and not path.endswith((".py", ".pyc", ".so", ".smk", "nakefile"))
+        is_safe = is_file and is_index(path, step.outputs | step.declared_inputs)
         is_named = path.startswith(self._stems)
-        if not exists:
-            is_safe &= is_named or is_within(path, set(map(os.path.dirname, step.outputs)))
-        elif is_within(path, step.declared_inputs):
+        if exists and is_within(path, step.declared_inputs):
             raise RuleRunsHere(f"it changes its input {path}")
-        elif path not in self._replaced and path not in step.inputs:
+        if exists and path not in self._replaced and path not in step.inputs:
             # Two steps have made the same index.
             if is_named and filecmp.cmp(path, self._directory / path, shallow=False):
                 return False
             raise NeedsFiles([Need("file", path)])
-        else:
+        if exists:
             is_own = (is_named or is_specific(path, self._job)) and step.stamps.get(path) == stamp_of(path)
             # Other steps may be changing it too.
             if path not in self._replaced and not is_own:

@@ -10,6 +10,12 @@ from pathlib import Path
 # Workers are expected to have their own versions of what is in these.
 SYSTEM_DIRECTORIES = ("/usr/", "/bin/", "/sbin/", "/lib/", "/lib64/")
 
+# Programs look for these beside a file or a prefix that they are given.
+_INDEXES = [
+    *"amb ann bwt pac sa alt 0123 bwt.2bit.64 fai gzi dict bai csi crai tbi idx".split(),  # noqa: SIM905
+    *(f"{part}.{kind}" for part in (*"12345678", "rev.1", "rev.2") for kind in ("bt2", "ht2")),
+]
+
 # The names in a directory with more entries are sent only to a step that turns out to need them.
 _MAX_NAMES = 500
 
@@ -105,6 +111,17 @@ def is_hidden(path: str) -> bool:
 
 def is_within(path: str, roots: set[str]) -> bool:
     return path in roots or not roots.isdisjoint(map(str, Path(path).parents))
+
+
+def indexes_of(path: str) -> list[str]:
+    """The paths that the known kinds of index files have for this file or prefix."""
+    stem = os.path.splitext(path)[0]
+    return [f"{stem}.dict", f"{stem}.bai", *(f"{path}.{ending}" for ending in _INDEXES)]
+
+
+def is_index(path: str, files: set[str]) -> bool:
+    """Whether it is a known kind of index for one of these files."""
+    return any(path in indexes_of(file) for file in files if path.startswith(os.path.splitext(file)[0]))
 
 
 def stamp_of(path: str) -> tuple[int, ...] | None:

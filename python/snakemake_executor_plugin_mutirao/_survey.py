@@ -14,13 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from ._software import NeedsEnvironment, active_environment_of, is_same
-from ._step import SYSTEM_DIRECTORIES, Misplaced, RunsHere, Step, is_hidden, is_inside, is_within
-
-# Programs look for these beside a file or a prefix that they are given.
-_INDEXES = [
-    *"amb ann bwt pac sa alt 0123 bwt.2bit.64 fai gzi dict bai csi crai tbi idx".split(),  # noqa: SIM905
-    *(f"{part}.{kind}" for part in (*"12345678", "rev.1", "rev.2") for kind in ("bt2", "ht2")),
-]
+from ._step import SYSTEM_DIRECTORIES, Misplaced, RunsHere, Step, indexes_of, is_hidden, is_inside, is_within
 
 _ON_EVERY_MACHINE = re.compile(r"/tmp/?$|/dev/(?!shm/)|/proc/|/sys/")
 
@@ -158,9 +152,8 @@ class Survey:
             self._read_file(Path(path))
 
     def _add_indexes(self, path: str) -> None:
-        stem = os.path.splitext(path)[0]
-        beside = [f"{stem}.dict", f"{stem}.bai", *(f"{path}.{ending}" for ending in _INDEXES)]
-        (self.step.in_place if os.path.isabs(path) else self.step.inputs).update(filter(os.path.isfile, beside))
+        beside = filter(os.path.isfile, indexes_of(path))
+        (self.step.in_place if os.path.isabs(path) else self.step.inputs).update(beside)
 
     def _read_file(self, path: Path) -> None:
         was_in_command = self.is_in_command

@@ -455,10 +455,10 @@ def test_hidden_ignored_and_secret_files_are_withheld():
     withheld += ["build/a", "data/raw/b.txt", "a/b/c.tmp", "chr7.big"]
     write(dict.fromkeys(sent + withheld, "text\n"))
     write({".gitignore": "results/**\n*.log\n!keep.log\nbuild/\n.Rprofile\na/**/*.tmp\nchr[0-9].big\n"})
-    write({"data/.mutiraoignore": "/raw\n", "identity": "-----BEGIN OPENSSH PRIVATE KEY-----\n"})
+    write({"data/.mutiraoignore": "/raw\n", "identity": "-----BEGIN OPENSSH PRIVATE KEY-----\n" + "b3Bl" * 16})
     Path("alias").symlink_to(".env")
     judge = privacy.Privacy(SimpleNamespace(jobs=[SimpleNamespace(input=[], output=["results/declared"], log=[])]))
-    assert [path for path in (*sent, *withheld, "identity", "alias") if not judge.why_withheld(path)] == sent
+    assert list(judge.unsendable([*sent, *withheld, "identity", "alias"])) == [*withheld, "identity", "alias"]
 
 
 def test_a_path_is_found_in_compressed_files():

@@ -14,7 +14,7 @@ use super::old_spellings::SPELLINGS;
 const NON_CLIENT_COMMANDS: &str = "up, down, invite, join, master, worker, demo, make, help, batch undo, job undo, trash, loan pause, loan resume, \
     admin setup, admin secret, admin token, admin cert, admin restore, admin salvage, admin test-event, \
     class, tool conda, tool software, tool load, tool simulate, tool cluster, tool webserver, \
-    tool completions, tool man, tool python";
+    tool completions, tool man, tool python, tool privacy";
 
 /// The commands that query a proxy, for which the master in `NODE_TO` would be the wrong address.
 const PROXY_COMMANDS: [&str; 4] = ["proxy ls", "proxy add", "proxy drain", "proxy rm"];

@@ -254,6 +254,9 @@ pub(super) enum ToolCommand {
     Conda(super::software::CondaArgs),
     /// Collect the packages of a project or environment, and list them
     Software(super::software::SoftwareArgs),
+    /// Print why each file on standard input must stay in the lab
+    #[command(hide = true)]
+    Privacy(tool::privacy::PrivacyArgs),
     /// Measure the rate and latency of any server, over lines or HTTP
     Load(Box<tool::load::LoadArgs>),
     /// Simulate clusters with faults and check their invariants
@@ -366,6 +369,7 @@ impl RootCommand {
             RootCommand::Tool(ToolCommand::Bridge(args)) => tool::bridge::run(&args).unwrap_or_else(failed),
             RootCommand::Tool(ToolCommand::Conda(args)) => super::software::run_conda(&args),
             RootCommand::Tool(ToolCommand::Software(args)) => super::software::run(&args),
+            RootCommand::Tool(ToolCommand::Privacy(args)) => tool::privacy::run(&args).unwrap_or_else(failed),
             RootCommand::Tool(ToolCommand::Load(args)) => tool::load::run(&args),
             RootCommand::Tool(ToolCommand::Simulate(args)) => tool::simulate::run(&args),
             RootCommand::Tool(ToolCommand::Cluster(args)) => demo::run(&args),

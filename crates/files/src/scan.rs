@@ -6,17 +6,19 @@
 mod credentials;
 mod exclusions;
 mod hash_cache;
+mod privacy;
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use credentials::CREDENTIALS_IN_USE;
 use credentials::is_credential;
+pub use credentials::{CREDENTIALS_IN_USE, has_credential_name};
 use exclusions::IgnoreRules;
 pub use exclusions::{Exclusions, IGNORE_FILE};
 use hash_cache::HashCache;
+pub use privacy::{Privacy, Withheld};
 
 use mutirao_os::FileStamp;
 

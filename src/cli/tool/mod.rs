@@ -2,5 +2,6 @@
 
 pub(super) mod bridge;
 pub(super) mod load;
+pub(super) mod privacy;
 pub(super) mod send;
 pub(super) mod simulate;

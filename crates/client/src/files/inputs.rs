@@ -10,7 +10,7 @@ use std::sync::Once;
 
 use mutirao_files::local::{ObjectOrigin, hash_file, with_path};
 pub use mutirao_files::scan::Exclusions;
-use mutirao_files::scan::{IGNORE_FILE, InputScan};
+use mutirao_files::scan::{IGNORE_FILE, InputScan, has_credential_name};
 use mutirao_files::{Object, TreeNode, TreePath, listing};
 use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::InvalidInput;
@@ -293,12 +293,8 @@ pub(super) fn name_of(typed: &Path, path: &Path, naming: InputNaming) -> io::Res
     name.ok_or_else(|| with_path(path)(io::Error::other("expected a path that ends in a file or directory name")))
 }
 
-/// Whether files with this name usually have passwords or keys.
+/// Whether files with this name usually have passwords or keys. A `.pem` file may also be a mere certificate.
 fn looks_secret(name: &TreePath) -> bool {
-    let last = name.last().to_string().to_lowercase();
-    [".env", ".renviron", ".netrc", ".npmrc", ".pypirc", "id_rsa", "id_ed25519", "id_ecdsa"]
-        .iter()
-        .any(|it| last.starts_with(it))
-        || [".env", ".pem", ".key", ".p12", ".pfx"].iter().any(|it| last.ends_with(it))
-        || ["secret", "credential", "password", "token."].iter().any(|it| last.contains(it)) && !last.ends_with(".pyc")
+    let last = PathBuf::from(name.last().to_string());
+    has_credential_name(&last) || last.extension().is_some_and(|extension| extension == "pem")
 }

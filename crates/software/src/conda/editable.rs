@@ -1,15 +1,17 @@
 //! Makes the wheel of a `-e` project behave like an editable install.
 //!
-//! pip builds the wheel. It is then repacked with the current files of its import packages, except hidden and ignored
-//! ones. Whatever else the build has put in stays. The same files always give the same bytes.
+//! pip builds the wheel. It is then repacked with the current files of its import packages, as far as [`Privacy`]
+//! lets them leave the lab. What the build has made stays. The same files always give the same bytes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
+use std::sync::Arc;
 
 use mutirao_files::local::{hash_file, with_path};
+use mutirao_files::scan::{Privacy, Withheld};
 use mutirao_os::FileStamp;
 use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
@@ -17,7 +19,7 @@ use zip::write::SimpleFileOptions;
 use zip::{ZipArchive, ZipWriter};
 
 use crate::SoftwareReporter;
-use crate::installed::sources::source_walker;
+use crate::installed::sources::package_files;
 use crate::requirements::{SourceHashes, is_code};
 use crate::step::listed;
 
@@ -88,22 +90,39 @@ impl EditableProject {
         Ok(found)
     }
 
-    /// The files of the import packages, by name, without the hidden and built ones.
-    fn walk(&self, ignores: bool) -> io::Result<BTreeMap<String, PathBuf>> {
+    /// The files of the import packages except the built ones, by name, each with whether it may leave the lab.
+    fn walk(&self) -> io::Result<BTreeMap<String, (PathBuf, bool)>> {
+        let privacy = Arc::new(Privacy::new(&self.project));
         let mut found = BTreeMap::new();
         for (name, root) in self.roots.iter().filter(|(_, root)| root.exists()) {
-            // Skip errors, because Python cannot follow a broken symlink or enter an unreadable directory either.
-            for entry in
-                source_walker(root, ignores).filter_entry(|entry| entry.file_name() != "__pycache__").build().flatten()
-            {
-                let within = entry.path().strip_prefix(root).map_err(io::Error::other)?.to_string_lossy();
+            for (path, may_leave) in package_files(&privacy, root, |_, _| true) {
+                let within = path.strip_prefix(root).map_err(io::Error::other)?.to_string_lossy();
                 let name = format!("{name}/{}", within.replace(MAIN_SEPARATOR, "/")).trim_end_matches('/').to_owned();
-                if entry.path().is_file() && !self.built.contains(&name) {
-                    found.insert(name, entry.into_path());
+                if !self.built.contains(&name) {
+                    found.insert(name, (path, may_leave));
                 }
             }
         }
         Ok(found)
+    }
+
+    /// The built entries that are copies of files which must stay in the lab. Build backends follow links, and take
+    /// every module. But they take a data file that Git ignores only if the project's settings name it.
+    fn withheld_from_build(&self) -> BTreeSet<String> {
+        let privacy = Privacy::new(&self.project);
+        let is_withheld = |name: &&String| {
+            let in_roots =
+                self.roots.iter().filter_map(|(top, root)| match Path::new(name).strip_prefix(top).ok()? {
+                    within if within.as_os_str().is_empty() => Some(root.clone()),
+                    within => Some(root.join(within)),
+                });
+            let mut sources = in_roots.chain([self.project.join(name), self.project.join("src").join(name)]);
+            sources.find(|path| path.is_file()).is_some_and(|path| {
+                let is_named = |reason: &Withheld| matches!(reason, Withheld::GitIgnored | Withheld::Hidden);
+                privacy.reasons_in_package(&path).iter().any(|reason| name.ends_with(".py") || !is_named(reason))
+            })
+        };
+        self.built.iter().filter(is_withheld).cloned().collect()
     }
 
     fn current_files(&self, sources: &SourceHashes) -> io::Result<BTreeMap<String, (PathBuf, String)>> {
@@ -111,12 +130,13 @@ impl EditableProject {
             Some(hash) => Ok(hash.clone()),
             None => hash_file(path).map(|(content, _)| content.to_string()).map_err(with_path(path)),
         };
-        self.walk(true)?.into_iter().map(|(name, path)| hash(&path).map(|hash| (name, (path, hash)))).collect()
+        let sent = self.walk()?.into_iter().filter(|(_, (_, may_leave))| *may_leave);
+        sent.map(|(name, (path, _))| hash(&path).map(|hash| (name, (path, hash)))).collect()
     }
 
     /// Whether the wheel has the current files.
     pub(crate) fn is_current(&self, sources: &SourceHashes) -> bool {
-        self.current_files(sources).is_ok_and(|files| files == self.files)
+        self.current_files(sources).is_ok_and(|files| files == self.files) && self.withheld_from_build().is_empty()
     }
 
     /// Whether repacking is enough after a change of this file, because nothing seems to be built from it.
@@ -132,6 +152,7 @@ impl EditableProject {
 
     /// Repacks the project's wheel in `dir` with the current files, and reports newly added or omitted ones.
     pub(crate) fn repack(&mut self, dir: &Path, sources: &SourceHashes, reporter: SoftwareReporter) -> io::Result<()> {
+        self.built = &self.built - &self.withheld_from_build();
         let files = self.current_files(sources)?;
         let mut archive = ZipArchive::new(File::open(dir.join(&self.wheel))?)?;
         let mut packed = ZipWriter::new(File::create_new(dir.join("new"))?);
@@ -161,11 +182,13 @@ impl EditableProject {
         }
         fs::rename(dir.join("new"), dir.join(&self.wheel))?;
 
-        let is_new = |name: &String| !self.reported.contains(name) && !self.files.contains_key(name);
+        let was_sent = |name: &String| self.files.contains_key(name) && files.contains_key(name);
+        let is_new = |name: &String| !self.reported.contains(name) && !was_sent(name);
         let (added, ignored): (BTreeSet<_>, _) =
-            self.walk(false)?.into_keys().filter(is_new).partition(|name| files.contains_key(name));
+            self.walk()?.into_keys().filter(is_new).partition(|name| files.contains_key(name));
         self.report(reporter, "note", "also sends", &added);
-        let what = "does not send these ignored files (to send one, add the line !NAME to .mutiraoignore)";
+        let what =
+            "does not send these private, hidden or ignored files (to send one, add the line !NAME to .mutiraoignore)";
         self.report(reporter, "note", what, &ignored);
         self.reported.extend(added.into_iter().chain(ignored));
         self.files = files;

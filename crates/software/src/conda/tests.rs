@@ -129,9 +129,10 @@ fn an_editable_wheel_follows_its_import_packages_and_keeps_what_was_built() {
     for name in ["lib/a.py", "lib/gone.py", "table.csv", ".key", "run.log", "../../results.csv", "../../.gitignore"] {
         fs::write(top.join("src/ns").join(name), "*.log").unwrap();
     }
+    fs::write(top.join("src/ns/secrets.yaml"), "*.log").unwrap();
     let wheel = top.join("p-1-py3-none-any.whl");
     let mut packed = zip::ZipWriter::new(fs::File::create(&wheel).unwrap());
-    for name in ["ns/lib/a.py", "ns/lib/gone.py", "ns/lib/fast.so"] {
+    for name in ["ns/lib/a.py", "ns/lib/gone.py", "ns/lib/fast.so", "ns/secrets.yaml"] {
         packed.start_file(name, zip::write::SimpleFileOptions::default()).unwrap();
         io::Write::write_all(&mut packed, b"*.log").unwrap();
     }

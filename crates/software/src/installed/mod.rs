@@ -224,6 +224,10 @@ impl InstalledEnvironment {
         if is_conda {
             warnings = conda.check(&self.prefix, &wheels.programs, &self.variables)?;
         }
+        if !wheels.withheld.is_empty() {
+            let what = "jobs do not get these private or ignored files in site-packages, which belong to no package";
+            warnings.push(format!("{what}: {}", listed(&wheels.withheld)));
+        }
         let mut strays = names_in(&self.prefix.join("bin"));
         strays.retain(|name| {
             let is_generated = name.starts_with(['.', '_']) || VENV_PROGRAMS.iter().any(|it| name.starts_with(it));

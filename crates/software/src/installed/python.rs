@@ -2,13 +2,14 @@
 //!
 //! The wheels are made by the same modules that serve `packages=` in the Python package, which this program embeds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mutirao_client::files::bundle::WHEELS;
+use mutirao_files::scan::{Privacy, Withheld};
 use mutirao_wire::conda::PYTHON_VERSION_FILE;
 use serde::Deserialize;
 use serde_json::json;
@@ -111,6 +112,8 @@ pub(super) struct CollectedWheels {
     /// The names of the files that the wheels install in `bin`.
     pub(super) programs: BTreeSet<String>,
     pub(super) roots: Vec<SourceRoot>,
+    /// The files that belong to no package, and were left out because they must stay in the lab.
+    pub(super) withheld: BTreeSet<String>,
     /// The minor version of this machine's C library.
     pub(super) glibc: Option<u32>,
 }
@@ -120,6 +123,29 @@ impl CollectedWheels {
     pub(super) fn has_pip(&self) -> bool {
         self.pip.is_some()
     }
+}
+
+/// Those of the `files` in `site` that must stay in the lab unless a package has installed them.
+fn withheld_in<'a>(site: &Path, files: &[&'a PathBuf]) -> Vec<&'a PathBuf> {
+    let installed = Privacy::new(site);
+    let mut checkouts = BTreeMap::new();
+    let is_withheld = |path: &&PathBuf| {
+        let Some(top) = path.strip_prefix(site).ok().and_then(|name| name.iter().next()) else { return false };
+        let top = site.join(top);
+        if !top.is_symlink() {
+            // An environment is usually ignored as a whole.
+            return installed.reasons(path).first().is_some_and(|reason| *reason <= Withheld::Outside);
+        }
+        // A link in `site-packages` installs a checkout or a module, which is a project of its own.
+        let real = top.canonicalize().unwrap_or_default();
+        let (base, name) = match path.strip_prefix(&top) {
+            Ok(name) if real.is_dir() => (&*real, name),
+            _ => (real.parent().unwrap_or(&real), &*real),
+        };
+        let checkout = checkouts.entry(base.to_owned()).or_insert_with(|| Privacy::new(base));
+        !checkout.reasons_in_package(name).is_empty()
+    };
+    files.iter().copied().filter(is_withheld).collect()
 }
 
 /// Adds wheels with these `files` of site-packages to the bundle in `dir`, and with `needs_pip` their installer.
@@ -140,7 +166,9 @@ pub(super) fn collect_wheels(
     };
     fs::create_dir(scratch.join("collector"))?;
     COLLECTOR.iter().try_for_each(|(name, text)| fs::write(scratch.join("collector").join(name), text))?;
-    let request = json!({"sites": environment.sites(), "files": files, "needs_pip": needs_pip});
+    let sites = environment.sites();
+    let withheld = Vec::from_iter(sites.iter().flat_map(|site| withheld_in(site, files)));
+    let request = json!({"sites": sites, "files": files, "withheld": withheld, "needs_pip": needs_pip});
     fs::write(scratch.join("request.json"), request.to_string())?;
     // `-S` keeps the environment's `.pth` files from running.
     let start = "import sys; sys.path.insert(0, '.'); from collector._snapshot import main; main()";

@@ -1,18 +1,19 @@
 //! Adds the source files of editable packages to a bundle, as separate files, so that an edit transfers only the edited
 //! ones.
 //!
-//! It sends what Python could import from a project, and the data files inside its packages. Hidden and ignored files
-//! stay on this machine, except for what a build generates: compiled modules and version files.
+//! It sends what Python could import from a project, and the data files inside its packages, as far as
+//! [`Privacy`] lets them leave the lab.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use ignore::WalkBuilder;
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_files::local::{create_symlink, with_path};
 use mutirao_files::project::is_environment;
-use mutirao_files::scan::IGNORE_FILE;
+use mutirao_files::scan::{Privacy, Withheld};
 use mutirao_os::FileStamp;
 use mutirao_wire::batch::digest;
 use mutirao_wire::conda::{BUNDLE, PROJECTS};
@@ -38,23 +39,36 @@ pub(crate) struct SourceRoot {
     top_package: Option<String>,
 }
 
-/// Walks a directory of sources without its hidden files and, with `ignores`, without its ignored ones.
-pub(crate) fn source_walker(root: &Path, ignores: bool) -> WalkBuilder {
+/// Finds the files at or below `root`, and for each whether it may leave the lab. `is_wanted` gets each path below
+/// `root` and whether it is a directory. A link to a directory outside the project is listed instead of its files.
+pub(crate) fn package_files(
+    privacy: &Arc<Privacy>,
+    root: &Path,
+    is_wanted: impl Fn(&Path, bool) -> bool + Send + Sync + 'static,
+) -> BTreeMap<PathBuf, bool> {
+    let (links, unfollowed) = crossbeam_channel::unbounded();
+    let judge = Arc::clone(privacy);
     let mut walk = WalkBuilder::new(root);
-    walk.standard_filters(ignores).ignore(false).hidden(true).follow_links(true);
-    walk.require_git(root.ancestors().any(|dir| dir.join(".git").exists()));
-    if ignores {
-        walk.add_custom_ignore_filename(IGNORE_FILE);
-    }
-    walk
-}
-
-fn has_extension(path: &Path, extensions: &[&str]) -> bool {
-    path.extension().is_some_and(|own| extensions.iter().any(|extension| own == *extension))
-}
-
-fn is_compiled(path: &Path) -> bool {
-    has_extension(path, &["so", "dylib"])
+    walk.standard_filters(false).follow_links(true).filter_entry(move |entry| {
+        let path = entry.path();
+        let is_dir = entry.file_type().is_some_and(|kind| kind.is_dir());
+        if entry.file_name() == "__pycache__" || entry.file_name() == ".git" || !is_wanted(path, is_dir) {
+            return false;
+        }
+        let leads_out = is_dir && entry.path_is_symlink() && judge.reasons(path).contains(&Withheld::Outside);
+        if leads_out {
+            let _: Result<(), _> = links.send((path.to_owned(), false));
+        }
+        !leads_out
+    });
+    // Skip errors, because Python cannot follow a broken symlink or enter an unreadable directory either.
+    let files = walk.build().flatten().map(ignore::DirEntry::into_path).filter(|path| path.is_file());
+    let mut found = BTreeMap::from_iter(files.map(|path| {
+        let may_leave = privacy.reasons_in_package(&path).is_empty();
+        (path, may_leave)
+    }));
+    found.extend(unfollowed.try_iter());
+    found
 }
 
 impl SourceRoot {
@@ -65,40 +79,25 @@ impl SourceRoot {
         dir.starts_with(self.path.join(name)) || above.any(|above| above.join("__init__.py").exists())
     }
 
-    /// The files that could be imported or are inside a package, and their directories. Without `kept`, it skips hidden
-    /// and ignored ones. With `kept`, the result of such a walk, it also finds those, but searches no further
-    /// directories outside packages.
-    fn walk(&self, kept: Option<BTreeSet<PathBuf>>) -> BTreeSet<PathBuf> {
+    /// Of the files that could be imported or are inside a package: those to send, and those that stay in the lab.
+    fn files(&self) -> (Vec<PathBuf>, Vec<PathBuf>) {
+        let base = if self.project.is_dir() { &self.project } else { self.project.parent().unwrap_or(&self.project) };
+        let privacy = Arc::new(Privacy::new(base));
+        let judge = Arc::clone(&privacy);
         let root = self.clone();
-        let mut walk = source_walker(&self.project, kept.is_none());
-        walk.hidden(kept.is_none()).filter_entry(move |entry| {
-            let path = entry.path();
-            if root.path.starts_with(path) || !path.starts_with(&root.path) {
-                return root.path.starts_with(path);
-            }
-            let name = entry.file_name().to_string_lossy();
-            if entry.file_type().is_some_and(|kind| kind.is_file()) {
-                let is_module = (has_extension(path, &["py"]) || is_compiled(path)) && !name.starts_with('.');
+        let found = package_files(&privacy, &self.path, move |path, is_dir| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if !is_dir {
+                let is_module =
+                    [".py", ".so", ".dylib"].iter().any(|end| name.ends_with(end)) && !name.starts_with('.');
                 return is_module || path.parent().is_some_and(|dir| root.is_in_package(dir));
             }
             let is_importable = name.chars().all(|letter| letter.is_alphanumeric() || letter == '_');
-            let is_searched = is_importable && kept.as_ref().is_none_or(|kept| kept.contains(path));
-            let is_generated = name == "__pycache__" || name == ".git" || name.ends_with(".egg-info");
-            !is_generated && !is_environment(path) && (is_searched || root.is_in_package(path))
+            // An ignored directory outside the packages may have any number of results.
+            let is_searched = root.is_in_package(path) || is_importable && judge.reasons(path).is_empty();
+            is_searched && !name.ends_with(".egg-info") && !is_environment(path)
         });
-        // Skip errors, because Python cannot follow a broken symlink or enter an unreadable directory either.
-        walk.build().flatten().map(ignore::DirEntry::into_path).collect()
-    }
-
-    /// The files to send, and those that are left out because they are hidden or ignored.
-    fn files(&self) -> (Vec<PathBuf>, Vec<PathBuf>) {
-        let kept = self.walk(None);
-        let is_built = |path: &Path| {
-            let is_version = path.file_stem().is_some_and(|stem| stem.to_string_lossy().trim_matches('_') == "version");
-            is_compiled(path) || is_version && has_extension(path, &["py"])
-        };
-        let all = self.walk(Some(kept.clone())).into_iter().filter(|path| path.is_file());
-        all.partition(|path| kept.contains(path) || is_built(path))
+        found.keys().cloned().partition(|path| found[path])
     }
 }
 
@@ -125,7 +124,7 @@ pub(super) fn add_to(
     fs::create_dir_all(&versions)?;
     let reported = base.path.with_file_name(format!("ignored-{:016x}", digest(&ignored)));
     if !ignored.is_empty() && fs::File::create_new(reported).is_ok() {
-        let what = "jobs do not get these hidden or ignored files of your packages";
+        let what = "jobs do not get these private, hidden or ignored files of your packages";
         let advice = "To send one, add the line !NAME to .mutiraoignore";
         (reporter.line)(&format!("note: {what}: {}. {advice}", listed(&ignored)));
     }
@@ -159,20 +158,29 @@ pub(super) fn add_to(
 
 #[cfg(all(test, unix))]
 mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use mutirao_files::scan::IGNORE_FILE;
+
     use super::*;
 
     #[test]
     fn a_flat_project_sends_its_modules_and_package_data_but_no_results_or_secrets() {
         let dir = tempfile::tempdir().unwrap();
-        let sent = "lib/.table lib/__init__.py lib/_version.py lib/data/table.csv lib/fast.so own/words.txt tools/plot.py \
+        let sent = "lib/.table lib/__init__.py lib/_version.py lib/data/table.csv lib/fast.so lib/pt.mo own/words.txt tools/plot.py \
             train.py";
-        let ignored = "lib/.env lib/conversion_keys.py";
+        let ignored = "lib/.env lib/conversion_keys.py lib/login";
         let others = "results/a.csv notes.md wandb/run/code.py env/pyvenv.cfg env/a.py my-old/b.py keys/key.json";
         for name in [sent, ignored, others].join(" ").split(' ') {
             fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
             fs::write(dir.path().join(name), "").unwrap();
         }
-        fs::write(dir.path().join(".gitignore"), "wandb\n/keys/\n*_keys.py\n*.so\n_version.py\n").unwrap();
+        fs::write(dir.path().join(".gitignore"), "wandb\n/keys/\n*_keys.py\n*.?o\n_version.py\n").unwrap();
+        fs::set_permissions(dir.path().join("lib/login"), fs::Permissions::from_mode(0o600)).unwrap();
+        let home = tempfile::tempdir().unwrap();
+        fs::write(home.path().join("notes"), "").unwrap();
+        symlink(home.path(), dir.path().join("lib/out")).unwrap();
+        symlink(home.path().join("notes"), dir.path().join("lib/out.txt")).unwrap();
         fs::write(dir.path().join(IGNORE_FILE), "!.table\n").unwrap();
         let files_of = |path: PathBuf, top_package: Option<&str>| {
             let top_package = top_package.map(str::to_owned);
@@ -181,7 +189,7 @@ mod tests {
             let name = |path: &PathBuf| path.strip_prefix(dir.path()).unwrap().display().to_string();
             [sent, ignored].map(|paths| Vec::from_iter(paths.iter().map(name)).join(" "))
         };
-        assert_eq!(files_of(dir.path().into(), Some("own")), [sent, ignored]);
+        assert_eq!(files_of(dir.path().into(), Some("own")), [sent, &format!("{ignored} lib/out lib/out.txt")]);
         assert_eq!(files_of(dir.path().join("keys"), None), ["", "keys/key.json"]);
         assert_eq!(files_of(dir.path().join("train.py"), None), ["train.py", ""]);
     }
