@@ -117,7 +117,9 @@ class Files:
         attached = _attached(job)
         if attached.get("COUNT") == 0 and not attached.get("PATHS"):
             return then(None)
-        request = {"TASK": "COLLECT", "JOB_ID": job["JOB_ID"], "RESULT": {"mutirao.files": attached}}
+        # The bridge must know whether a neighbour has written the files. It does not need the call's answer.
+        result = {name: value for name, value in (job.get("RESULT") or {}).items() if name == "mutirao.origin"}
+        request = {"TASK": "COLLECT", "JOB_ID": job["JOB_ID"], "RESULT": {**result, "mutirao.files": attached}}
         self._bridge.send({**request, "PATH": self.output_dir}, finish)
 
     def leave(self, job: Fields) -> list[str]:

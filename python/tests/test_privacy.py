@@ -146,6 +146,11 @@ print(set(pool.map(where, range(6))))
     assert labs.found_at_neighbour() == {"plain.txt"}
 
 
+def test_a_warning_names_the_hidden_file_that_a_call_at_a_neighbour_has_written(labs: Labs) -> None:
+    code = "import mutirao\nmutirao.Executor(output_dir='.').submit(lambda: open('.envrc', 'w').close()).result()"
+    assert ".envrc" in run(sys.executable, "-c", code) and Path(".envrc").exists()
+
+
 @needs_uv
 def test_an_editable_package_reaches_a_neighbour_with_generated_but_no_private_files(labs: Labs, program: str) -> None:
     write_package(labs)
