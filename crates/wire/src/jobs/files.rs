@@ -232,6 +232,9 @@ impl FileInstructions {
             && let Some(params) = fitting(format!("{own},{rest}"))
         {
             order.params = params;
+        } else {
+            // Any instructions in these parameters came from a client, and could name another user as the owner.
+            FileInstructions::change(order, |_| false);
         }
     }
 
@@ -300,5 +303,9 @@ mod tests {
         let mut without = (*order).clone();
         assert!(FileInstructions::change(&mut without, |_| false));
         assert_eq!((set_of(&without), without.params.as_str()), (None, r#"{"with-files":null,"line":"ls"}"#));
+        let mut long = (*order).clone();
+        long.params = Json::new(forged.replace("ls", &"x".repeat(MAX_JSON_BYTES - forged.len()))).unwrap();
+        FileInstructions { set: "_own".into(), service: "shell".into(), ..FileInstructions::default() }.wrap(&mut long);
+        assert_eq!(set_of(&long), None, "parameters that leave no room for instructions keep none of their own");
     }
 }
