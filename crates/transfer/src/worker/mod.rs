@@ -79,6 +79,8 @@ struct RunFiles {
     scope: AccessScope,
     /// The inputs that are datasets.
     datasets: Vec<TreePath>,
+    /// Whether another job may get the run's directory afterwards.
+    is_dir_reusable: bool,
     /// Disconnects when the run has ended or is no longer wanted.
     stop: Receiver<()>,
     wait: slow_start::StartWait,
@@ -252,7 +254,11 @@ impl Transfers<'_> {
         }
         let workspace = Arc::new(workspace);
         let (wanted, stop) = bounded(0);
+        // A resident process that only reads its inputs outlives the job, and may keep them open. Somebody else's
+        // sandboxed process could then watch the next job that gets the directory.
+        let is_watched = run.method != ServiceName::run() && spec.resident.as_ref().is_some_and(|it| !it.has_outputs);
         let run_files = Arc::new(RunFiles {
+            is_dir_reusable: !is_watched && !instructions.set.ends_with(SINGLE_USE_SUFFIX),
             shared: Arc::clone(&self.files.shared),
             scope: AccessScope::of(&format_stable("% %", &[&master, &instructions.scope]).0),
             datasets: datasets::parse_paths(&spec.datasets),
@@ -449,11 +455,11 @@ impl TransferState {
 }
 
 /// Trims the cache if it is over its limit, and keeps the run's directory for reuse if another job may need it.
-fn release_checkout(RunFiles { shared, instructions, .. }: &RunFiles, checkout: Checkout) -> io::Result<()> {
+fn release_checkout(RunFiles { shared, is_dir_reusable, .. }: &RunFiles, checkout: Checkout) -> io::Result<()> {
     if shared.store.cache_headroom()?.is_none() {
         shared.store.trim(0)?;
     }
-    if !instructions.set.ends_with(SINGLE_USE_SUFFIX) {
+    if *is_dir_reusable {
         shared.spares.recycle(checkout, shared.max_spare_bytes()?);
     }
     Ok(())
