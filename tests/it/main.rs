@@ -41,6 +41,7 @@ mod lab_members;
 mod lab_people;
 mod lab_recovery;
 mod lab_ssh;
+mod lab_users;
 mod library;
 mod loan;
 mod lock;

@@ -80,12 +80,14 @@ impl AnyClaims {
     /// Parses a token's JSON claims. `complete` fills in the values that the JSON lacks.
     pub(super) fn read(mut json: Value, complete: impl FnOnce(Claims) -> Claims) -> Result<AnyClaims, TokenError> {
         let common = |json| serde_json::from_value(json).map(complete).map_err(|_| malformed());
-        if json["role"] == user::ROLE {
+        let is_sandboxed_user = json["role"] == user::SANDBOXED_ROLE;
+        if is_sandboxed_user || json["role"] == user::ROLE {
             let prefixes: Option<Vec<String>> = serde_json::from_value(json["prefixes"].take()).map_err(|_| {
                 TokenError("the token's claim `prefixes` is invalid; expected a list of strings".into())
             })?;
             json["role"] = serde_json::json!(TokenRole::Client);
-            return UserClaims::new(common(json)?, prefixes.unwrap_or_default()).map(AnyClaims::User);
+            return UserClaims::new(common(json)?, prefixes.unwrap_or_default(), is_sandboxed_user)
+                .map(AnyClaims::User);
         }
         let circle = match (json["role"].as_str(), json["circle"].as_str()) {
             (Some(ROLE), _) => None,

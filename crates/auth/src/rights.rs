@@ -89,6 +89,9 @@ impl Rights {
             (Rights::Neighbour(_), _) => {
                 forbidden("a neighbour may only exchange heartbeats, and borrow and lend slots")
             }
+            (Rights::User(user), _) if user.is_sandboxed() => {
+                forbidden("a sandboxed user may only run commands as jobs, and see their own jobs, files and values")
+            }
             (Rights::User(_), _) => {
                 forbidden("a token with the role user allows only its own jobs, files, values, locks and schedules")
             }
@@ -120,6 +123,11 @@ impl Rights {
         }
         match (self, self.client_claims()) {
             (Rights::Neighbour(_), _) => self.require(Permission::Submit),
+            (Rights::User(user), Some(claims))
+                if user.is_sandboxed() && !covers(claims, &format!("{service}.{method}")) =>
+            {
+                self.require(Permission::Submit)
+            }
             (Rights::Open, _) if service == "shell" => {
                 Err(unauthorized("shell commands need a token, even with --allow-open"))
             }

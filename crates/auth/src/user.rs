@@ -5,14 +5,21 @@
 //!
 //! Each user has a separate namespace for job keys, batches and file sets. The master stores them under names that
 //! contain the user's name.
+//!
+//! A *sandboxed* user may use only one method, `shell.confined`, whatever the claim `methods` says.
 
 use mutirao_wire::files::is_optional;
 use mutirao_wire::shared::{is_valid_key, lease_name_of};
+use mutirao_wire::slots::CONFINED_METHOD;
 use mutirao_wire::{ErrorAnswer, ErrorCode, MAX_NAME_BYTES, MAX_QUOTE, ServiceName, Token, quote};
 
 use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, forbidden};
 
 pub(super) const ROLE: &str = "user";
+
+/// The role in the token of a sandboxed user. It is a separate role so that older masters reject the token. If it were
+/// only an extra claim, they would ignore it, and run the user's commands without a sandbox.
+pub(super) const SANDBOXED_ROLE: &str = "confined-user";
 
 /// The maximum length of a user name. It must fit in the stored name of a file set, together with the 33 bytes that the
 /// command line generates for that name.
@@ -36,18 +43,18 @@ pub struct UserClaims {
     pub(super) common: Claims,
     name: String,
     prefixes: Vec<String>,
+    is_sandboxed: bool,
 }
 
 impl UserClaims {
     /// Validates the subject, which is the user's name, and the prefixes allowed for the user's value keys and lease
     /// names. The default prefix is `SUBJECT/`.
-    pub(super) fn new(common: Claims, mut prefixes: Vec<String>) -> Result<UserClaims, TokenError> {
-        let Some(name) = common.subject.clone().filter(|name| is_user_name(name)) else {
-            return Err(TokenError(format!(
-                "a user needs a subject (user name) of 1 to {MAX_USER_BYTES} lower-case letters, digits, `-` and \
-                 single `_` inside"
-            )));
-        };
+    pub(super) fn new(
+        mut common: Claims,
+        mut prefixes: Vec<String>,
+        is_sandboxed: bool,
+    ) -> Result<UserClaims, TokenError> {
+        let name = parse_user_name(common.subject.as_deref().unwrap_or_default())?;
         let is_reserved = |prefix: &str| prefix.starts_with(RESERVED) || RESERVED.starts_with(prefix);
         if let Some(prefix) = prefixes.iter().find(|prefix| !is_valid_key(prefix) || is_reserved(prefix)) {
             let prefix = quote(prefix, MAX_QUOTE);
@@ -61,7 +68,15 @@ impl UserClaims {
         if prefixes.is_empty() {
             prefixes.push(format!("{name}/"));
         }
-        Ok(UserClaims { common, name, prefixes })
+        if is_sandboxed {
+            common.methods = vec![format!("shell.{CONFINED_METHOD}")];
+        }
+        Ok(UserClaims { common, name, prefixes, is_sandboxed })
+    }
+
+    /// Whether the user's commands must be sandboxed. Such a user may use no other service.
+    pub fn is_sandboxed(&self) -> bool {
+        self.is_sandboxed
     }
 
     /// The token's subject, who owns everything created with the token.
@@ -135,11 +150,17 @@ pub fn shown_key(stored: &str) -> &str {
     stored.rsplit_once(KEY_MARK).map_or(stored, |(_, key)| key)
 }
 
-/// Whether the name is valid for a user. The rules keep different users' stored names distinct, even on
-/// case-insensitive file systems.
-fn is_user_name(name: &str) -> bool {
+/// Validates the name of a user. The rules keep different users' stored names distinct, even on case-insensitive file
+/// systems.
+pub fn parse_user_name(name: &str) -> Result<String, TokenError> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    name.len() <= MAX_USER_BYTES && name.split('_').all(|part| !part.is_empty() && part.bytes().all(is_allowed))
+    if name.len() <= MAX_USER_BYTES && name.split('_').all(|part| !part.is_empty() && part.bytes().all(is_allowed)) {
+        return Ok(name.to_owned());
+    }
+    Err(TokenError(format!(
+        "a user needs a subject (user name) of 1 to {MAX_USER_BYTES} lower-case letters, digits, `-` and single `_` \
+         inside"
+    )))
 }
 
 impl Secret {
@@ -147,9 +168,20 @@ impl Secret {
     #[doc(hidden)]
     pub fn issue_to_user(&self, request: &TokenRequest, prefixes: Vec<String>) -> Result<Token, TokenError> {
         let request = TokenRequest { role: TokenRole::Client, ..request.clone() };
-        let user = UserClaims::new(request.claims(jsonwebtoken::get_current_timestamp())?, prefixes)?;
+        self.sign_for_user(request.claims(jsonwebtoken::get_current_timestamp())?, prefixes, false)
+    }
+
+    /// Signs these claims for a user. Fails if their subject is not a user name, or a prefix is invalid.
+    #[doc(hidden)]
+    pub fn sign_for_user(
+        &self,
+        claims: Claims,
+        prefixes: Vec<String>,
+        is_sandboxed: bool,
+    ) -> Result<Token, TokenError> {
+        let user = UserClaims::new(claims, prefixes, is_sandboxed)?;
         let mut json = serde_json::json!(user.common);
-        json["role"] = ROLE.into();
+        json["role"] = if is_sandboxed { SANDBOXED_ROLE } else { ROLE }.into();
         json["prefixes"] = user.prefixes.into();
         self.current().sign(&json)
     }
@@ -158,7 +190,7 @@ impl Secret {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AnyClaims, inspect};
+    use crate::{AnyClaims, Rights, inspect};
 
     fn issue(name: &str, prefixes: &[&str]) -> Result<Token, TokenError> {
         let request = TokenRequest { subject: Some(name.to_owned()), ..TokenRequest::new(TokenRole::Admin) };
@@ -186,5 +218,18 @@ mod tests {
         assert!(
             !user.may_use_value("anabel/k") && !user.may_use_value("mutirao.queue:ana/") && !user.may_use_lease("ana")
         );
+    }
+
+    #[test]
+    fn a_sandboxed_user_has_one_method_whatever_the_token_lists() {
+        let secret = Secret::new([b'x'; 32]).unwrap();
+        let claims = serde_json::json!({"role": "confined-user", "sub": "ana", "exp": 1, "methods": ["*", "shell.*"]});
+        let Ok(AnyClaims::User(user)) = secret.verify(&secret.current().sign(&claims).unwrap(), 0) else {
+            panic!("it is the token of a user")
+        };
+        let rights = Rights::User(user.into());
+        let methods = [("shell", "confined"), ("shell", "run"), ("shell", "guest"), ("system", "info")];
+        let allowed = methods.map(|(service, method)| rights.require_method(service, method).is_ok());
+        assert_eq!(allowed, [true, false, false, false]);
     }
 }

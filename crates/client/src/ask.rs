@@ -188,7 +188,12 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
         .iter()
         .fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, &PROGRAM.substitute(command)));
     let hint = match answer.code {
-        ErrorCode::Unauthorized if for_display::demands_tls(answer) => "; add --tls-ca FILE",
+        ErrorCode::Unauthorized if for_display::demands_tls(answer) => &format!(
+            "; to use somebody's lab, ask them for an invitation (`{PROGRAM} invite`); with a token, add --tls-ca FILE"
+        ),
+        ErrorCode::Unauthorized if for_display::cannot_read_token(answer) => {
+            "; if you joined as a user, that master is older than 0.7.0 and must be upgraded"
+        }
         ErrorCode::Unauthorized if for_display::lacks_secret(answer) => "",
         ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
         ErrorCode::Forbidden => &format!("; `{PROGRAM} admin token` creates tokens with other rights"),

@@ -70,6 +70,8 @@ pub struct AdmissionRequest {
     pub addresses: Vec<String>,
     /// False if the sender runs a release that does not support circles.
     pub knows_circles: bool,
+    /// False if the sender runs a release that does not know the role `user`.
+    pub knows_users: bool,
     pub circle: Option<CircleGreeting>,
 }
 
@@ -204,6 +206,8 @@ fn admit(
     for name in if is_master { &["ca.pem", "ca.key", "secret"][..] } else { &["ca.pem"] } {
         files.insert((*name).to_owned(), home.read(name)?);
     }
+    // An older release could not read a roster with users, and would then miss revocations and new secrets.
+    roster.members.retain(|_, member| request.knows_users || member.role != MemberRole::User);
     Ok(Ok(AdmissionAnswer {
         master: home.load::<MemberProfile>()?.id(),
         lab: roster.name.clone(),
@@ -237,9 +241,13 @@ fn redeem(
         Some(invitation) => invitation,
     };
     invitation.check(now).map_err(|why| refusal(&why.to_string()))?;
+    // Somebody else may have joined under this name since the invitation was made.
+    if matches!(invitation.role, MemberRole::Client | MemberRole::User) {
+        roster.check_name(&invitation.name, invitation.role).map_err(|why| refusal(&why.to_string()))?;
+    }
     invitation.uses -= 1;
     let name = match invitation.role {
-        MemberRole::Client => invitation.name.clone(),
+        MemberRole::Client | MemberRole::User => invitation.name.clone(),
         MemberRole::Neighbour => roster.admit_neighbour(&invitation.name, lab, request.accepts_connection)?,
         MemberRole::Worker | MemberRole::Master => roster.unused_name(&parse_name(&request.name)?),
     };
@@ -270,6 +278,9 @@ pub(crate) fn issue_tokens(
             Some(circle) => vec![("token", secret.sign_for_circle(&claims(TokenRole::Client, &[])?, circle)?)],
             None => vec![("token", secret.sign_for_neighbour(&claims(TokenRole::Client, &[])?, None, true)?)],
         },
+        MemberRole::User => {
+            vec![("client.token", secret.sign_for_user(claims(TokenRole::Client, &[])?, Vec::new(), true)?)]
+        }
         MemberRole::Client => vec![client],
         MemberRole::Worker => vec![worker, client],
         MemberRole::Master => vec![worker, ("client.token", secret.sign(&claims(TokenRole::Admin, &[])?)?)],
@@ -331,6 +342,45 @@ mod tests {
             join(&home, "a", 2000 * DAY).err().unwrap().to_string(),
             "the lab has revoked this membership; joining again needs a new invitation"
         );
+    }
+
+    #[test]
+    fn a_user_stays_sandboxed_after_renewals_and_is_hidden_from_older_masters() {
+        let (_dir, home) = lab(MemberRole::User, 1);
+        for now in [0, 1000 * DAY] {
+            let mut files = join(&home, "a", now).unwrap().files;
+            let claims = AnyClaims::inspect(&Token::new(files.remove("client.token").unwrap())).unwrap();
+            assert!(matches!(claims, AnyClaims::User(user) if user.is_sandboxed() && user.name() == "rui"));
+            assert_eq!(Vec::from_iter(files.keys()), ["ca.pem"]);
+        }
+        let invitation =
+            IssuedInvitation { role: MemberRole::Master, name: "m".into(), uses: 1, expires: DAY, circle: None };
+        home.save(&IssuedInvitations { invitations: [(fingerprint(b"open"), invitation)].into_iter().collect() })
+            .unwrap();
+        assert_eq!(join(&home, "b", 0).unwrap().roster.unwrap().members.len(), 1);
+        let request =
+            AdmissionRequest { proof: MemberProof::new("b", b"abc"), knows_users: true, ..AdmissionRequest::default() };
+        assert_eq!(admit(&home, &request, &[], 0).unwrap().unwrap().roster.unwrap().members.len(), 2);
+    }
+
+    #[test]
+    fn a_user_never_shares_a_name_with_another_role() {
+        use MemberRole::*;
+        for (first, second, is_admitted) in [
+            (User, User, true),
+            (Client, Client, true),
+            (Client, User, false),
+            (Worker, User, false),
+            (User, Client, false),
+        ] {
+            let (_dir, home) = lab(second, 1);
+            let mut roster = LabRoster::default();
+            roster
+                .members
+                .insert("x".into(), RosterMember { name: "rui".into(), role: first, ..RosterMember::default() });
+            home.save(&roster).unwrap();
+            assert_eq!(join(&home, "a", 0).is_ok(), is_admitted, "{first:?}, then {second:?}");
+        }
     }
 
     #[test]

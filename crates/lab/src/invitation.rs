@@ -90,7 +90,7 @@ impl fmt::Display for Invitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits = format!("{}{}", self.secret, self.fingerprint);
         let mut bytes = HEXLOWER.decode(digits.as_bytes()).map_err(|_| fmt::Error)?;
-        bytes.push(self.role as u8);
+        bytes.push(MemberRole::ALL.iter().position(|role| *role == self.role).ok_or(fmt::Error)? as u8);
         for ip in &self.ips {
             match ip {
                 IpAddr::V4(ip) => bytes.extend([4].into_iter().chain(ip.octets())),
@@ -106,7 +106,7 @@ impl fmt::Display for Invitation {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IssuedInvitation {
     pub role: MemberRole,
-    /// The name of the invited client or neighbour. Invited workers and masters choose their own names, so for them
+    /// The name of the invited client, user or neighbour. Invited workers and masters choose their own names, so for them
     /// this only identifies the invitation, so that it can be revoked.
     pub name: String,
     /// The number of remaining uses.
@@ -142,11 +142,30 @@ pub struct IssuedInvitations {
 
 impl LabFile for IssuedInvitations {
     const FILE: &str = "invitations.json";
+    const NEWEST_FORMAT: u64 = 2;
+
+    /// An invitation for a user needs format 2, because an older release would call the file damaged.
+    fn format(&self) -> u64 {
+        if self.invitations.values().any(|invitation| invitation.role == MemberRole::User) { 2 } else { 1 }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_role_keeps_its_number_in_an_invitation() {
+        use MemberRole::*;
+        for (number, role) in [Neighbour, Client, Worker, Master, User].into_iter().enumerate() {
+            let address = "lab-1:9101".parse().unwrap();
+            let digits = "0".repeat(32);
+            let text =
+                Invitation { address, ips: Vec::new(), role, fingerprint: digits.clone(), secret: digits }.to_string();
+            let code = BASE32_NOPAD.decode(text.split_once('/').unwrap().1.as_bytes()).unwrap();
+            assert_eq!((usize::from(code[32]), text.parse::<Invitation>().unwrap().role), (number, role));
+        }
+    }
 
     #[test]
     fn parsing_ignores_case_and_rejects_truncated_or_mistyped_invitations() {

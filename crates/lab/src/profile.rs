@@ -218,6 +218,7 @@ fn post(
         .and_then(<[_]>::first)
         .ok_or("the server sent no certificate to prove that it is a master of the lab, so nothing was sent")?;
     outgoing.knows_circles = true;
+    outgoing.knows_users = true;
     outgoing.proof = MemberProof::new(&profile.key, certificate);
     outgoing.previous = outgoing.previous_key.as_ref().map(|key| MemberProof::new(key, certificate));
     outgoing.lab = outgoing.ca_files.as_ref().and_then(|(authority, key)| LabProof::new(authority, key, certificate));

@@ -168,7 +168,7 @@ pub fn store(home: &LabHome, role: MemberRole, profile: &mut MemberProfile, answ
     };
     let names: &[&str] = match role {
         MemberRole::Neighbour => &["ca.pem", "token"],
-        MemberRole::Client => &["ca.pem", "client.token"],
+        MemberRole::Client | MemberRole::User => &["ca.pem", "client.token"],
         MemberRole::Worker => &["ca.pem", "token", "client.token"],
         MemberRole::Master if home.path("secret").exists() => &[],
         MemberRole::Master => &["ca.pem", "ca.key", "secret"],

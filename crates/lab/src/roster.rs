@@ -5,7 +5,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::InvalidInput;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::home::LabFile;
 use crate::profile::{MasterAddresses, MemberProfile};
@@ -15,6 +15,8 @@ use crate::profile::{MasterAddresses, MemberProfile};
 #[serde(rename_all = "lowercase")]
 pub enum MemberRole {
     Neighbour,
+    /// Like a client, but with the token of a sandboxed user.
+    User,
     Client,
     Worker,
     #[default]
@@ -22,11 +24,12 @@ pub enum MemberRole {
 }
 
 impl MemberRole {
-    pub const ALL: [MemberRole; 4] =
-        [MemberRole::Neighbour, MemberRole::Client, MemberRole::Worker, MemberRole::Master];
+    /// All roles. An invitation contains the index of its role, so new ones go at the end.
+    pub const ALL: [MemberRole; 5] =
+        [MemberRole::Neighbour, MemberRole::Client, MemberRole::Worker, MemberRole::Master, MemberRole::User];
 
     pub fn as_str(self) -> &'static str {
-        ["neighbour", "client", "worker", "master"][self as usize]
+        ["neighbour", "user", "client", "worker", "master"][self as usize]
     }
 }
 
@@ -67,6 +70,7 @@ pub struct LabRoster {
     /// The lab's name, taken from its first master.
     pub name: String,
     /// The members, by id.
+    #[serde(serialize_with = "with_revoked_users_as_clients")]
     pub members: SortedMap<String, RosterMember>,
     /// The labs that invited this one, by CA fingerprint.
     pub inviters: SortedMap<String, Inviter>,
@@ -74,13 +78,32 @@ pub struct LabRoster {
     pub generation: (u64, String),
 }
 
+/// A revocation is permanent, so the role of a revoked member grants nothing. Writing one that older releases know lets a
+/// lab downgrade once it has revoked its users.
+fn with_revoked_users_as_clients<S: Serializer>(
+    members: &SortedMap<String, RosterMember>,
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    to.collect_map(members.iter().map(|(id, member)| {
+        let role = if member.revoked && member.role == MemberRole::User { MemberRole::Client } else { member.role };
+        (id, RosterMember { role, ..member.clone() })
+    }))
+}
+
 impl LabFile for LabRoster {
     const FILE: &str = "roster.json";
-    const NEWEST_FORMAT: u64 = 2;
+    const NEWEST_FORMAT: u64 = 3;
 
     /// Circles need format 2, because an older release would give their members the rights of invited neighbours.
+    /// Users need format 3, because it would call the file damaged.
     fn format(&self) -> u64 {
-        if self.pairings().any(|(_, _, circle)| circle.is_some()) { 2 } else { 1 }
+        if self.names().any(|(_, role)| role == MemberRole::User) {
+            3
+        } else if self.pairings().any(|(_, _, circle)| circle.is_some()) {
+            2
+        } else {
+            1
+        }
     }
 }
 
@@ -115,6 +138,18 @@ impl LabRoster {
                 .filter(|it| it.profile.is_some())
                 .map(|it| (it.name.as_str(), MemberRole::Neighbour)),
         )
+    }
+
+    /// Checks that a new member with this role may have this name. A client or user may join again with another machine.
+    /// The name owns the jobs, so a user shares it with no other role.
+    pub fn check_name(&self, name: &str, role: MemberRole) -> Result<(), InvalidInput> {
+        let conflicts = |other: MemberRole| {
+            other >= MemberRole::Worker || (other == MemberRole::User) != (role == MemberRole::User)
+        };
+        match self.names().find(|(known, other)| *known == name && conflicts(*other)) {
+            Some((_, other)) => Err(format!("{name} is the name of a {} of this lab", other.as_str()).into()),
+            None => Ok(()),
+        }
     }
 
     /// Returns `wanted`, with a numeric suffix if the name is taken. Cloned machines often have the same host name.
@@ -179,6 +214,18 @@ impl LabRoster {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_roster_needs_the_newer_format_only_while_it_has_a_user() {
+        for (revoked, format, written) in [(false, 3, "user"), (true, 1, "client")] {
+            let mut roster = LabRoster::default();
+            roster
+                .members
+                .insert("a".into(), RosterMember { role: MemberRole::User, revoked, ..RosterMember::default() });
+            assert_eq!(roster.format(), format);
+            assert_eq!(serde_json::json!(roster)["members"]["a"]["role"], written);
+        }
+    }
 
     #[test]
     fn merging_an_older_roster_keeps_revocations() {

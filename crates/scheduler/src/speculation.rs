@@ -8,7 +8,7 @@ use mutirao_farm::farm::{Farm, WorkerKey};
 use mutirao_queue::queue::{Job, JobClassId, Queue};
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::DispatchGate;
-use mutirao_wire::slots::isolated_method;
+use mutirao_wire::slots::{is_confined, isolated_method};
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobOrder, ServerId, is_shell};
 
@@ -27,7 +27,9 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// borrowed worker, in a sandbox without network access, so running it twice has no side effects.
 pub(crate) fn may_duplicate(job: &Job, order: &JobOrder) -> bool {
     // Do not duplicate a job whose output is streamed, because the client cannot take back what it has already shown.
+    // Nor one of a sandboxed user, because a speculative attempt installs its environment outside the sandbox.
     is_shell(&order.service, &order.method)
+        && !is_confined(&order.service, &order.method)
         && !order.output.is_wanted()
         && job.attempts_left() > 0
         && !job.is_exclusive()

@@ -8,6 +8,7 @@ use mutirao_queue::queue::{JobClassId, PastWait, Queue};
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::gpus::Gpu;
+use mutirao_wire::slots::is_confined;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobStatus, ServiceName};
 
@@ -41,6 +42,8 @@ pub enum WaitReason<'a> {
     ReservedForOthers,
     /// Workers are too old for the job's options.
     TooOld { is_busy: bool },
+    /// The job must be sandboxed, which the worker `name`, and `more` others, cannot do.
+    NoSandbox { name: &'a str, more: usize, is_busy: bool },
     /// No worker has what the job needs.
     NeedsUnmet,
     /// The workers that have what the job needs take no jobs now.
@@ -180,13 +183,34 @@ impl<'a> Matcher<'a> {
                 let applies = required.is_local && idle().next().is_some() && idle().all(FarmWorker::is_borrowed);
                 applies.then(|| WaitReason::OnlyBorrowedFree { is_busy: is_busy() })
             }
-            Constraint::Service | Constraint::Connection => Some(WaitReason::of_service(self.queue, self.farm, class)),
+            Constraint::Service | Constraint::Connection => {
+                let reason = WaitReason::of_service(self.queue, self.farm, class);
+                let is_busy = matches!(reason, WaitReason::Busy(_));
+                let may_lack_sandbox = is_busy || matches!(reason, WaitReason::NotOffered);
+                may_lack_sandbox.then(|| self.reason_for_sandbox(required, is_busy)).flatten().or(Some(reason))
+            }
         }
+    }
+
+    /// The reason to give if some workers have what a job needs, except for the sandbox that it demands.
+    fn reason_for_sandbox(&self, required: &JobRequirements<'_>, is_busy: bool) -> Option<WaitReason<'a>> {
+        let JobRequirements { service, method, needs, .. } = *required;
+        if !is_confined(service, method) {
+            return None;
+        }
+        // If no worker has a sandbox, the other needs do not matter.
+        let is_offered = self.farm.worker_counts(service, method).offering > 0;
+        let fits = |worker: &FarmWorker| !is_offered || nominal_resources(worker).fits(needs);
+        let lacks_sandbox = |worker: &FarmWorker| worker.offer(service.as_str()).is_some_and(|it| !it.has(method));
+        let mut unable = self.farm.workers().filter(|worker| lacks_sandbox(worker) && fits(worker));
+        Some(WaitReason::NoSandbox { name: unable.next()?.name(), more: unable.count(), is_busy })
     }
 
     fn reason_for_needs(&self, job: JobNumber, required: &JobRequirements<'_>) -> Option<WaitReason<'a>> {
         let allowed = || self.farm.workers().filter(|worker| !(required.is_local && worker.is_borrowed()));
-        let offering = || allowed().filter(|worker| worker.offer(required.service.as_str()).is_some());
+        let offering = || {
+            allowed().filter(|worker| worker.offer(required.service.as_str()).is_some_and(|it| it.has(required.method)))
+        };
         if required.needs.is_plain() || offering().next().is_none() {
             return None;
         }
@@ -194,7 +218,7 @@ impl<'a> Matcher<'a> {
         if offering().all(|worker| worker.resources().is_none()) {
             Some(WaitReason::TooOld { is_busy: false })
         } else if !offering().any(|worker| nominal_resources(worker).fits(required.needs)) {
-            Some(WaitReason::NeedsUnmet)
+            self.reason_for_sandbox(required, false).or(Some(WaitReason::NeedsUnmet))
         } else if !self.could_take(None, required) {
             Some(WaitReason::NeedsUnavailable)
         } else if reserved_on.is_some() || required.needs.is_large() {

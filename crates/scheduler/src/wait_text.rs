@@ -25,7 +25,7 @@ impl WaitReason<'_> {
             Self::TooLittleTime { is_busy } => busy_or(is_busy, Cause::NoTime),
             Self::DesktopInUse { is_busy, .. } | Self::OnlyBorrowedFree { is_busy } => busy_or(is_busy, Cause::Other),
             Self::FailingWorkers { is_busy } => busy_or(is_busy, Cause::FailsHere),
-            Self::TooOld { is_busy } => busy_or(is_busy, Cause::TooOld),
+            Self::TooOld { is_busy } | Self::NoSandbox { is_busy, .. } => busy_or(is_busy, Cause::TooOld),
             Self::NeedsUnmet => Cause::NeedsUnmet,
             Self::NotOffered => Cause::NotOffered,
             Self::NeedsUnavailable | Self::Unavailable(_) => Cause::Other,
@@ -86,6 +86,18 @@ impl Matcher<'_> {
                 "{no_worker} can run it, because those that offer `{service}` run a version that is too \
                  old for its options"
             ),
+            NoSandbox { name, more, is_busy } => {
+                let start = if is_busy {
+                    "the workers on which it may run are busy".to_owned()
+                } else {
+                    format!("{no_worker} can run it, because those that would suit it lack the sandbox")
+                };
+                let others = if more > 0 { format!(" and {more} more") } else { String::new() };
+                &format!(
+                    "{start}: its user's commands must be sandboxed, which worker {name}{others} cannot do (that \
+                     needs release 0.7.0 or later, on Linux with Landlock)"
+                )
+            }
             NeedsUnmet => {
                 let (exact, pythons) = why_unmet(self.farm, needs);
                 cause = exact;

@@ -77,7 +77,8 @@ fn is_true(
         // have started.
         WaitReason::Starting => false,
         WaitReason::GpusInUseByOthers { .. } => job.needs.gpu_count() > 0 && world.plan.gpus.is_some(),
-        // Simulated worlds have no queue limits, time-limited workers, desktops, uploads or memory measurements.
+        // Simulated worlds have no tokens, queue limits, time-limited workers, desktops, uploads or memory measurements.
+        WaitReason::NoSandbox { .. } => false,
         WaitReason::QueueLimit(_) | WaitReason::Outlasted | WaitReason::TooLittleTime { .. } => false,
         WaitReason::DesktopInUse { .. } | WaitReason::SlowLinks | WaitReason::TooLittleMemory { .. } => false,
     }

@@ -76,6 +76,12 @@ pub struct MachineConfig {
 
 impl LabFile for MachineConfig {
     const FILE: &str = "machine.json";
+    const NEWEST_FORMAT: u64 = 2;
+
+    /// A user's machine needs format 2, because an older release would call the file damaged.
+    fn format(&self) -> u64 {
+        if self.role == MemberRole::User { 2 } else { 1 }
+    }
 }
 
 fn value<T: std::str::FromStr>(values: &OptionValues, name: &str) -> Option<T> {
@@ -100,7 +106,7 @@ impl MachineConfig {
             MemberRole::Worker if self.max_allocations().is_some() => &[],
             MemberRole::Master => &[MemberRole::Master, MemberRole::Worker],
             MemberRole::Worker => &[MemberRole::Worker],
-            MemberRole::Client | MemberRole::Neighbour => &[],
+            MemberRole::Client | MemberRole::User | MemberRole::Neighbour => &[],
         }
     }
 

@@ -167,8 +167,8 @@ pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
     } else if error.is_denied() {
         problem(
             error,
-            "use --tls-ca, --tls-cert and --tls-key from the same certificate authority, in this command and on \
-             all nodes",
+            "join its lab with an invitation; or use --tls-ca, --tls-cert and --tls-key from the same certificate \
+             authority, in this command and on all nodes",
         )
     } else if error.is_unreachable() {
         problem(error, "start the node, check its --host and --port, and allow this TCP port in the firewall")

@@ -5,7 +5,7 @@ use std::env;
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_auth::{fingerprint, nonce};
+use mutirao_auth::{fingerprint, nonce, parse_user_name};
 use mutirao_cli_support::{ProgramName, credentials};
 use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_lab::admission::{AdmissionRequest, DAY};
@@ -45,7 +45,7 @@ pub(crate) struct InviteArgs {
     ssh: Vec<String>,
 
     /// With --ssh: sandbox every job's command on these hosts. Without it, each host keeps its setting
-    #[arg(long, requires = "ssh", conflicts_with_all = ["neighbour", "circle", "client", "list", "uses", "ttl"])]
+    #[arg(long, requires = "ssh", conflicts_with_all = ["neighbour", "circle", "client", "user", "list", "uses", "ttl"])]
     confine: bool,
 
     #[arg(long, hide = true)]
@@ -59,7 +59,12 @@ pub(crate) struct InviteArgs {
     #[arg(long, value_name = "NAME", group = "what", value_parser = parse_circle_name)]
     circle: Option<String>,
 
-    /// Invite a user; their machine submits jobs but does not run any
+    /// Invite someone you need not trust, such as a student; their commands are sandboxed, and they see only their own
+    /// jobs
+    #[arg(long, value_name = "NAME", group = "what", value_parser = parse_user_name)]
+    user: Option<String>,
+
+    /// Invite a colleague, who may run any command on the workers; their machine submits jobs but does not run any
     #[arg(long, value_name = "NAME", group = "what", value_parser = parse_name)]
     client: Option<String>,
 
@@ -89,6 +94,8 @@ impl InviteArgs {
     fn role(&self) -> Option<MemberRole> {
         if self.neighbour.is_some() || self.circle.is_some() {
             Some(MemberRole::Neighbour)
+        } else if self.user.is_some() {
+            Some(MemberRole::User)
         } else if self.client.is_some() {
             Some(MemberRole::Client)
         } else {
@@ -165,9 +172,11 @@ fn issue(
     let secret = nonce();
     let id = fingerprint(secret.as_bytes());
     let role = args.role().unwrap_or(MemberRole::Worker);
-    let name = args.neighbour.clone().or(args.client.clone()).unwrap_or_else(|| format!("invitation-{id:.6}"));
-    if let Some((_, other)) = roster.names().find(|known| known.0 == name && known.1 >= MemberRole::Worker) {
-        Err(usage(format!("{name} is the name of a {} of this lab; choose another name", other.as_str())))?;
+    let given = args.neighbour.clone().or(args.client.clone()).or(args.user.clone());
+    let name = given.unwrap_or_else(|| format!("invitation-{id:.6}"));
+    roster.check_name(&name, role).map_err(|why| usage(format!("{why}; choose another name")))?;
+    if role == MemberRole::User && name == machine.job_owner() {
+        Err(usage(format!("{name} is the name under which this account submits jobs; choose another name")))?;
     }
     // Expired invitations are kept for a while, so that a latecomer is told why it is refused.
     issued.invitations.retain(|_, entry| now() < entry.expires + 30 * DAY);
@@ -276,7 +285,10 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Lab
         );
     }
     let mut output = request.style().text_or_json(report, &json!({"REVOKED": name}));
-    let users = ended.members.values().filter(|member| matches!(member.role, MemberRole::Client | MemberRole::Worker));
+    let users = ended
+        .members
+        .values()
+        .filter(|member| matches!(member.role, MemberRole::User | MemberRole::Client | MemberRole::Worker));
     for name in SortedSet::from_iter(users.map(|member| member.name.as_str())) {
         // If this machine submits jobs under the revoked name too, cancel nothing: the jobs may be this machine's.
         output =

@@ -160,6 +160,10 @@ fn join_as_member(
     if starts_fresh || !is_same_lab && !own.key.is_empty() {
         message += &move_aside(&change.home)?;
     }
+    if role == MemberRole::User {
+        message +=
+            "Your commands run in a sandbox, so send their files with --input. The lab's members can see your jobs.\n";
+    }
     if role >= MemberRole::Worker && !change.machine.uses_sandbox() {
         let unless = if sandbox().unavailable_reason().is_none() { ", unless you add --confine" } else { "" };
         message += &format!("The lab's users can run any command here as your account{unless}.\n");

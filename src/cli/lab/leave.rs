@@ -79,7 +79,7 @@ fn retire_master(home: &LabHome, machine: &MachineConfig, force: bool) -> LabRes
     let is_last = roster.masters().len() == 1;
     if is_last
         && let Some((name, _)) =
-            roster.names().find(|(_, role)| matches!(role, MemberRole::Worker | MemberRole::Client))
+            roster.names().find(|(_, role)| matches!(role, MemberRole::Worker | MemberRole::Client | MemberRole::User))
     {
         Err(format!(
             "this is the only master of {name}, which is still a member of the lab; first revoke that \

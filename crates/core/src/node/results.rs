@@ -12,11 +12,11 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::command::may_want_origin;
 use mutirao_wire::files::{PREPARING, is_fetching};
 use mutirao_wire::setup::{NeighbourOrigin, has_answer, with_origin};
-use mutirao_wire::slots::{RAN_SANDBOXED, rerun_reason_in};
+use mutirao_wire::slots::{RAN_SANDBOXED, denial_in, is_confined, rerun_reason_in};
 use mutirao_wire::terminal::with_lab_variables;
 use mutirao_wire::time::Time;
 use mutirao_wire::traffic::TransferProgress;
-use mutirao_wire::{Attempt, AttemptProgress, Body, ServerId, StatusAck, WorkerStatus, is_shell, quote};
+use mutirao_wire::{Attempt, AttemptProgress, Body, Json, ServerId, StatusAck, WorkerStatus, is_shell, quote};
 
 use super::slots::has_lender_for;
 use super::subjects::JobHandler;
@@ -112,6 +112,24 @@ impl JobHandler<'_> {
         {
             *result = marked;
         }
+        if let Outcome::Ok(result) = &outcome
+            && let Some(why) = rerun_reason_in(result)
+            && let Some(finish) = self.rerun_locally(attempt, worker, &why, now)
+        {
+            return finish;
+        }
+        // A lender runs a sandboxed user's job as a guest, which succeeds despite most denials. This rewrites the result,
+        // so it must come before the origin is marked.
+        if let Outcome::Ok(result) = &outcome
+            && let Some(detail) = denial_in(result)
+            && let Some(number) = self.queue.number(&attempt.job_id)
+            && self.queue.class_of(number).is_some_and(|(_, service, method)| is_confined(service, method))
+        {
+            // Omit the exit code of 0, because clients exit with the command's code and the job has failed.
+            let mut members = result.value();
+            members.as_object_mut().and_then(|members| members.remove("EXIT"));
+            outcome = Outcome::Failed { detail, result: Some(Json::of(&members)), retry: false };
+        }
         if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
             && let Some(number) = self.queue.number(&attempt.job_id)
             && self.queue.class_of(number).is_some_and(|(_, service, method)| is_shell(service, method))
@@ -127,12 +145,6 @@ impl JobHandler<'_> {
             }
         }
         if let Some(finish) = self.queue.retry_if_limits_raised(attempt, worker, &outcome, now) {
-            return finish;
-        }
-        if let Outcome::Ok(result) = &outcome
-            && let Some(why) = rerun_reason_in(result)
-            && let Some(finish) = self.rerun_locally(attempt, worker, &why, now)
-        {
             return finish;
         }
         if matches!(outcome, Outcome::Ok(_)) || self.farm.may_quarantine(worker) {

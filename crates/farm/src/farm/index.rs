@@ -5,6 +5,7 @@
 //! the best worker for a method therefore compares only the first worker of each variant.
 
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::slots::is_confined;
 use mutirao_wire::{MAX_METHODS, MAX_SERVICES, ServiceName, ServiceOffer};
 
 use super::{ServiceWorkerCounts, WorkerKey};
@@ -169,9 +170,15 @@ impl ServiceIndex {
         }
     }
 
+    /// Whether a job goes to any worker with its service, to be refused there, because no live worker offers its method.
+    /// A sandboxed user has not mistyped the method, so their job waits for a worker with a sandbox.
+    fn falls_back(&self, service: &ServiceName, method: &ServiceName) -> bool {
+        !self.entries_of(service, method).any(|entry| entry.alive > 0) && !is_confined(service, method)
+    }
+
     /// A fallback for when no live worker offers this method: the best worker that offers the service at all.
     pub(super) fn pick_any(&self, service: &ServiceName, method: &ServiceName) -> Option<WorkerKey> {
-        if self.entries_of(service, method).any(|entry| entry.alive > 0) {
+        if !self.falls_back(service, method) {
             return None;
         }
         let variants = self.services.get(service).into_iter().flat_map(|service| &service.variants);
@@ -211,12 +218,12 @@ impl ServiceIndex {
         ranks.into_iter().take(limit).map(|(_, _, worker)| worker).collect()
     }
 
-    /// Counts the workers that offer a method, by state. If no live worker offers it, counts all workers that offer the
-    /// service.
+    /// Counts the workers that offer a method, by state. If its jobs [fall back](Self::falls_back), counts all workers
+    /// that offer the service.
     pub(super) fn worker_counts(&self, service: &ServiceName, method: &ServiceName) -> ServiceWorkerCounts {
         let mut counts = ServiceWorkerCounts::default();
         let variants = self.services.get(service).into_iter().flat_map(|service| &service.variants);
-        let any = !self.entries_of(service, method).any(|entry| entry.alive > 0);
+        let any = self.falls_back(service, method);
         let entries = variants.filter_map(|variant| self.entries.get(variant));
         for entry in entries.filter(|entry| any || entry.offer.has(method)) {
             counts.offering += entry.offering;

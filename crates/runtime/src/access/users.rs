@@ -5,6 +5,8 @@
 //! job appears not to exist. A user may add to a table only while holding less of it than is still free, so others
 //! always find space.
 //!
+//! A sandboxed user's commands are stored as `shell.confined`, the only method that such a token allows.
+//!
 //! An *open-batch mark* is a shared value that says that a batch's jobs are still being submitted.
 
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
@@ -12,11 +14,12 @@ use mutirao_core::CoreView;
 use mutirao_wire::batch::{BatchChange, marked_batch};
 use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_name_of};
+use mutirao_wire::slots::CONFINED_METHOD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, Json, LeaseAction, MAX_QUOTE, OPEN_PREFIX,
-    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, cluster_request, destructure, job_listing, literal,
-    node_message, plain_answer, quote, work_request,
+    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, cluster_request, destructure, is_shell, job_listing,
+    literal, node_message, plain_answer, quote, work_request,
 };
 use serde_json::{Map, Value};
 
@@ -77,6 +80,8 @@ pub(super) fn authorise(
     let stored = |name: &Option<ServiceName>| name.as_ref().map(|name| user.stored_name(name.as_str())).transpose();
     match body {
         _ if !matches!(permission, Permission::Read | Permission::Submit) => rights.require(permission)?,
+        // A call would bypass fair share and the policies of workers, and a lock is of no use inside the sandbox.
+        Body::Call(_) | Body::Lease(_) if user.is_sandboxed() => rights.require(permission)?,
         // Clients need these requests to find masters and services. They reveal nothing about other users.
         Body::AuthQuestion | Body::Usage(_) | Body::Call(_) | Body::Calls | Body::WhereTo { .. } => {}
         Body::Nodes(_) | Body::NodesOffering(_) | Body::MembersQuestion | Body::ElectQuestion => {}
@@ -186,6 +191,9 @@ fn authorise_job(
         return Err(forbidden(format!(
             "the queue name `{queue}` is reserved for users' batches; choose a name without `__`"
         )));
+    }
+    if user.is_sandboxed() && is_shell(&submit.service, &submit.method) {
+        submit.method = ServiceName::new(CONFINED_METHOD).expect("a name of letters");
     }
     submit.key = submit.key.as_deref().map(|key| user.stored_key(key));
     *batch = batch.as_ref().map(|batch| user.stored_name(batch.as_str())).transpose()?;

@@ -47,6 +47,23 @@ fn an_older_worker_gets_no_job_with_needs() {
 }
 
 #[test]
+fn a_sandboxed_users_job_waits_for_a_worker_that_lists_the_sandbox() {
+    let has = json!({"MEMORY": 100});
+    let job = json!({"SERVICE": "shell", "METHOD": "confined", "MEMORY": 1});
+    // This worker lists no methods, so it accepts all others.
+    let mut bench = Bench::new(4, &has);
+    assert!(bench.submit("one", job.clone()).is_empty());
+    assert_eq!(bench.reason("one"), WaitReason::NoSandbox { name: "w", more: 0, is_busy: false });
+    let services = json!([{"NAME": "shell", "METHODS": ["run", "confined"]}]);
+    let alive = json!({"WORKER": "ALIVE", "WORKER_UUID": "new", "SLOTS": 1, "SERVICES": services, "HAS": has});
+    assert_eq!(bench.receive(LinkId(77), &alive), ["one"]);
+    assert!(bench.submit("two", json!({"SERVICE": "shell", "METHOD": "confined"})).is_empty());
+    assert_eq!(bench.reason("two"), WaitReason::NoSandbox { name: "w", more: 0, is_busy: true });
+    assert!(bench.submit("wide", json!({"SERVICE": "shell", "METHOD": "confined", "SLOTS": 2})).is_empty());
+    assert_eq!(bench.reason("wide"), WaitReason::NoSandbox { name: "w", more: 0, is_busy: false });
+}
+
+#[test]
 fn queues_of_large_and_of_small_jobs_share_the_slots() {
     for [older, newer] in [[("large", 4), ("small", 1)], [("small", 1), ("large", 4)]] {
         let mut bench = Bench::with_gpu(4);

@@ -25,6 +25,15 @@ fn only_a_job_with_attempts_left_gets_a_speculative_attempt() {
 }
 
 #[test]
+fn a_sandboxed_users_job_gets_no_speculative_attempt() {
+    let mut bench = Bench::without_workers();
+    bench.submit("job", json!({"SERVICE": "shell", "METHOD": "confined", "ATTEMPTS": 2}));
+    let number = bench.number("job");
+    let order = bench.queue.start(number, &id("helper"), NOW).unwrap();
+    assert!(!may_duplicate(bench.queue.job(number).unwrap(), &order));
+}
+
+#[test]
 fn a_speculative_failure_leaves_the_guest_running_and_is_not_repeated() {
     let (Bench { mut scheduler, mut queue, .. }, number, _) = with_guest(2);
     let attempt = queue.speculate(number, &id("own"), NOW).unwrap().attempt;

@@ -29,7 +29,7 @@ use mutirao_process::tree::{self, Handle, ProcessTree, TreeExit, TreeOptions};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::STDIN_FILE;
-use mutirao_wire::slots::{CIRCLE_METHOD, GUEST_METHOD, ISOLATED_METHOD};
+use mutirao_wire::slots::{CIRCLE_METHOD, CONFINED_METHOD, GUEST_METHOD, ISOLATED_METHOD};
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{InvalidInput, Json, ServiceOffer, shell};
 use serde_json::Value;
@@ -64,8 +64,8 @@ const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
 /// With `setup`, another command runs first, once for all jobs of a run. With `resident` too, the process stays for the
 /// next job. See [`mutirao_wire::setup`]. With `conda`, all of them run in an environment: [`mutirao_wire::conda`].
 ///
-/// Three more methods take the same parameters: `shell.guest` for a sandboxed neighbour's command, `shell.circle` for a
-/// circle member's, and `shell.isolated` for a speculative attempt.
+/// Four more methods take the same parameters: `shell.guest` for a sandboxed neighbour's command, `shell.circle` for a
+/// circle member's, `shell.confined` for a sandboxed user's, and `shell.isolated` for a speculative attempt.
 #[derive(Default)]
 pub(super) struct ShellService {
     /// The sandbox policy. With `None`, nothing is sandboxed, and guests that need a sandbox are refused.
@@ -94,8 +94,8 @@ impl Service for ShellService {
             );
         }
         let methods: &[&str] = match self.policy_for(GUEST_METHOD) {
-            Some(policy) if policy.has_network => &["run", GUEST_METHOD, CIRCLE_METHOD],
-            Some(_) => &["run", GUEST_METHOD, ISOLATED_METHOD, CIRCLE_METHOD],
+            Some(policy) if policy.has_network => &["run", GUEST_METHOD, CIRCLE_METHOD, CONFINED_METHOD],
+            Some(_) => &["run", GUEST_METHOD, ISOLATED_METHOD, CIRCLE_METHOD, CONFINED_METHOD],
             None if takes_guests => &["run", GUEST_METHOD],
             None => &["run"],
         };
@@ -150,6 +150,10 @@ pub fn sandboxing_shell(mut policy: SandboxPolicy, private: &[PathBuf]) -> Resul
 
 impl ShellService {
     fn run_spec(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
+        // The offer is not enough, because a change of options may have replaced this service since it was made.
+        if method == CONFINED_METHOD && self.policy_for(method).is_none() {
+            return Err(Failure::broken("the command did not run: it needs a sandbox, and this worker has none"));
+        }
         let work = || {
             if spec.specifies_setup_or_resident() {
                 return self.run_with_setup(method, spec, context);
@@ -174,7 +178,7 @@ impl ShellService {
         match method {
             _ if self.sandbox_error.is_some() => None,
             CIRCLE_METHOD => Some(&self.without_grants),
-            GUEST_METHOD | ISOLATED_METHOD => Some(policy),
+            GUEST_METHOD | ISOLATED_METHOD | CONFINED_METHOD => Some(policy),
             _ => policy.applies_to_all.then_some(policy),
         }
     }
@@ -371,10 +375,8 @@ fn execute(
     });
     let end = waiter.communicate(input, [stdout, stderr], |printed| outputs.on_output(printed))?;
     checkpoint.inspect(|checkpoint| {
-        checkpoint.on_ended(
-            &end,
-            denial::explain(end.denied.as_deref(), &end.violations, outputs.denial_scanner.has_found).is_some(),
-        )
+        checkpoint
+            .on_ended(&end, denial::explain(end.denied.as_deref(), &end.violations, outputs.is_strict()).is_some())
     });
     Ok(end)
 }
@@ -436,6 +438,16 @@ mod tests {
         let error = build_command(&json!({"line": "ls", "dir": "/nowhere/at/all"}).into()).unwrap_err();
         assert!(error.contains("cannot find or access the directory /nowhere/at/all"), "{error}");
         assert!(build_command(&json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": "."}).into()).is_ok());
+    }
+
+    #[test]
+    fn a_worker_without_a_sandbox_never_offers_to_run_a_sandboxed_users_commands() {
+        let policy = SandboxPolicy { lends_unsandboxed: true, ..SandboxPolicy::default() };
+        let offers = |sandbox_error| {
+            let shell = ShellService { sandbox_policy: Some(policy.clone()), sandbox_error, ..ShellService::default() };
+            shell.offer().methods.iter().any(|method| method.as_str() == CONFINED_METHOD)
+        };
+        assert_eq!([offers(None), offers(Some("no Landlock".to_owned()))], [true, false]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_process::tree::TreeExit;
 use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, UnsavedOutput};
-use mutirao_wire::slots::{ISOLATED_METHOD, SANDBOX_DENIAL, SANDBOX_VIOLATION};
+use mutirao_wire::slots::{CONFINED_METHOD, ISOLATED_METHOD, SANDBOX_DENIAL, SANDBOX_VIOLATION};
 use mutirao_wire::terminal::{DIFFERENCES, TerminalDifferences};
 use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
@@ -182,6 +182,13 @@ impl<'a> OutputCollector<'a> {
         }
     }
 
+    /// Whether any violation fails the attempt. It does if the command printed a permission error, for a speculative
+    /// attempt, since another attempt of its job is running elsewhere, and for a sandboxed user, whose job has nowhere
+    /// else to run.
+    pub(super) fn is_strict(&self) -> bool {
+        self.denial_scanner.has_found || matches!(self.context.0.run.method.as_str(), ISOLATED_METHOD | CONFINED_METHOD)
+    }
+
     /// Handles what the sandbox blocked: the `denied` path, if any, and the `violations`. Returns the reason if the job
     /// must fail. Without a denied path, it also prints a warning about the violations.
     pub(super) fn apply_violations(
@@ -191,10 +198,7 @@ impl<'a> OutputCollector<'a> {
         violations: &[SandboxViolation],
     ) -> Option<String> {
         self.held.has_violation = Some(!violations.is_empty());
-        // Any violation fails the attempt if the command printed a permission error. The same goes for a speculative
-        // attempt, since another attempt of its job is running elsewhere.
-        let is_strict = self.denial_scanner.has_found || self.context.0.run.method.as_str() == ISOLATED_METHOD;
-        let failure = denial::explain(denied, violations, is_strict);
+        let failure = denial::explain(denied, violations, self.is_strict());
         self.denial = Denial { message: denial::summarise(denied, violations), rerun_reason: None };
         let is_known_to_master = self.watch.take().is_some_and(|watch| watch.is_known_to_master);
         // The master of any other job also gets the final progress report, which names the denial.

@@ -564,7 +564,7 @@ impl ResidentProcess {
         let end = self.threads.take().and_then(|(waiting, collecting)| collecting.join().and(waiting.join()).ok());
         let end = end.transpose()?.unwrap_or_default();
         if let Some(checkpoint) = &self.checkpoint {
-            let denial = denial::explain(end.denied.as_deref(), &end.violations, outputs.denial_scanner.has_found);
+            let denial = denial::explain(end.denied.as_deref(), &end.violations, outputs.is_strict());
             checkpoint.on_ended(&end, denial.is_some());
         }
         Ok(end)

@@ -11,6 +11,7 @@ use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, SANDBOXED_VARIABLE};
 use mutirao_wire::quote;
+use mutirao_wire::slots::CONFINED_METHOD;
 use mutirao_wire::terminal::{SEND_DIRECTORY, TerminalDifferences};
 
 use super::{ProgramStubs, SandboxDirs, ShellService, command_of, conda, slurm, terminal};
@@ -76,6 +77,10 @@ impl ShellService {
             set_unless_given(&mut command, "JOB_ID", attempt.job_id.as_str());
             set_unless_given(&mut command, "ATTEMPT", attempt.attempt.to_string());
             command.envs(crate::resources::variables(context.0.grant.as_deref()));
+        }
+        // The sandbox would refuse the user's directory, and the job has nowhere else to run.
+        if method == CONFINED_METHOD && spec.terminal.as_ref().is_some_and(|terminal| terminal.runs_anywhere) {
+            command.current_dir(".");
         }
         let sandbox_dirs =
             self.policy_for(method).map(|policy| SandboxDirs::new(policy, method, &mut command, context)).transpose();

@@ -195,7 +195,7 @@ impl ShellService {
         let why = match (super::exceeded_limit(&end, prepared.sandbox(), context).or(oom).or(missing), status) {
             (Some(why), _) => why,
             (None, Some(status)) if status.success() => {
-                match super::denial::explain(end.denied.as_deref(), &end.violations, outputs.denial_scanner.has_found) {
+                match super::denial::explain(end.denied.as_deref(), &end.violations, outputs.is_strict()) {
                     Some(why) => why,
                     None => return lease.store_violations(&end.violations).map_err(unusable_dir),
                 }

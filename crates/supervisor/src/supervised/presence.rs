@@ -48,7 +48,7 @@ fn members(home: &LabHome, mut contacts: Contacts) -> LabResult<Vec<LabMember>> 
         let role = match member.role {
             MemberRole::Master => LabRole::Master,
             MemberRole::Worker => LabRole::Worker,
-            MemberRole::Client => LabRole::Client,
+            MemberRole::Client | MemberRole::User => LabRole::Client,
             MemberRole::Neighbour => LabRole::Neighbour,
         };
         all.push(LabMember {

@@ -19,15 +19,16 @@ pub struct ServiceMethod {
 pub struct TargetError(String);
 
 impl ServiceMethod {
-    /// Whether this is `shell.run`.
+    /// Whether this is `shell.run`, or its sandboxed form `shell.confined`.
     pub fn is_shell(&self) -> bool {
         is_shell(&self.service, &self.method)
     }
 }
 
-/// Whether service and method are `shell.run`.
+/// Whether service and method are `shell.run`, or `shell.confined`, which a master stores in its place for a user whose
+/// token demands the sandbox.
 pub fn is_shell(service: &ServiceName, method: &ServiceName) -> bool {
-    service.as_str() == "shell" && method.as_str() == "run"
+    service.as_str() == "shell" && matches!(method.as_str(), "run" | crate::slots::CONFINED_METHOD)
 }
 
 impl FromStr for ServiceMethod {

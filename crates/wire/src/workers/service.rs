@@ -78,9 +78,9 @@ pub struct ServiceOffer {
 }
 
 impl ServiceOffer {
-    /// Whether the service accepts this method.
+    /// Whether the service accepts this method. `shell.confined` promises a sandbox, so it counts only if it is listed.
     pub fn has(&self, method: &ServiceName) -> bool {
-        self.methods.is_empty() || self.methods.contains(method)
+        self.methods.contains(method) || self.methods.is_empty() && !crate::slots::is_confined(&self.name, method)
     }
 
     /// Sets the `VERSION` and `DESCRIPTION` shown in service listings. They are truncated to 32 and 200 characters, and

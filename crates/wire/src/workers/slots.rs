@@ -56,6 +56,16 @@ pub const GUEST_METHOD: &str = "guest";
 /// it as [`GUEST_METHOD`] instead.
 pub const CIRCLE_METHOD: &str = "circle";
 
+/// The method of the `shell` service for the command of a user whose token demands the sandbox. The master stores the job
+/// with this method, so the demand survives retries, restarts, replicas and loans, also through earlier releases. Only a
+/// worker that can sandbox offers it. Any denial fails the job.
+pub const CONFINED_METHOD: &str = "confined";
+
+/// Whether service and method are `shell.confined`; see [`CONFINED_METHOD`].
+pub fn is_confined(service: &ServiceName, method: &ServiceName) -> bool {
+    service.as_str() == "shell" && method.as_str() == CONFINED_METHOD
+}
+
 /// Whether members of any circle, even an untrusted one, may use a service. Only these built-in services qualify: their
 /// names are reserved, so they cannot refer to a program of the machine's owner.
 pub fn is_open_to_circles(service: &str) -> bool {
