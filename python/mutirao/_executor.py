@@ -263,7 +263,7 @@ class Executor(concurrent.futures.Executor):
                 self._variables[_getenv.SWITCH] = "1"
             if inherit_env:
                 self._calls.variables.inherit(environment is not None, batch if update else None)
-            self._kit = Kit(wheels, self._may_leave_lab)
+            self._kit = Kit(wheels, self._may_leave_lab, self._may_leave_lab and bool(self._calls.workers()))
             setup = {"command": [self._python, "lib/prepare.py"], "name": _unpack.digest_of(wheels)}
             bundles = [self._environment.bundle] if self._environment else []
             self._uploads = Uploads(self._calls, self._kit, setup, bundles)

@@ -46,9 +46,10 @@ READERS_OF_ARGUMENTS = {"argv", "parse_args", "parse_known_args", "from_cli", "d
 class Kit:
     """Follows what is pickled, and collects the modules that it needs."""
 
-    def __init__(self, wheels: list[Path], may_leave_lab: bool = False) -> None:
-        # While this holds, the kit has no withheld file. It ends when the calls need a withheld module.
+    def __init__(self, wheels: list[Path], may_leave_lab: bool = False, lab_has_workers: bool = False) -> None:
+        # While this holds, the kit has no withheld file. It ends when the calls may need one.
         self.may_leave_lab = may_leave_lab
+        self._lab_has_workers = lab_has_workers
         # The modules at the top that lack withheld files, and those that the pickled code itself imports.
         self._incomplete: set[str] = set()
         self._imported: set[str] = set()
@@ -195,7 +196,7 @@ class Kit:
             self._read(self._incomplete.pop())
 
     def _screen(self, name: str, place: Path, contents: dict[Path, bytes]) -> None:
-        """Removes the withheld files from `contents`, unless one is a needed module. Then the kit stays in the lab."""
+        """Removes the withheld files from `contents`, unless calls may need one. Then the kit stays in the lab."""
         try:
             withheld = _withheld.among_modules(place, contents)
         except ClusterError as error:
@@ -204,10 +205,14 @@ class Kit:
         needed = {Path(module.path) for module in self._loaded.values()}
         if name in self._imported or name in sys.modules:
             needed |= {place, place / "__init__.py"}
+        if self._lab_has_workers:
+            # Any file of a package may affect a result, unless the user has said that jobs do not get it.
+            needed |= {path for path, reasons in withheld.items() if "EXCLUDED" not in reasons}
         if module := min(needed.intersection(withheld), default=None):
             self.may_leave_lab = False
-            why = f"they need {some_of([str(module)])}, and that {next(iter(withheld[module].values()))}"
-            note(f"the calls stay in this lab, because {why}; to let neighbours get it, {_withheld.HOW_TO_NAME}")
+            why = f"they may need {some_of([str(module)])}, and that {next(iter(withheld[module].values()))}"
+            advice = f"to let neighbours get it, {_withheld.HOW_TO_NAME}, or NAME to leave it out"
+            note(f"the calls stay in this lab, because {why}; {advice}")
         elif withheld:
             self._incomplete.add(name)
             _withheld.tell_of_omitted(withheld)

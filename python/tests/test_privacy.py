@@ -145,6 +145,10 @@ print(set(pool.map(where, range(6))))
     assert "{('planted', True)}" in said and "the calls stay in this lab" in said
     assert labs.found_at_neighbour() == {"plain.txt"}
 
+    reads = "print(pool.submit(lambda: open(study.__path__[0] + '/ignored.txt').read()).result())"
+    assert labs.text("ignored.txt") in run(sys.executable, "-c", start + reads)
+    assert labs.found_at_neighbour() == {"plain.txt"}
+
 
 def test_a_warning_names_the_hidden_file_that_a_call_at_a_neighbour_has_written(labs: Labs) -> None:
     code = "import mutirao\nmutirao.Executor(output_dir='.').submit(lambda: open('.envrc', 'w').close()).result()"
