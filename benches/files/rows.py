@@ -310,7 +310,7 @@ def replace(settings: Settings) -> Iterator[Figure]:
     for options in (["--output=out"], ["--input=.", "--output=."]):
         programs = (settings.node, settings.previous)
         rounds = [[replacing(settings, node, files, *options) for node in programs] for _ in range(settings.rounds)]
-        yield Figure(f"{files:,} files, {' '.join(options)}", "s", [(ours, old) for ours, old in rounds], Target(1.2))
+        yield Figure(f"{files:,} files, {' '.join(options)}", "s", [(ours, old) for ours, old in rounds], Target(1.15))
 
 
 def written_by(pid: int) -> float:
