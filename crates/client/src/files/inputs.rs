@@ -134,8 +134,11 @@ impl InputFiles {
     pub fn add_params(&mut self, path: &Path) -> io::Result<()> {
         let mut copy = tempfile::tempfile()?;
         let mut add = || {
-            let mut from: Box<dyn Read> =
-                if is_dash(path) { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+            let mut from: Box<dyn Read> = if is_dash(path) {
+                Box::new(io::stdin())
+            } else {
+                Box::new(links::follow(path).and_then(|_| File::open(path))?)
+            };
             io::copy(&mut from, &mut copy)?;
             let mut start = Vec::new();
             copy.rewind().and_then(|()| (&copy).take(4).read_to_end(&mut start)).and_then(|_| copy.rewind())?;

@@ -64,7 +64,9 @@ impl MergeDifference {
                 format!("the jobs set the permissions of the directories {names}; those permissions are not merged")
             }
             MergeDifference::GuestMode => {
-                format!("jobs at a neighbour gave more people access to {names}; those permissions are not merged")
+                format!(
+                    "jobs at a neighbour tried to give more people access to {names}; those permissions are not merged"
+                )
             }
             MergeDifference::HardLink => {
                 format!("jobs changed {names}, but the other hard links to those files keep the old contents")
