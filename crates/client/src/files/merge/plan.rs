@@ -288,7 +288,7 @@ impl<'a> MergePlanner<'a> {
             _ if self.is_off_limits(&path) || path.parent().is_some_and(is_write_protected) => {
                 Some(MergeDifference::Protected)
             }
-            _ if self.may_spare_target(name, &path, found) => Some(MergeDifference::ReplacementUnknown),
+            _ if self.is_ambiguous_outside(name, &path, found) => Some(MergeDifference::ReplacementUnknown),
             _ => None,
         };
         match obstacle {
@@ -428,7 +428,7 @@ impl<'a> MergePlanner<'a> {
             }
             _ if write.found == FileVersion::Absent => None,
             _ => self
-                .may_spare_target(&write.name, &write.path, write.found)
+                .is_ambiguous_outside(&write.name, &write.path, write.found)
                 .then_some(MergeDifference::ReplacementUnknown),
         }
     }

@@ -56,7 +56,7 @@ impl MergePlanner<'_> {
 
     /// Whether a change at this canonical path must be refused, because it is to one of the user's files outside the
     /// project and the worker cannot tell whether the job has replaced the link that leads there.
-    pub(super) fn may_spare_target(&self, name: &TreePath, path: &Path, found: FileVersion) -> bool {
+    pub(super) fn is_ambiguous_outside(&self, name: &TreePath, path: &Path, found: FileVersion) -> bool {
         let is_own = || self.saved.earlier_output(path, found).is_some_and(|earlier| !earlier.is_edited);
         !path.starts_with(&self.cwd)
             && self.summary.is_replaced(name, &TreeNode::Directory).is_none()
