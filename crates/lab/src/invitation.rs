@@ -106,8 +106,8 @@ impl fmt::Display for Invitation {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IssuedInvitation {
     pub role: MemberRole,
-    /// The name of the invited client, user or neighbour. Invited workers and masters choose their own names, so for them
-    /// this only identifies the invitation, so that it can be revoked.
+    /// The name of the invited client, user or neighbour. Invited workers and masters choose their own names, so for
+    /// them this only identifies the invitation, so that it can be revoked.
     pub name: String,
     /// The number of remaining uses.
     pub uses: u32,

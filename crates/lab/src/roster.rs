@@ -78,8 +78,8 @@ pub struct LabRoster {
     pub generation: (u64, String),
 }
 
-/// A revocation is permanent, so the role of a revoked member grants nothing. Writing one that older releases know lets a
-/// lab downgrade once it has revoked its users.
+/// A revocation is permanent, so the role of a revoked member grants nothing. Writing one that older releases know lets
+/// a lab downgrade once it has revoked its users.
 fn with_revoked_users_as_clients<S: Serializer>(
     members: &SortedMap<String, RosterMember>,
     to: S,
@@ -95,7 +95,7 @@ impl LabFile for LabRoster {
     const NEWEST_FORMAT: u64 = 3;
 
     /// Circles need format 2, because an older release would give their members the rights of invited neighbours.
-    /// Users need format 3, because it would call the file damaged.
+    /// Users need format 3, because an older release would call the file damaged.
     fn format(&self) -> u64 {
         if self.names().any(|(_, role)| role == MemberRole::User) {
             3

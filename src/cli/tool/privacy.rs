@@ -1,8 +1,9 @@
-//! `node tool privacy`: tells the Python package which files must stay in the lab. It is hidden, because only the package
-//! of the same wheel calls it.
+//! `node tool privacy`: tells the Python package which files must stay in the lab. It is hidden, because only the
+//! package of the same wheel calls it.
 //!
-//! It reads paths that each end with a NUL, and are relative to the directory, with `/` between their parts. For each, it prints a line with a JSON array of the reasons, the gravest
-//! first, as pairs of a name and a text. An empty array means that the file may leave.
+//! It reads NUL-terminated paths with forward slashes, relative to the directory. For each, it prints a line with a
+//! JSON array of the reasons, the gravest first, as pairs of a name and a text. An empty array means that the file may
+//! leave.
 
 use std::error::Error;
 use std::io::{self, BufRead};

@@ -1,6 +1,7 @@
 //! Random trees of files, links and modes, which jobs return over several runs into a project with foreign trashes.
 //! Whatever the commands make of them, nothing outside the project is read, changed or deleted, except behind the
-//! user's link `results`. The user's other link, `vault`, is never sent and no job writes to it, but jobs' links name it.
+//! user's link `results`. The user's other link, `vault`, is never sent and no job writes to it, but jobs' links name
+//! it.
 
 use std::fs::{self, File, FileTimes};
 use std::path::{Path, PathBuf};

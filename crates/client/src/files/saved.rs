@@ -402,8 +402,8 @@ impl SavedOutputs {
         std::mem::take(&mut self.state().guests).warning(&undo.unwrap_or_default())
     }
 
-    /// Tells the user what guests changed, what the command removed or reverted, and how large the trash has grown. Call this when the
-    /// command finishes.
+    /// Tells the user what guests changed, what the command removed or reverted, and how large the trash has grown.
+    /// Call this when the command finishes.
     pub fn report(&self) {
         self.files.free_space(false);
         self.take_guest_warning().iter().for_each(|text| warn(text));

@@ -118,8 +118,8 @@ impl JobHandler<'_> {
         {
             return finish;
         }
-        // A lender runs a sandboxed user's job as a guest, which succeeds despite most denials. This rewrites the result,
-        // so it must come before the origin is marked.
+        // A lender runs a sandboxed user's job as a guest, which succeeds despite most denials. This rewrites the
+        // result, so it must come before the origin is marked.
         if let Outcome::Ok(result) = &outcome
             && let Some(detail) = denial_in(result)
             && let Some(number) = self.queue.number(&attempt.job_id)

@@ -56,9 +56,9 @@ pub const GUEST_METHOD: &str = "guest";
 /// it as [`GUEST_METHOD`] instead.
 pub const CIRCLE_METHOD: &str = "circle";
 
-/// The method of the `shell` service for the command of a user whose token demands the sandbox. The master stores the job
-/// with this method, so the demand survives retries, restarts, replicas and loans, also through earlier releases. Only a
-/// worker that can sandbox offers it. Any denial fails the job.
+/// The method of the `shell` service for the command of a user whose token demands the sandbox. The master stores the
+/// job with this method, so the demand survives retries, restarts, replicas and loans, also through earlier releases.
+/// Only a worker that can sandbox offers it. Any denial fails the job.
 pub const CONFINED_METHOD: &str = "confined";
 
 /// Whether service and method are `shell.confined`; see [`CONFINED_METHOD`].

@@ -86,7 +86,8 @@ impl ProjectCollector {
     }
 
     /// Saves a job's outputs in `dir`. Returns a JSON object in which `REPEATED` lists the files that an earlier job
-    /// also wrote, `SET_ASIDE` the existing files that were moved out of the way, and `WARNING` is about a guest's changes.
+    /// also wrote, and `SET_ASIDE` the existing files that were moved out of the way. `WARNING` names a guest's
+    /// unexpected changes.
     pub(super) fn save(&mut self, job: &JobId, outputs: &JobOutputs, dir: &Path) -> io::Result<Value> {
         let saved = self.saved.for_job(job);
         let tree = match outputs.tree() {

@@ -241,8 +241,8 @@ impl OutputMerge {
     }
 }
 
-/// Records the changes of a merged guest that its command does not lead the user to expect. `is_uncertain` means that the
-/// job may also have run in the lab.
+/// Records the changes of a merged guest that its command does not lead the user to expect. `is_uncertain` means that
+/// the job may also have run in the lab.
 fn record_guest_changes(plan: &MergePlan, named: &NamedPaths, saved: &SavedOutputs, is_uncertain: bool) {
     let project = canonical(Path::new("."));
     let removed = plan.removals.iter().filter(|it| !it.is_own && it.found != FileVersion::Directory);

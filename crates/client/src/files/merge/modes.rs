@@ -6,7 +6,7 @@ use mutirao_files::FileEntry;
 use crate::files::sinks::executable;
 use crate::user_files::{FileVersion, narrowed};
 
-/// What the permissions of one job's files depend on.
+/// The facts about a job that decide the permissions of its merged files.
 #[derive(Clone, Copy)]
 pub(super) struct ModePolicy {
     /// Whether read-only inputs were read-only for the job too.
