@@ -33,12 +33,25 @@
 //!
 //! The `cli` feature enables the command line and its dependencies. It is on by default, so turn it off if you only use
 //! the library.
+//!
+//! # Reading the source
+//!
+//! `src/` has only this facade and the command line. The node is in `crates/`:
+//!
+//! | Part | File in the repository |
+//! |---|---|
+//! | the event loop (mio) | `crates/runtime/src/event_loop/reactor.rs` |
+//! | the registry of peers, ALIVE or TIMEOUT | `crates/peers/src/registry.rs` |
+//! | HEARTBEAT | `crates/core/src/node/tasks/heartbeat.rs` |
+//! | LOAD | `crates/core/src/node/tasks/load.rs` |
+//! | REDIRECT | `crates/core/src/node/tasks/redirect.rs` |
+//! | ELECT | `crates/core/src/node/tasks/elect.rs` |
+//! | the masters' agreement (Raft consensus) | `crates/group/src/election/mod.rs` |
+//!
+//! `docs/contributing/architecture.md` begins by following one HEARTBEAT through them.
 
 #![warn(missing_docs)]
 
-// This package contains the library's facade and the command line. All other code is in `crates/`; see
-// `docs/contributing/architecture.md`.
-//
 // The public API consists of exactly the items that this facade re-exports. The modules below stay public because
 // programs written for version 0.1 use them, as do tests, benchmarks and fuzz targets. Build the documentation with
 // `--cfg internals` to see them.

@@ -7,7 +7,6 @@ use mutirao_wire::exercise::ExerciseAnswer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
 
-use super::non_voters::with_non_voters;
 use super::outbox::stopping_error;
 use super::subjects::GroupHandler;
 use super::worker_side::not_a_master;
@@ -74,10 +73,6 @@ impl GroupHandler<'_> {
             }
             other => {
                 let answer = match other {
-                    Body::ElectQuestion => {
-                        group.on_leader_queried();
-                        with_non_voters(group.elect_answer(now), self.registry)
-                    }
                     Body::LedgerQuestion => Body::LedgerAnswer(Box::new(group.ledger_answer())),
                     Body::MembersQuestion => match group.members_answer() {
                         Some(answer) => Body::MembersAnswer(Box::new(answer)),
@@ -99,7 +94,7 @@ impl GroupHandler<'_> {
     }
 
     /// Refuses a request for the consensus group because this node is a worker, is stopping, or takes no part in one.
-    fn refuse_group_request(&mut self, link: LinkId, id: Option<RequestId>, body: &Body) {
+    pub(super) fn refuse_group_request(&mut self, link: LinkId, id: Option<RequestId>, body: &Body) {
         if link.is_outbound() || matches!(body, Body::ElectVote(_) | Body::AgreeAnswer(_)) {
             return;
         }

@@ -3,7 +3,8 @@
 //! The table below declares the state machines, and `machines` drives them. `routes` dispatches incoming messages to
 //! handlers, and `notices` dispatches notifications between machines. Only this routing code sees the whole [`Node`].
 //! Each handler belongs to a *subject*, which declares the fields that it reads and changes (see `subjects`). Handlers
-//! answer through `outbox`, and look up masters in the `directory` and workers in the `roster`.
+//! answer through `outbox`, and look up masters in the `directory` and workers in the `roster`. Begin with `tasks`,
+//! which has the handlers of HEARTBEAT, LOAD, REDIRECT and ELECT.
 //!
 //! Other crates use the node through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are part of the
 //! published library API; do not add more.
@@ -29,7 +30,6 @@ mod files;
 mod gossip;
 mod group;
 mod guests;
-mod heartbeats;
 mod history;
 mod ignored;
 mod inner_calls;
@@ -45,7 +45,6 @@ mod machines;
 mod maintenance;
 mod members;
 mod newcomers;
-mod non_voters;
 mod notices;
 mod outbox;
 mod outgoing;
@@ -68,6 +67,7 @@ mod small_dialects;
 mod startup;
 mod statistics;
 mod subjects;
+mod tasks;
 mod third_parties;
 mod user_views;
 mod values;
@@ -484,17 +484,7 @@ impl Node {
 
     /// The load, as `LOAD` reports it.
     pub fn load(&self) -> LoadAnswer {
-        let config = self.load.config();
-        LoadAnswer {
-            server_id: self.own.identity.server_id.clone(),
-            load: self.load.report(),
-            score: self.load.score(),
-            hot: self.load.is_hot(),
-            capacity: config.capacity,
-            release: config.release,
-            hold: config.hold,
-            cpu_threshold: config.cpu_threshold,
-        }
+        self.description().load_answer()
     }
 
     /// The identity of this node.

@@ -8,8 +8,8 @@ use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, LoanId, MAX_QUOTE, Message, RequestId, ServerId, Submit,
-    cluster_request, job_listing, node_message, plain_answer, quote,
+    AuthAnswer, Body, Epoch, ErrorAnswer, ErrorCode, JobOptions, JobTask, LoanAction, LoanId, MAX_QUOTE, Message,
+    Permission, RequestId, ServerId, Submit, cluster_request, job_listing, node_message, plain_answer, quote,
 };
 
 use super::Node;
@@ -93,12 +93,11 @@ impl Node {
                 let answer = self.members().nodes(&it.query, Some(&it.service), now);
                 self.outbox.answer(link, id, answer);
             }
-            Body::Load => self.outbox.answer(link, id, Body::LoadAnswer(Box::new(self.load()))),
+            Body::Load => self.peers().on_load(link, id),
             Body::Events => self.outbox.subscribe(link, id),
-            Body::AuthQuestion | Body::Auth(_) => {
-                self.outbox.answer(link, id, super::heartbeats::auth_answer_without_secret(&body))
-            }
+            Body::AuthQuestion | Body::Auth(_) => self.outbox.answer(link, id, auth_answer_without_secret(&body)),
             Body::Usage(task) => self.outbox.answer(link, id, Body::UsageAnswer(task)),
+            Body::ElectQuestion => self.group_handler().on_elect(link, id, now),
             Body::Exercise(query) if query.exercise => self.group_handler().answer_exercise(link, id),
             Body::Exercise(_) => self.group_handler().on_group_message(link, id, Body::MembersQuestion, now),
             Body::Elect(_)
@@ -106,7 +105,6 @@ impl Node {
             | Body::Agree(_)
             | Body::AgreeAnswer(_)
             | Body::Proof(_)
-            | Body::ElectQuestion
             | Body::LedgerQuestion
             | Body::MembersQuestion
             | Body::Members(_)
@@ -230,7 +228,8 @@ impl Node {
                 self.outbox.skip_answer(&reply);
             }
             Body::Calls => self.call_handler().list_instances(&reply),
-            Body::WhereTo { hops } => self.call_handler().answer_redirect(&reply, hops),
+            // `WhereTo` is the published name of a REDIRECT request.
+            Body::WhereTo { hops } => self.call_handler().on_redirect(&reply, hops),
             Body::Workers { after } => self.status_reporter().workers(&reply, after.as_ref(), now),
             Body::Query { user } => self.submit(reply, query_job(&user), None, now),
             Body::History(query) => self.history_handler().search(reply, *query, now),
@@ -356,4 +355,13 @@ impl Node {
         }
         home
     }
+}
+
+/// Answers AUTH on a node that has no secret. On a secured node, the event loop handles AUTH.
+fn auth_answer_without_secret(request: &Body) -> Body {
+    if let Body::AuthQuestion = request {
+        return Body::AuthAnswer(Box::new(AuthAnswer { permissions: Permission::ALL.to_vec(), subject: None }));
+    }
+    let detail = "this node has no secret, so it cannot check tokens; start it with --secret-file";
+    Body::Error(Box::new(ErrorAnswer::new("AUTH", ErrorCode::WrongState, detail)))
 }

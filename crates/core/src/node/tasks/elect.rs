@@ -1,16 +1,36 @@
-//! Explains which live peers do not vote in the consensus group and why, for the answer to `ELECT`.
+//! Handles ELECT: reports the masters' leader and voters, and explains why other live peers do not vote.
+//!
+//! The request changes nothing. The masters elect their leader by themselves, with Raft (`group/election`), and their
+//! ELECT messages with a `KIND` reach it through `node/group.rs`.
 
 use mutirao_peers::peer::RegistryPeer;
 use mutirao_peers::registry::Registry;
 use mutirao_sorted::{SliceOrder, SortedSet};
+use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::Participation;
 use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause, NonVoters};
-use mutirao_wire::{Body, ElectAnswer, Role, ServerId, Status};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ElectAnswer, RequestId, Role, ServerId, Status};
+
+use crate::node::subjects::GroupHandler;
+
+impl GroupHandler<'_> {
+    pub(in crate::node) fn on_elect(&mut self, link: LinkId, id: Option<RequestId>, now: Time) {
+        match self.group.as_mut() {
+            Some(group) if !self.own.stopped => {
+                group.on_leader_queried();
+                let answer = with_non_voters(group.elect_answer(now), self.registry);
+                self.outbox.answer(link, id, answer);
+            }
+            _ => self.refuse_group_request(link, id, &Body::ElectQuestion),
+        }
+    }
+}
 
 /// Adds `NON_VOTERS` to the answer if there are any. If the answer has no `REASON` yet, it gets one that describes the
 /// first non-voter.
-pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
+fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
     let members = answer.voters.iter().chain(&answer.learners);
     let mut listed: SortedSet<&ServerId> = members.map(|member| &member.server_id).collect();
     let mut peers = Vec::new();

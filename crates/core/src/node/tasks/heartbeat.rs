@@ -1,17 +1,26 @@
-//! Sends and handles heartbeats, including the description of this node that they carry, and handles LEAVE.
+//! Handles HEARTBEAT: answers it, sends it, and passes the peers' answers to the registry. Also handles LEAVE.
+//!
+//! Between native nodes, a heartbeat carries the sender's description of itself. A bare `{"TASK":"HEARTBEAT"}` usually
+//! does not get here, because the connection answers it with a prepared line (`wire/dialect/edge.rs`).
 
 use mutirao_state_machine::LinkId;
 use mutirao_wire::third_party::HeartbeatDetails;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, AuthAnswer, Body, ErrorAnswer, ErrorCode, Heartbeat, HeartbeatAnswer, Listens, Message, Permission,
-    Presence, RequestId, Role, ServerId,
+    Address, Body, ErrorAnswer, ErrorCode, Heartbeat, HeartbeatAnswer, Listens, Message, Presence, RequestId, Role,
+    ServerId,
 };
 
-use super::subjects::{Peers, SelfDescription};
+use crate::node::subjects::{Peers, SelfDescription};
 
 impl Peers<'_> {
-    pub(super) fn on_heartbeat(&mut self, link: LinkId, id: Option<RequestId>, heartbeat: Heartbeat, now: Time) {
+    pub(in crate::node) fn on_heartbeat(
+        &mut self,
+        link: LinkId,
+        id: Option<RequestId>,
+        heartbeat: Heartbeat,
+        now: Time,
+    ) {
         self.record_borrower_heartbeat(link, &heartbeat, now);
         self.outbox.heartbeats = self.outbox.heartbeats.saturating_add(1);
         self.outbox.answer(link, id, self.description().heartbeat_answer(link, &heartbeat));
@@ -41,7 +50,7 @@ impl Peers<'_> {
         }
     }
 
-    pub(super) fn on_heartbeat_answer(
+    pub(in crate::node) fn on_heartbeat_answer(
         &mut self,
         link: LinkId,
         id: Option<&RequestId>,
@@ -73,7 +82,7 @@ impl Peers<'_> {
         self.sync_gossip_status(&peer, now);
     }
 
-    pub(super) fn on_leave(&mut self, link: LinkId, id: Option<RequestId>, server_id: &ServerId, now: Time) {
+    pub(in crate::node) fn on_leave(&mut self, link: LinkId, id: Option<RequestId>, server_id: &ServerId, now: Time) {
         let sender = self.outbox.links.get(link).and_then(|link| link.peer_id.as_ref());
         let is_farm_worker = self.farm.worker_on(link) == Some(server_id);
         if sender == Some(server_id) || is_farm_worker || self.registry.peer_of(link) == Some(server_id) {
@@ -89,7 +98,7 @@ impl Peers<'_> {
         self.outbox.answer(link, id, Body::Error(Box::new(error)));
     }
 
-    pub(super) fn send_heartbeat(&mut self, link: LinkId, sequence: u64) {
+    pub(in crate::node) fn send_heartbeat(&mut self, link: LinkId, sequence: u64) {
         let mut presence = self.description().presence(link);
         if self.registry.row_on(link).is_some_and(|row| row.is_masked) {
             presence.role = Role::Worker;
@@ -119,7 +128,7 @@ impl Peers<'_> {
 
 impl SelfDescription<'_> {
     /// The description of this node that it sends on `link`.
-    pub(super) fn presence(&self, link: LinkId) -> Presence {
+    pub(in crate::node) fn presence(&self, link: LinkId) -> Presence {
         Presence {
             server_id: self.own.identity.server_id.clone(),
             name: self.own.identity.name.clone(),
@@ -133,17 +142,8 @@ impl SelfDescription<'_> {
     }
 
     /// Builds the answer to a heartbeat, without recording anything about its sender.
-    pub(super) fn heartbeat_answer(&self, link: LinkId, heartbeat: &Heartbeat) -> Body {
+    pub(in crate::node) fn heartbeat_answer(&self, link: LinkId, heartbeat: &Heartbeat) -> Body {
         let presence = heartbeat.presence.as_ref().map(|_| Box::new(self.presence(link)));
         Body::HeartbeatAnswer(HeartbeatAnswer { server_id: self.own.identity.server_id.clone(), presence })
     }
-}
-
-/// Answers AUTH on a node that has no secret. On a secured node, the event loop handles AUTH.
-pub(super) fn auth_answer_without_secret(request: &Body) -> Body {
-    if let Body::AuthQuestion = request {
-        return Body::AuthAnswer(Box::new(AuthAnswer { permissions: Permission::ALL.to_vec(), subject: None }));
-    }
-    let detail = "this node has no secret, so it cannot check tokens; start it with --secret-file";
-    Body::Error(Box::new(ErrorAnswer::new("AUTH", ErrorCode::WrongState, detail)))
 }
