@@ -1,15 +1,19 @@
 //! Blocking connections and listeners for newline-delimited JSON, which log all their traffic.
 //!
 //! Every wait has a timeout, and every buffer is bounded. Write errors are ignored, because the next read reveals them.
+//! Objects are found wherever a master finds them. The log keeps the bytes around them, so that they can be reported.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded};
+use mutirao_primitives::line::first_message_in;
+use mutirao_wire::OBJECT_PAUSE;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -76,6 +80,67 @@ pub(crate) struct TranscriptStep {
     pub(crate) channel: LoggedChannel,
     pub(crate) event: TranscriptEvent,
     pub(crate) text: String,
+}
+
+impl TranscriptStep {
+    /// The object in this step, or null if there is none.
+    pub(crate) fn message(&self) -> Value {
+        object_in(self.text.as_bytes()).unwrap_or_default()
+    }
+
+    /// The text before the step's object, the object, and the text after it.
+    pub(crate) fn parts(&self) -> Option<[&str; 3]> {
+        let (_, Range { start, end }) = find_object(self.text.as_bytes())?;
+        Some([self.text.get(..start)?, self.text.get(start..end)?, self.text.get(end..)?])
+    }
+}
+
+/// The first message in `bytes` and its position, if it is a JSON object. It may span lines, and may follow a byte
+/// order mark, NULs or its length.
+fn find_object(bytes: &[u8]) -> Option<(Value, Range<usize>)> {
+    let message = first_message_in(bytes)?;
+    let message = message.trim_ascii();
+    let object = serde_json::from_str(&String::from_utf8_lossy(message)).ok().filter(Value::is_object)?;
+    let start = memchr::memmem::find(bytes, message)?;
+    Some((object, start..start + message.len()))
+}
+
+fn object_in(bytes: &[u8]) -> Option<Value> {
+    find_object(bytes).map(|(object, _)| object)
+}
+
+/// Where the first line of the unread bytes ends.
+enum LineEnd {
+    /// After this many bytes.
+    At(usize),
+    /// With the last byte, unless more arrive within this time.
+    AfterPause(Duration),
+    /// Not before more bytes arrive.
+    Open,
+}
+
+fn line_end(unread: &[u8]) -> LineEnd {
+    if let Some((_, object)) = find_object(unread) {
+        let padding = unread[object.end..].iter().take_while(|byte| b" \t\r\0".contains(byte)).count();
+        let end = object.end + padding;
+        return match unread.get(end) {
+            Some(b'\n') => LineEnd::At(end + 1),
+            // If the peer omits newlines, several objects may arrive in one read. A NUL may begin the next length.
+            Some(_) => LineEnd::At(object.end),
+            None => LineEnd::AfterPause(MISSING_NEWLINE_DELAY),
+        };
+    }
+    let message = first_message_in(unread);
+    let is_unfinished = message.as_ref().is_none_or(|message| {
+        serde_json::from_str::<Value>(&String::from_utf8_lossy(message)).is_err_and(|error| error.is_eof())
+    });
+    match memchr::memchr(b'\n', unread) {
+        _ if unread.len() > MAX_LINE && !unread[..MAX_LINE].contains(&b'\n') => LineEnd::At(MAX_LINE + 1),
+        Some(_) if is_unfinished && unread.len() <= MAX_LINE => LineEnd::AfterPause(OBJECT_PAUSE),
+        Some(newline) => LineEnd::At(newline + 1),
+        None if is_unfinished => LineEnd::Open,
+        None => LineEnd::AfterPause(MISSING_NEWLINE_DELAY),
+    }
 }
 
 /// A bounded log of the traffic on several connections, which keeps the oldest and the newest entries. Clones share the
@@ -182,53 +247,46 @@ impl JsonLink {
         let _ = self.stream.shutdown(Shutdown::Write);
     }
 
-    /// Waits for the next non-blank line. An object without a trailing newline is accepted at EOF, or after a short
-    /// delay.
+    /// Waits for the next non-blank line. An object may span several lines. An object or invalid JSON without a
+    /// trailing newline is returned at EOF, or after a short delay.
     pub(crate) fn receive(&self, limit: Duration) -> ReceivedLine {
         let end = Instant::now() + limit;
         let mut unread = lock(&self.unread);
         let mut chunk = [0; 8192];
+        let mut is_late = false;
         loop {
             let blank = unread.len() - unread.trim_ascii_start().len();
             unread.drain(..blank);
-            // If the peer omits newlines, several objects may arrive in one read.
-            let is_object = |last: &usize| serde_json::from_slice::<Value>(&unread[..=*last]).is_ok();
-            let glued = memchr::memmem::find(&unread, b"}{").filter(is_object);
-            if let Some(last) =
-                glued.or(memchr::memchr(b'\n', &unread)).or((unread.len() > MAX_LINE).then_some(MAX_LINE))
-            {
-                return self.parse_line(unread.drain(..=last).as_slice());
+            let pause = match line_end(&unread) {
+                LineEnd::At(end) => return self.parse_line(unread.drain(..end).as_slice()),
+                LineEnd::AfterPause(pause) => Some(pause),
+                LineEnd::Open => None,
+            };
+            if is_late {
+                return ReceivedLine::Silence;
             }
             let left = end.saturating_duration_since(Instant::now());
-            let whole = serde_json::from_slice::<Value>(&unread).is_ok();
-            let _ = self.stream.set_read_timeout(Some(if whole {
-                MISSING_NEWLINE_DELAY
-            } else {
-                left.max(POLL_INTERVAL / 20)
-            }));
+            let _ = self.stream.set_read_timeout(Some(pause.unwrap_or(left.max(POLL_INTERVAL / 20))));
             match (&*self.stream).read(&mut chunk).map_err(|error| error.kind()) {
                 Ok(count @ 1..) => unread.extend(&chunk[..count]),
                 Err(ErrorKind::Interrupted) => continue,
-                Err(ErrorKind::WouldBlock | ErrorKind::TimedOut) if !whole => return ReceivedLine::Silence,
-                _ if !unread.is_empty() => return self.parse_line(&std::mem::take(&mut *unread)),
+                Err(ErrorKind::WouldBlock | ErrorKind::TimedOut) if pause.is_none() => return ReceivedLine::Silence,
+                _ if first_message_in(&unread).is_some() => return self.parse_line(&std::mem::take(&mut *unread)),
+                // Only what a master skips between messages is left.
+                Err(ErrorKind::WouldBlock | ErrorKind::TimedOut) => unread.clear(),
                 _ => {
                     self.log.add(self.channel, TranscriptEvent::Closed, "");
                     return ReceivedLine::Closed;
                 }
             }
-            if left.is_zero() && !unread.trim_ascii_start().contains(&b'\n') {
-                return ReceivedLine::Silence;
-            }
+            is_late = left.is_zero();
         }
     }
 
     fn parse_line(&self, line: &[u8]) -> ReceivedLine {
         let text = String::from_utf8_lossy(line);
         self.log.add(self.channel, TranscriptEvent::Received, &text);
-        match serde_json::from_str(&text) {
-            Ok(object @ Value::Object(_)) => ReceivedLine::Object(object),
-            _ => ReceivedLine::Garbage(text.trim_end().to_owned()),
-        }
+        object_in(line).map_or_else(|| ReceivedLine::Garbage(text.trim_end().to_owned()), ReceivedLine::Object)
     }
 }
 
@@ -329,12 +387,60 @@ impl JsonUdpSocket {
         let mut bytes = [0; 8192];
         let (count, from) = self.0.set_read_timeout(Some(limit)).and_then(|()| self.0.recv_from(&mut bytes)).ok()?;
         self.record(from, TranscriptEvent::Received, &String::from_utf8_lossy(&bytes[..count]));
-        Some((serde_json::from_slice(&bytes[..count]).unwrap_or_default(), from))
+        Some((object_in(&bytes[..count]).unwrap_or_default(), from))
     }
 
     /// The local IP address at which `other` can reach this socket. No packet is sent.
     pub(crate) fn ip_towards(&self, other: SocketAddr) -> Option<IpAddr> {
         let route = UdpSocket::bind((self.1.address.ip(), 0)).ok()?;
         Some(route.connect(other).and_then(|()| route.local_addr()).ok()?.ip())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// A link, and the other end of its connection.
+    fn pair() -> (JsonLink, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let link = JsonLink::connect(listener.local_addr().unwrap(), Duration::from_secs(20), &TrafficLog::default());
+        (link.unwrap(), listener.accept().unwrap().0)
+    }
+
+    #[test]
+    fn objects_are_found_where_a_master_finds_them() {
+        for form in [
+            &b"{\"a\":1}\r\n"[..],
+            b"{\"a\":1}",
+            b"\xef\xbb\xbf{\"a\":1}\n",
+            b"{\"a\":1}\0",
+            b"{\"a\":1}\n\0",
+            b"\0\x07{\"a\":1}",
+            b"\0\x20{\"a\":                          1}",
+            b"\0\x21{\"a\":                           1}",
+            b"{\r\n  \"a\": 1\r\n}\r\n",
+        ] {
+            let (link, mut other) = pair();
+            other.write_all(&form.repeat(2)).unwrap();
+            drop(other);
+            let received = [(); 3].map(|()| link.receive(Duration::from_secs(20)));
+            let object = || ReceivedLine::Object(json!({"a": 1}));
+            assert_eq!(received, [object(), object(), ReceivedLine::Closed], "{form:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_line_that_can_still_become_json_is_waited_for() {
+        for start in [&b"{\"a\":"[..], b"{\"a\":\"\xc3", b"{\"a\":tr", b"{\"a\":1.", b"\xef\xbb\xbf"] {
+            assert!(matches!(line_end(start), LineEnd::Open), "{start:?}");
+        }
+        for (sent, garbage) in [(r#"{"a":1}\n"#, r#"{"a":1}\n"#), ("{\"a\":\n", "{\"a\":"), ("hello\n{}\n", "hello")] {
+            let (link, mut other) = pair();
+            other.write_all(sent.as_bytes()).unwrap();
+            assert_eq!(link.receive(Duration::from_secs(20)), ReceivedLine::Garbage(garbage.to_owned()));
+        }
     }
 }

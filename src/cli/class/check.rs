@@ -2,11 +2,12 @@
 //! code.
 
 use std::io::Write;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_classroom::check::course::catalogue::manifest;
 use mutirao_classroom::check::report::{CheckReportFormat, Language};
+use mutirao_classroom::check::target::ResolvedAddress;
 use mutirao_classroom::check::{
     CaseVerdict, CheckCase, CheckOptions, CheckRun, CheckedGeneration, CheckedRole, cases, cli_name,
 };
@@ -30,8 +31,8 @@ const EXAMPLES: &str = "Examples:
 #[command(after_help = WARNING, after_long_help = format!("{WARNING}\n\n{EXAMPLES}"))]
 pub(crate) struct ClassCheckArgs {
     /// Where the checked master listens. With --as worker: where the checker listens for the worker
-    #[arg(value_name = "HOST:PORT", required_unless_present_any = ["list", "print_manifest"], value_parser = parse_socket_address)]
-    target: Option<SocketAddr>,
+    #[arg(value_name = "HOST:PORT", required_unless_present_any = ["list", "print_manifest"])]
+    target: Option<ResolvedAddress>,
     /// Cases such as S2-CT01, or groups such as S2 and R [default: all of the role and generation]
     #[arg(value_name = "CASE")]
     cases: Vec<String>,
@@ -87,12 +88,9 @@ fn parse_timeout(text: &str) -> Result<Duration, InvalidInput> {
         .map(|duration| duration.0)
 }
 
-/// Resolves an address, treating a bare port as loopback. IPv4 is preferred, because few student programs listen on
-/// IPv6.
-fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
-    let address = Address::parse_user_input(text).map_err(|error| error.to_string())?;
-    let found = address.to_string().to_socket_addrs().map_err(|error| error.to_string())?;
-    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the host name has no address".to_owned())
+/// Resolves an address on which the checker listens.
+fn parse_socket_address(text: &str) -> Result<SocketAddr, InvalidInput> {
+    text.parse().map(|address: ResolvedAddress| address.preferred())
 }
 
 /// Prints to standard output, ignoring errors. A closed pipe must not stop the check, which may still have borrowed
@@ -128,6 +126,7 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
         }
         return exit::OK;
     };
+    let target = if role == Some(CheckedRole::Worker) { target.preferred() } else { target.reachable(timeout) };
     match role {
         Some(CheckedRole::Worker) => eprintln!("{} {target}", lang.phrase("waiting")),
         _ => eprintln!("{}", lang.phrase("warning")),

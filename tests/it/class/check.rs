@@ -529,6 +529,71 @@ fn the_optional_cases_pass_for_a_node_and_explain_unusable_answers() {
     assert!(output.status.success());
 }
 
+/// Checks a peer whose correct answers are changed by `shape`, with these cases of the lesson.
+fn check_peer(cases: &str, shape: fn(&str) -> String) -> Output {
+    let server = TestServer::start(move |mut stream| {
+        for line in BufReader::new(stream).lines().map_while(Result::ok) {
+            let answer = match line.parse::<Value>().unwrap_or_default()["TASK"].as_str() {
+                Some("HEARTBEAT") => SEED_ALIVE,
+                Some("LOAD") => "{\"TASK\":\"LOAD\",\"RESPONSE\":\"OK\",\"PENDING\":7}\n",
+                _ => "{\"RESPONSE\":\"ERROR\"}\n",
+            };
+            let _ = stream.write_all(shape(answer).as_bytes());
+        }
+    });
+    check(&format!("{} {cases} {LIMITS} --format json", server.address()))
+}
+
+#[test]
+fn the_habits_of_a_peer_are_named_and_fail_only_if_a_master_cannot_work_with_them() {
+    static ANSWERS: AtomicUsize = AtomicUsize::new(0);
+    type Shape = fn(&str) -> String;
+    let trials: [(&str, Shape, &[&str]); 9] = [
+        ("S1", |it| it.replace('\n', "\r\n"), &[]),
+        ("S1", |it| format!("\u{feff}{it}"), &["S1 differs byte-order-mark"]),
+        ("S1", |it| it.replace('\n', "\0\n"), &["S1 differs extra-bytes"]),
+        ("S1", |it| it.replace(',', ",\n  "), &["S1 differs several-lines"]),
+        ("S1", |it| it.replace('\n', "\\n"), &["S1 failed not-json"]),
+        ("S1", str::to_lowercase, &["S1 differs other-keys", "S1 differs load-unasked"]),
+        ("S1", |it| it.replace("\"A\"", "\"A\u{200b}\""), &["S1 differs unusable-id"]),
+        ("S1", |it| it.replace("\"A\"", &format!("\"A{}\"", ANSWERS.fetch_add(1, SeqCst))), &["S1 failed changing-id"]),
+        ("LOAD", |it| it.replace('7', "7,\"WORKERS\":[]"), &["LOAD differs optional-unusable"]),
+    ];
+    try_all(&trials, |(cases, shape, expected)| {
+        // Detection takes seconds if a peer's answers are not JSON.
+        let generation = if expected.contains(&"S1 failed not-json") { "seed" } else { "auto" };
+        let found = findings(&check_peer(&format!("{cases} --generation {generation}"), *shape));
+        if found == *expected { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+}
+
+#[test]
+fn a_load_that_is_answered_after_a_later_heartbeat_passes() {
+    let server = TestServer::start(|mut stream| {
+        let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
+        let is_load = lines.next().is_some_and(|line| line.contains("LOAD")) && lines.next().is_some();
+        let load = if is_load { "{\"TASK\":\"LOAD\",\"RESPONSE\":\"OK\",\"CPU\":5}\n" } else { "" };
+        let _ = stream.write_all(format!("{SEED_ALIVE}{load}").as_bytes());
+    });
+    let output = check(&format!("{} LOAD --generation seed {LIMITS} --format json", server.address()));
+    assert_eq!(cases(&output)[0]["verdict"], "passed", "{:?}", findings(&output));
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_peer_that_serves_one_connection_at_a_time_is_told_that_a_master_gets_no_load() {
+    static TURN: Mutex<()> = Mutex::new(());
+    let server = TestServer::start(|mut stream| {
+        let _turn = TURN.lock().unwrap();
+        for line in BufReader::new(stream).lines().map_while(Result::ok) {
+            let load = "{\"TASK\":\"LOAD\",\"RESPONSE\":\"OK\",\"CPU\":5}\n";
+            let _ = stream.write_all(if line.contains("LOAD") { load } else { SEED_ALIVE }.as_bytes());
+        }
+    });
+    let output = check(&format!("{} LOAD --generation seed {LIMITS} --format json", server.address()));
+    assert_eq!(findings(&output), ["LOAD differs one-at-a-time"]);
+}
+
 #[test]
 fn a_request_for_help_has_the_address_unless_the_master_ignores_such_requests() {
     for wants_address in [true, false] {

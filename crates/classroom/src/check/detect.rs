@@ -151,7 +151,10 @@ fn probe_heartbeat(run: &CheckRun, port: SocketAddr) -> CaseOutcome<Value> {
     run.unsupported_dialect.set(course::unsupported_dialect(&answer));
     run.has_answered_heartbeat.set(kind(&answer) == "heartbeat");
     run.needs_anonymous_heartbeat.set(line == lines.len() - 1);
-    if MessageStyle::of(&answer) == MessageStyle::Lower {
+    run.answered_probe.replace((kind(&answer) == "heartbeat").then(|| lines[line].clone()));
+    // A program that has answered a heartbeat in capitals reads capitals, whichever letter case it writes.
+    let reads_capitals = lines[line].get("TASK").is_some();
+    if !reads_capitals && [&lines[line], &answer].map(MessageStyle::of).contains(&MessageStyle::Lower) {
         run.style.set(run.style.get().lower());
     }
     Ok(answer)
@@ -184,7 +187,7 @@ pub(super) fn generation(run: &CheckRun) -> CaseOutcome<CheckedGeneration> {
     if answer.is_null() && of_masters != of_workers {
         answer = probe_heartbeat(run, ports[1])?;
     }
-    let has_seed_key = answer.get("SERVER_ID").is_some() && answer.get("SERVER_UUID").is_none();
+    let has_seed_key = !field(&answer, "server_id").is_null() && field(&answer, "server_uuid").is_null();
     Ok(match given {
         Some(given) => given,
         None if is_2026_2_envelope(&answer) => CheckedGeneration::G2026_2,

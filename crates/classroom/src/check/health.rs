@@ -17,7 +17,8 @@ pub(super) fn answers_heartbeat(run: &CheckRun, limit: Duration) -> bool {
     let Ok(link) = JsonLink::connect(run.heartbeat_port.get(), run.options.timeout, &TrafficLog::default()) else {
         return false;
     };
-    link.send(&master::heartbeat(run));
+    // Silence only proves something after a line that has been answered before.
+    link.send(&run.answered_probe.borrow().clone().unwrap_or_else(|| master::heartbeat(run)));
     let received =
         poll_until(limit, || Ok(Some(link.receive(SHORT_DELAY)).filter(|received| *received != ReceivedLine::Silence)));
     received.is_ok_and(|received| received.is_some_and(|received| received != ReceivedLine::Closed))
@@ -78,7 +79,7 @@ fn ignores_workers(run: &CheckRun, case: &CheckCase, outcome: &CaseFinding) -> b
 /// task.
 fn worker_hangs(run: &CheckRun, case: &CheckCase, steps: &[TranscriptStep]) -> bool {
     let mut messages = steps.iter().filter(|step| !step.text.is_empty());
-    let last = messages.rfind(|step| kind(&step.text.parse().unwrap_or_default()) != "heartbeat");
+    let last = messages.rfind(|step| kind(&step.message()) != "heartbeat");
     let is_undisturbed = [Some(case), run.previous()].iter().flatten().all(|it| !schedule::is_listed(LOSE_WORKERS, it));
     is_undisturbed
         && last.is_some_and(|step| step.event == TranscriptEvent::Sent)
@@ -90,7 +91,7 @@ fn worker_hangs(run: &CheckRun, case: &CheckCase, steps: &[TranscriptStep]) -> b
 fn worker_has_stopped(run: &CheckRun, case: &CheckCase, steps: &[TranscriptStep]) -> bool {
     let Ok(fakes) = fake_masters(run) else { return false };
     let sent = steps.iter().filter(|step| step.event == TranscriptEvent::Sent);
-    let sent: Vec<_> = sent.map(|step| kind(&step.text.parse().unwrap_or_default())).collect();
+    let sent: Vec<_> = sent.map(|step| kind(&step.message())).collect();
     let redirects = sent.iter().filter(|kind| **kind == "redirect").count();
     let is_own_fault = match sent.iter().any(|kind| *kind != "heartbeat") {
         // Only the first redirect is in the worker's own protocol generation. Later ones try other dialects, which may

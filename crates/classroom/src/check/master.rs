@@ -4,6 +4,7 @@
 use std::thread::sleep;
 
 use mutirao_sorted::SortedSet;
+use mutirao_wire::ServerId;
 use serde_json::{Value, json};
 
 use super::CheckedRole::{Master, Peer};
@@ -57,10 +58,10 @@ pub(super) fn unknown_type(run: &CheckRun) -> Value {
 
 /// The heartbeat as the course specifies it.
 fn official_heartbeat(run: &CheckRun) -> Value {
-    match run.generation() {
+    run.style.get().write(match run.generation() {
         CheckedGeneration::Seed => json!({"TASK": "HEARTBEAT"}),
-        _ => run.style.get().write(json!({"SERVER_UUID": NAME, "TASK": "HEARTBEAT"})),
-    }
+        _ => json!({"SERVER_UUID": NAME, "TASK": "HEARTBEAT"}),
+    })
 }
 
 /// Builds a heartbeat in the form that this master answers.
@@ -99,7 +100,8 @@ fn heartbeats(run: &CheckRun) -> CaseOutcome {
         }
         _ => finding,
     })?;
-    let key = if run.generation() == CheckedGeneration::Seed { "SERVER_ID" } else { "SERVER_UUID" };
+    let is_seed = run.generation() == CheckedGeneration::Seed;
+    let key = if is_seed { "SERVER_ID" } else { "SERVER_UUID" };
     if text(&answer, "response") != "alive" {
         let named = ask(json!({"SERVER_UUID": field(&answer, key), "TASK": "HEARTBEAT"}))?;
         require(text(&named, "response") == "alive", failed("wrong-answer").with(answer))?;
@@ -111,7 +113,20 @@ fn heartbeats(run: &CheckRun) -> CaseOutcome {
     };
     let objects = [&answer, field(&answer, "payload")].into_iter().filter_map(Value::as_object);
     require(objects.flatten().any(is_id), failed("missing-key").with(key))?;
+    let id = field(&answer, key);
+    // Other cases test whether a second connection is served.
+    if let Ok(again) = ask(official_heartbeat(run))
+        && field(&again, key) != id
+    {
+        let finding = if is_seed { failed("changing-id") } else { differs("changing-id") };
+        return Err(finding.with(format!("{key} = {id}, {}", field(&again, key))));
+    }
     require(answer[key] != NAME, differs("echoed-id"))?;
+    // Bytes that are not UTF-8 have been replaced.
+    let is_usable = |id: &str| ServerId::new(id).is_some() && !id.contains(char::REPLACEMENT_CHARACTER);
+    require(id.is_null() || id.as_str().is_some_and(is_usable), differs("unusable-id").with(format!("{key} = {id}")))?;
+    let is_exact = answer["TASK"] == "HEARTBEAT" && answer["RESPONSE"] == "ALIVE" && answer[key].is_string();
+    require(is_exact || !is_seed, differs("load-unasked"))?;
     require(answer[key].is_string(), differs("other-keys").with(key))?;
     require(answer["RESPONSE"] == "ALIVE", differs("other-keys").with("RESPONSE=ALIVE"))
 }

@@ -24,6 +24,7 @@ mod peer;
 pub mod report;
 mod retry;
 mod schedule;
+pub mod target;
 mod worker;
 mod worker_pool;
 
@@ -120,9 +121,9 @@ impl CaseFinding {
         let is_general = self.verdict == CaseVerdict::Failed && ["no-answer", "closed", "crashed"].contains(&self.key);
         let is_general = is_general || self.verdict == CaseVerdict::Undecided;
         // Don't compare details that contain " = ", because they include a value, such as an id, that differs between
-        // messages.
+        // messages. So does a length before a message.
         let same = |other: &CaseFinding| {
-            let about_same = other.detail.contains(" = ") || other.detail == self.detail;
+            let about_same = other.detail.contains(" = ") || other.key == "extra-bytes" || other.detail == self.detail;
             other.key == self.key && other.verdict >= self.verdict && about_same
         };
         earlier.iter().find(|result| !is_general && result.findings.iter().any(same)).map(|result| result.case)
@@ -235,6 +236,8 @@ pub struct CheckRun {
     heartbeat_port: Cell<SocketAddr>,
     /// Whether the master has ever answered a heartbeat.
     has_answered_heartbeat: Cell<bool>,
+    /// The line that got a heartbeat's answer while the generation was detected.
+    answered_probe: RefCell<Option<Value>>,
     /// Whether the master has ever sent NO_TASK.
     has_sent_no_task: Cell<bool>,
     /// Whether the master has left a request for work unanswered while it was still running.
@@ -301,6 +304,7 @@ impl CheckRun {
             keys: Cell::default(),
             pool: Default::default(),
             has_answered_heartbeat: Cell::default(),
+            answered_probe: RefCell::default(),
             has_sent_no_task: Cell::default(),
             is_silent_when_idle: Cell::default(),
             is_generation_guessed: Cell::default(),
@@ -372,9 +376,17 @@ impl CheckRun {
             step.event == TranscriptEvent::Received
                 && matches!(step.channel.way, ChannelKind::Outgoing | ChannelKind::Accepted)
         };
-        // Supervisor reports (S4) need no newline, because closing the connection terminates them.
-        if case.id != "S4" && steps.iter().filter(is_line).any(|step| step.text.ends_with('}')) {
-            self.note(differs("no-newline"));
+        for [before, object, after] in steps.iter().filter(is_line).filter_map(TranscriptStep::parts) {
+            if let Some(extra) = [before, after].map(str::trim_ascii).into_iter().find(|extra| !extra.is_empty()) {
+                self.note(differs(if extra == "\u{feff}" { "byte-order-mark" } else { "extra-bytes" }).with(extra));
+            }
+            // Supervisor reports (S4) need not be lines, because closing the connection terminates them.
+            if case.id != "S4" && object.contains('\n') {
+                self.note(differs("several-lines"));
+            }
+            if case.id != "S4" && !after.ends_with('\n') {
+                self.note(differs("no-newline"));
+            }
         }
         outcome.unwrap_or_else(|finding| self.note(finding));
         CaseResult::new(case, self.notes.take(), ended_by, steps, took)

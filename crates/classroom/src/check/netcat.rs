@@ -69,9 +69,7 @@ pub(super) fn line(steps: &[TranscriptStep]) -> Option<String> {
     // A master may ask its neighbour for help during any case. If the case itself connects to the master, such requests
     // and their refusals are background traffic, and are left out.
     let connects = steps.iter().any(|step| step.event == TranscriptEvent::Sent && !listens(&step));
-    let is_routine = |step: &&TranscriptStep| {
-        connects && ["help", "rejected"].contains(&kind(&step.text.parse().unwrap_or_default()))
-    };
+    let is_routine = |step: &&TranscriptStep| connects && ["help", "rejected"].contains(&kind(&step.message()));
     let received: Vec<&TranscriptStep> =
         steps.iter().filter(listens).filter(matters).filter(|step| !is_routine(step)).collect();
     let mut jobs: Vec<String> = received.iter().map(|step| listener(&received, step.channel)).collect();

@@ -19,18 +19,29 @@ pub(super) const CASES: &[CheckCase] = &[
 
 const STATES: [&str; 5] = ["LEADER", "FOLLOWER", "CANDIDATE", "LEARNER", "NONE"];
 
+/// How long a program may take to sample its CPU load, while it already answers later requests.
+const SAMPLING_TIME: Duration = Duration::from_millis(1500);
+
+fn connect(run: &CheckRun) -> CaseOutcome<JsonLink> {
+    JsonLink::connect(run.heartbeat_port.get(), run.options.timeout, &run.log)
+        .map_err(|_| not_applicable("optional-stopped"))
+}
+
 /// Sends `task` without arguments on a new connection, and returns the answer, whose `RESPONSE` must equal `response`.
 fn ask(run: &CheckRun, task: &str, response: &str) -> CaseOutcome<Value> {
-    let link = JsonLink::connect(run.heartbeat_port.get(), run.options.timeout, &run.log)
-        .map_err(|_| not_applicable("optional-stopped"))?;
+    let link = connect(run)?;
     link.send(&run.style.get().write(json!({"TASK": task})));
     let mut received = link.receive(SHORT_DELAY);
     if received == ReceivedLine::Silence {
-        // Send a heartbeat too. Answers arrive in order, so if the heartbeat's answer comes first, the program has
-        // ignored the task and there is no need to wait for the timeout.
+        // Send a heartbeat too. If its answer comes first, the program has ignored the task and there is no need to
+        // wait for the timeout.
         link.send(&master::heartbeat(run));
-        received = link.receive(run.short_wait().max(run.options.timeout / 3));
+        received = link.receive(run.options.timeout);
+        if task == "LOAD" && matches!(&received, ReceivedLine::Object(answer) if kind(answer) == "heartbeat") {
+            received = link.receive(SAMPLING_TIME.min(run.options.timeout));
+        }
     }
+    require(!matches!(received, ReceivedLine::Garbage(_)), not_applicable("not-json"))?;
     let missing = not_applicable("optional-missing").with(task);
     let answer = expect_object(received).map_err(|_| missing.clone())?;
     let is_error = text(&answer, "response status") == "error" || !field(&answer, "error erro").is_null();
@@ -56,7 +67,16 @@ fn load(run: &CheckRun) -> CaseOutcome {
     };
     check("CPU", "0.0..100.0", |cpu| cpu.as_f64().is_some_and(|percent| (0.0..=100.0).contains(&percent)))?;
     check("PENDING", "0|1|2|...", Value::is_u64)?;
-    check("SATURATED", "true|false", Value::is_boolean)
+    check("SATURATED", "true|false", Value::is_boolean)?;
+    // A master discards the whole answer if one of the further fields is invalid.
+    check("MEMORY", "0.0..100.0", |memory| memory.as_f64().is_some_and(|percent| percent >= 0.0))?;
+    check("RUNNING", "0|1|2|...", Value::is_u64)?;
+    check("WORKERS", "0|1|2|...", Value::is_u64)?;
+    // A master asks for the load while its connection for heartbeats is open.
+    let heartbeats = connect(run)?;
+    heartbeats.send(&master::heartbeat(run));
+    heartbeats.receive(run.options.timeout);
+    ask(run, "LOAD", "OK").map(drop).map_err(|_| differs("one-at-a-time"))
 }
 
 fn redirect(run: &CheckRun) -> CaseOutcome {

@@ -54,7 +54,8 @@ fn name(value: impl serde::Serialize) -> String {
     json!(value).as_str().unwrap_or_default().to_owned()
 }
 
-/// Makes `text` a single line without control characters. If it exceeds `limit` characters, the middle is elided.
+/// Makes `text` a single line in which every character can be seen. If it exceeds `limit` characters, the middle is
+/// elided.
 fn abbreviate(text: &str, limit: usize) -> String {
     let all: Vec<char> = text.chars().collect();
     let mut shown = text.to_owned();
@@ -63,7 +64,13 @@ fn abbreviate(text: &str, limit: usize) -> String {
             [&all[..SHOWN_CHARACTERS / 2], &all[all.len() - SHOWN_CHARACTERS / 2..]].map(String::from_iter);
         shown = format!("{} ... ({} bytes) ... {}", start.trim_end(), text.len(), end.trim_start_matches(' '));
     }
-    printable(&shown).replace('\n', "\\n")
+    let visible = |c: char| match c {
+        '\n' => "\\n".to_owned(),
+        // A no-break space, for example, looks like a space but is none in JSON.
+        _ if c.is_whitespace() && c != ' ' => format!("\\u{:04x}", u32::from(c)),
+        _ => c.to_string(),
+    };
+    printable(&shown).chars().map(visible).collect()
 }
 
 /// The index of the transcript step that a finding refers to: the last line received before the finding that contains
@@ -83,12 +90,8 @@ fn relevant_step(steps: &[TranscriptStep], finding: &CaseFinding) -> Option<usiz
 
 /// Whether the step is part of a periodic exchange that the program starts on its own, regardless of the case.
 fn is_routine(step: &TranscriptStep) -> bool {
-    let is_call = ["heartbeat", "help", "rejected"].contains(&kind(&parsed(step)));
+    let is_call = ["heartbeat", "help", "rejected"].contains(&kind(&step.message()));
     step.channel.way == ChannelKind::Accepted && is_call
-}
-
-fn parsed(step: &TranscriptStep) -> Value {
-    serde_json::from_str(&step.text).unwrap_or_default()
 }
 
 /// Selects the steps to show. For a long transcript, these are the first message of each kind and the steps around
@@ -96,7 +99,7 @@ fn parsed(step: &TranscriptStep) -> Value {
 fn excerpt(steps: &[TranscriptStep], marked: Option<usize>) -> Vec<usize> {
     let centre = marked.unwrap_or(steps.len());
     let sort = |step: &TranscriptStep| {
-        let message = parsed(step);
+        let message = step.message();
         (step.event, kind(&message), text(&message, "type status"))
     };
     let is_on_topic = |step: &TranscriptStep| !step.text.is_empty() && !is_routine(step);
@@ -193,7 +196,7 @@ impl Language {
     /// Formats one step. The marked step is shown at length, and other long envelopes only by their type and payload.
     fn step(self, step: &TranscriptStep, is_marked: bool) -> String {
         let limit = if is_marked { MAX_LINE_CHARS } else { SHOWN_CHARACTERS };
-        let message = parsed(step);
+        let message = step.message();
         let mut line = step.text.clone();
         if line.len() > limit && message["type"].is_string() {
             line = format!(r#"{{"type":{}, ... "payload":{}}}"#, message["type"], message["payload"]);
@@ -357,6 +360,11 @@ mod tests {
     use super::super::failed;
     use super::*;
     use crate::socket::{LoggedChannel, TrafficLog};
+
+    #[test]
+    fn invisible_characters_and_unusual_spaces_are_shown() {
+        assert_eq!(abbreviate("\u{feff}{é\u{a0}\u{200b} }\0\n", 99), r"\ufeff{é\u00a0\u200b }\u0000\n");
+    }
 
     #[test]
     fn a_long_transcript_keeps_the_relevant_line() {

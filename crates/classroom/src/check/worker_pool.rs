@@ -60,7 +60,7 @@ impl FakeWorkerPool {
 
     /// Saves the transcript steps that belong to the borrowed worker's loan, because a later case evaluates them.
     pub(super) fn save_loan_steps(&self, steps: &[TranscriptStep]) {
-        let is_of_loan = |step: &&TranscriptStep| match (step.event, kind(&step.text.parse().unwrap_or_default())) {
+        let is_of_loan = |step: &&TranscriptStep| match (step.event, kind(&step.message())) {
             (TranscriptEvent::Sent, kind) => matches!(kind, "accepted" | "register"),
             (_, kind) => matches!(kind, "release" | "returned"),
         };
