@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use mutirao::wire::{self, ErrorCode, EventKind, SettingName};
 
-use crate::support::NodeProcess;
 use crate::support::ports::free_port;
+use crate::support::process::{TestProcess, command};
 use crate::support::transcript::{Transcript, TranscriptPorts, WriteSplit, parse_all};
+use crate::support::{NodeProcess, wait_until};
 
 /// The pages that have transcripts. The first one also has the tables of messages, limits, errors and events.
 const PAGES: &[&str] = &[
@@ -122,6 +123,27 @@ fn the_manual_has_its_transcripts_under_different_names() {
     names.sort_unstable();
     names.dedup();
     assert_eq!(names.len(), transcripts.len(), "two transcripts have one name");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn the_first_node_of_the_manual_leads_after_the_two_nodes_of_the_readme() {
+    let home = tempfile::tempdir().unwrap();
+    let start = |port: u16, options: &str| {
+        let mut node = command(format!("--port {port} {options}").split(' '));
+        node.envs(["HOME", "XDG_STATE_HOME", "LOCALAPPDATA"].map(|name| (name, home.path())));
+        NodeProcess::listening(TestProcess::spawn(&mut node), port).unwrap()
+    };
+    let elect = |node: &NodeProcess| node.ask(r#"{"TASK":"ELECT"}"#);
+    let [first, second] = [free_port(), free_port()];
+    let pair = [(first, second), (second, first)].map(|(own, peer)| start(own, &format!("--peer 127.0.0.1:{peer}")));
+    wait_until("two voters", || pair.iter().all(|node| elect(node)["VOTERS"][1].is_object()));
+    drop(pair);
+
+    let manual = page(PAGES[0]);
+    let options = manual.split_once("`node --port 9101 ").and_then(|(_, rest)| rest.split('`').next()).unwrap();
+    let node = start(first, options);
+    wait_until("the node to lead", || elect(&node)["STATE"] == "LEADER");
 }
 
 #[test]
