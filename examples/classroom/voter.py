@@ -24,7 +24,8 @@ RUN = secrets.token_hex(16)
 master = ("127.0.0.1", int(sys.argv[2]))
 server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
 address = "{}:{}".format(*server.getsockname())
-me = {"SERVER_ID": str(uuid.uuid4()), "NAME": "voter", "ADDRESS": address, "ROLE": "master", "GROUP": "default"}
+name = f"voter-{server.getsockname()[1]}"
+me = {"SERVER_ID": str(uuid.uuid4()), "NAME": name, "ADDRESS": address, "ROLE": "master", "GROUP": "default"}
 lock = threading.Lock()  # Guards the next four variables, because each connection has its own thread.
 term, voted_for, leader_heard = 0, 0, 0.0
 log = {0: 0}  # The term of each entry, by its index.
@@ -169,19 +170,27 @@ def serve(link: socket.socket) -> None:
 
 
 def join() -> Message:
+    """Asks to be admitted until the group agrees, and prints each new reason why it does not."""
+    reason = ""
     with socket.create_connection(master, timeout=30) as link:
         ask(link, {"TASK": "HEARTBEAT", **me})  # Only a master that has introduced itself may ask to be admitted.
         while True:
             reply = ask(link, {"TASK": "MEMBERS", "ACTION": "ADMIT", "STATE_ID": me["SERVER_ID"], **me})
             if reply["RESPONSE"] == "OK":
                 return reply
-            if not reply["RETRY"]:
+            if not reply["RETRY"] and reply["ERROR"] not in ("TIMED_OUT", "LOST"):  # ADMIT is safe to repeat.
                 sys.exit(reply["DETAIL"])
+            if reply["DETAIL"] != reason:
+                reason = reply["DETAIL"]
+                print(f"not admitted yet: {reason}", file=sys.stderr)
             time.sleep(0.5)
 
 
 signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the program without a traceback.
-group = join()
+try:
+    group = join()
+except OSError as error:
+    sys.exit(f"cannot ask the master at port {master[1]}: {error}")
 print(f"admitted as member {group['RAFT_ID']}, listening on {address}", file=sys.stderr)
 while True:
     threading.Thread(target=serve, args=[server.accept()[0]], daemon=True).start()

@@ -545,3 +545,18 @@ fn a_peer_has_never_answered_is_alive_and_is_lost() {
     let text = why(&master, "PEER", &address);
     assert!(text.contains("the timeout is 1.0 s"), "{text}");
 }
+
+#[test]
+fn a_name_of_two_workers_is_refused_with_their_ids() {
+    let master = master(&[]);
+    let ids = ["twin-1", "twin-2"];
+    let _workers = ids.map(|id| {
+        let mut worker = master.node.client();
+        let alive = json!({"WORKER": "ALIVE", "WORKER_UUID": id, "NAME": "twin", "SLOTS": 1, "SERVICES": []});
+        worker.ask(&alive.to_string());
+        worker
+    });
+    let (_, error) = crate::support::process::exits(1, &mut master.node.command("why twin"));
+    assert!(error.contains("2 workers are called `twin`") && ids.iter().all(|id| error.contains(id)), "{error}");
+    master.node.ok("why twin-2");
+}

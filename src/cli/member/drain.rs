@@ -78,16 +78,14 @@ pub(crate) fn run(command: ControlCommand) -> u8 {
         ControlCommand::Release(args) => (ControlAction::Release, args, None),
     };
     let mut to = request.to;
+    let located = match (!scope.local).then(|| locate(&to, action, &worker)).transpose() {
+        Ok(located) => located.flatten(),
+        Err(error) => return exit::error(exit::FAILURE, error),
+    };
     let retried = (action == ControlAction::Resume && !scope.local).then(|| resume_failing(&to, &worker)).flatten();
-    if !scope.local {
-        match locate(&to, action, &worker) {
-            Ok(Some((master, id))) => {
-                to = ToArgs::new(AddressList(vec![master]), to.timeout);
-                worker = id;
-            }
-            Ok(None) => {}
-            Err(error) => return exit::error(exit::FAILURE, error),
-        }
+    if let Some((master, id)) = located {
+        to = ToArgs::new(AddressList(vec![master]), to.timeout);
+        worker = id;
     }
     let mut outcome = send_control(&mut to.open(), action, &worker).or_else(|error| retried.ok_or(error));
     if let Some(WaitLimit(limit)) = wait {

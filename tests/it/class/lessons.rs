@@ -5,16 +5,21 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::support::group::MasterGroup;
+use crate::support::ports::free_port;
 use crate::support::process::{TestProcess, command};
 use crate::support::timeouts::NO_TIMEOUTS;
 use crate::support::{NodeProcess, wait_until};
 
 /// Starts a program from examples/classroom on an OS-assigned port.
 fn example(name: &str, argument: &str) -> NodeProcess {
-    let file = format!("{}/examples/classroom/{name}", env!("CARGO_MANIFEST_DIR"));
-    let mut process = TestProcess::spawn(Command::new("python3").args([&file, "0", argument]));
+    let mut process = example_on(0, name, argument);
     let port = process.logged_port("listening on");
     NodeProcess { process, port }
+}
+
+fn example_on(port: u16, name: &str, argument: &str) -> TestProcess {
+    let file = format!("{}/examples/classroom/{name}", env!("CARGO_MANIFEST_DIR"));
+    TestProcess::spawn(Command::new("python3").args([&file, &port.to_string(), argument]))
 }
 
 #[test]
@@ -55,10 +60,11 @@ fn the_voter_is_admitted_elected_and_needed_for_a_majority() {
     masters.wait_voters(3);
 
     let elect = json!({"TASK": "ELECT"});
-    let mut lead = command(["member", "lead", "voter", "--to", &masters.address(0)]);
+    let name = format!("voter-{}", voter.port);
+    let mut lead = command(["member", "lead", &name, "--to", &masters.address(0)]);
     wait_until("both masters to follow the voter", || {
         let _ = lead.output().unwrap();
-        (0..2).all(|nth| masters.ask(nth, &elect)["LEADER_NAME"] == "voter")
+        (0..2).all(|nth| masters.ask(nth, &elect)["LEADER_NAME"] == name)
     });
 
     // The voter refuses a candidate whose log is behind its own, so both masters must have every entry.
@@ -76,4 +82,22 @@ fn the_voter_is_admitted_elected_and_needed_for_a_majority() {
 
     voter.process.kill();
     wait_until("the majority to be lost", || masters.ask(survivor, &elect)["QUORUM"] == false);
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn a_restarted_voter_says_why_it_is_not_admitted_and_joins_after_a_recovery() {
+    let mut masters = MasterGroup::started(2, &["--expect", "2", "--election", "1"]);
+    let port = free_port();
+    let master = masters.node(0).port.to_string();
+    let mut voter = example_on(port, "voter.py", &master);
+    masters.wait_voters(3);
+    voter.kill();
+    masters.kill(1);
+
+    let voter = example_on(port, "voter.py", &master);
+    wait_until("the reason", || voter.stderr.text().contains("started again without its state"));
+    let group = masters.ask(0, &json!({"TASK": "ELECT"}));
+    masters.node(0).ok(&format!("member recover --confirm {}", group["GROUP_ID"].as_str().unwrap()));
+    wait_until("the admission", || voter.stderr.text().contains("admitted as member"));
 }

@@ -248,9 +248,9 @@ impl ControlHandler<'_> {
     fn find_target(&self, control: &Control, now: Time) -> Result<(ServerId, ControlTarget), ErrorAnswer> {
         let wants_drained = matches!(control.action, ControlAction::Resume | ControlAction::Check);
         let workers = self.find_workers(&control.worker, wants_drained);
-        let lends_here = || self.slots.as_ref()?.find_worker(control.worker.as_str());
+        let lends_here = || self.slots.iter().flat_map(|slots| slots.find_workers(control.worker.as_str()));
         let is_release = control.action == ControlAction::Release;
-        let workers = if workers.is_empty() && is_release { lends_here().into_iter().collect() } else { workers };
+        let workers = if workers.is_empty() && is_release { lends_here().collect() } else { workers };
         let mut found: SortedMap<_, _> = workers.into_iter().map(|id| (id.clone(), ControlTarget::Worker)).collect();
         let mut kind = "workers";
         if found.is_empty() {

@@ -10,8 +10,8 @@ use mutirao_wire::facts::Facts;
 use mutirao_wire::slots::denial_in;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
-    Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, WHY_PAGE, WhyAnswer,
-    WhyQuery, quote, status_words,
+    Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, Status, WHY_PAGE,
+    WhyAnswer, WhyQuery, quote, status_words,
 };
 
 use super::loans::{explain_borrowing, why_no_third_party};
@@ -20,6 +20,9 @@ use super::subjects::Explainer;
 /// Only ids of at least this many bytes are replaced by names in explanations. A shorter id could match part of an
 /// ordinary word.
 const MIN_REPLACED_ID_LEN: usize = 32;
+
+/// The number of ids that are listed for an ambiguous name.
+const MAX_CANDIDATES: usize = 5;
 
 /// The number of decisions that are kept.
 const MAX_DECISIONS: usize = 1000;
@@ -111,6 +114,9 @@ impl DecisionLog {
 
 impl Explainer<'_> {
     pub(super) fn why(&self, query: &WhyQuery, now: Time) -> Body {
+        if let Some(error) = self.refuse_ambiguous(query, now) {
+            return Body::Error(Box::new(error));
+        }
         let (why, about, before) = match query {
             WhyQuery::Latest { before } => (Ok(None), None, *before),
             WhyQuery::Job(job) => (self.why_job(job, now).map(Some), None, None),
@@ -222,10 +228,39 @@ impl Explainer<'_> {
         Ok(why + &replication.unwrap_or_default() + &failing)
     }
 
+    /// The workers with this id or name: those in the farm, or else those on loan.
+    fn find_workers(&self, word: &ServerId) -> Vec<ServerId> {
+        let own = self.farm.find_by_name(word);
+        let on_loan = self.slots.iter().flat_map(|slots| slots.find_workers(word.as_str()));
+        if own.is_empty() { on_loan.cloned().collect() } else { own }
+    }
+
+    /// Refuses a query whose name belongs to several workers, or to several live peers.
+    fn refuse_ambiguous(&self, query: &WhyQuery, now: Time) -> Option<ErrorAnswer> {
+        let (kind, word, ids) = match query {
+            WhyQuery::Worker(word) => {
+                ("workers", word.as_str(), Vec::from_iter(self.find_workers(word).iter().map(ServerId::to_string)))
+            }
+            // A worker of this master takes precedence over the namesakes that other masters have.
+            WhyQuery::Peer(word) if self.find_workers(&ServerId::new(word.as_str())?).is_empty() => {
+                let entries = self.members().entries(now).into_iter();
+                let named = entries.filter(|it| it.status == Status::Alive && it.name.as_ref() == Some(word));
+                ("peers", word.as_str(), named.map(|it| format!("{} at {}", it.key, it.address)).collect())
+            }
+            _ => return None,
+        };
+        if ids.len() < 2 {
+            return None;
+        }
+        let examples = ids[..ids.len().min(MAX_CANDIDATES)].join(" or ");
+        let detail = format!("{} {kind} are called `{word}`; expected an id, such as {examples}", ids.len());
+        Some(ErrorAnswer::new("WHY", ErrorCode::BadField, detail))
+    }
+
     /// Resolves a worker's id or name to its id. The worker may be in the farm, on loan, or this node itself.
     fn resolve_worker(&self, worker: &ServerId) -> ServerId {
         let Identity { server_id, name } = &self.own.identity;
-        match self.farm.find_by_name(worker).or_else(|| self.slots.as_ref()?.find_worker(worker.as_str()).cloned()) {
+        match self.find_workers(worker).pop() {
             Some(known) => known,
             None if self.worker.is_some() && worker.as_str() == name => server_id.clone(),
             None => worker.clone(),

@@ -340,12 +340,12 @@ impl Farm {
         self.workers.values().filter(|worker| worker.owner.is_none() && worker.reserved).map(|worker| &worker.id)
     }
 
-    /// Finds a worker by its id, or else by its name.
-    pub fn find_by_name(&self, name: &ServerId) -> Option<ServerId> {
+    /// Finds the worker with this id, or else all workers with this name.
+    pub fn find_by_name(&self, name: &ServerId) -> Vec<ServerId> {
         if self.by_id.contains_key(name) {
-            return Some(name.clone());
+            return vec![name.clone()];
         }
-        self.workers.values().find(|worker| worker.name == name.as_str()).map(|worker| worker.id.clone())
+        self.workers.values().filter(|worker| worker.name == name.as_str()).map(|worker| worker.id.clone()).collect()
     }
 
     /// Describes a worker's state and the reason for it. `None` if the worker is not in the farm.

@@ -148,9 +148,14 @@ impl ActiveMember {
         self.proofs.link_to(self.raft_status.leader?, true)
     }
 
-    /// The members whose id or name is `id`.
-    pub(super) fn named(&self, id: &ServerId) -> impl Iterator<Item = (RaftId, &NewMember)> {
-        self.ledger.members().filter(move |(_, member)| member.server_id == *id || member.name == id.as_str())
+    /// The members with the id `word`, or else those with that name or short id.
+    pub(super) fn named(&self, word: &ServerId) -> Vec<(RaftId, &NewMember)> {
+        let is_id = self.ledger.members().any(|(_, member)| member.server_id == *word);
+        let fits = |member: &NewMember| match is_id {
+            true => member.server_id == *word,
+            false => [member.name.as_str(), member.server_id.tag()].contains(&word.as_str()),
+        };
+        self.ledger.members().filter(|(_, member)| fits(member)).collect()
     }
 
     /// The current voters, ascending. During a joint configuration change, both the old and the new ones.

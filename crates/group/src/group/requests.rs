@@ -8,15 +8,19 @@ use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Command, ErrorAnswer, ErrorCode, GroupRole, LeaseAction, LeaseRequest, MAX_LEASE_WAIT, MembersAction,
-    MembersDone, Message, NewMember, RequestId, ServerId,
+    MembersDone, Message, NewMember, RaftId, RequestId, ServerId, Status,
 };
 
+use super::active_member::ActiveMember;
 use super::fences::TickClaim;
 use super::pending::{MAX_WAITING, PendingRequest, REQUEST_TIMEOUT, WaitingFor, is_forwarded};
 use super::quotas::{MAX_CLIENT_LEASES, max_pending};
 use super::state_machine::ConsensusGroup;
 use crate::election::RaftRefusal;
 use crate::ledger::{LedgerRefusal, is_reserved};
+
+/// The number of members that are listed for an ambiguous name.
+const MAX_CANDIDATES: usize = 8;
 
 impl ConsensusGroup {
     /// Handles a request of a client, or one that a member has forwarded.
@@ -90,7 +94,18 @@ impl ConsensusGroup {
             if self.may_refound(&missing) {
                 return self.refound(pending, now);
             }
-            let detail = self.no_quorum_text(&missing);
+            let mut detail = self.no_quorum_text(&missing);
+            if let Body::Members(action) = &pending.body
+                && let MembersAction::Admit(admit) = &**action
+                && active.ledger.member_by_state(&admit.state_id).is_none()
+                && active.ledger.members().any(|(id, it)| missing.contains(&id) && it.address == admit.address)
+            {
+                detail = format!(
+                    "`{}` was started again without its state, so it is a new member, which only a majority can \
+                     admit; {detail}",
+                    admit.name
+                );
+            }
             return self.refuse(&pending, ErrorCode::NoQuorum, &detail);
         }
         if active.is_leader() {
@@ -285,17 +300,36 @@ impl ConsensusGroup {
         }
     }
 
+    /// Resolves an id, a short id or a name to one member, and refuses a word that fits different masters. A master
+    /// that has lost its state is listed once for each start, with the same id or at the same address. Of those,
+    /// `prefers_alive` selects the reachable one or an unreachable one.
+    fn find_member<'a>(
+        &self,
+        active: &'a ActiveMember,
+        word: &ServerId,
+        prefers_alive: bool,
+    ) -> Result<(RaftId, &'a NewMember), (ErrorCode, String)> {
+        let named = active.named(word);
+        let first = *named.first().ok_or_else(|| (ErrorCode::NotFound, no_such_member(word)))?;
+        let status = |raft_id| active.status(raft_id, &self.view, &self.own.server_id);
+        if named.iter().any(|(_, it)| it.server_id != first.1.server_id && it.address != first.1.address) {
+            let describe = |(raft_id, it): &(RaftId, &NewMember)| {
+                format!("{} at {} ({})", it.server_id, it.address, status(*raft_id).as_str())
+            };
+            let candidates = Vec::from_iter(named.iter().take(MAX_CANDIDATES).map(describe)).join(" or ");
+            let detail = format!("{} members are called `{word}`; expected an id, such as {candidates}", named.len());
+            return Err((ErrorCode::BadField, detail));
+        }
+        Ok(named.into_iter().find(|(id, _)| (status(*id) == Status::Alive) == prefers_alive).unwrap_or(first))
+    }
+
     /// Creates the command that removes a member, or the reason why it cannot be removed.
     fn removal_command(&self, server_id: &ServerId, force: bool) -> Result<Command, (ErrorCode, String)> {
         let Some(active) = &self.active else {
             return Err((ErrorCode::NoGroup, "this node is not in a consensus group".to_owned()));
         };
-        // A server that lost its state may briefly have several Raft ids. Remove the unreachable one first.
-        let numbers: Vec<_> = active.named(server_id).collect();
-        let alive = |id| active.status(id, &self.view, &self.own.server_id) == mutirao_wire::Status::Alive;
-        let found = numbers.iter().find(|(id, _)| !alive(*id)).or(numbers.first());
-        let (raft_id, member) = found.ok_or_else(|| (ErrorCode::NotFound, no_such_member(server_id)))?;
-        if alive(*raft_id) && !force {
+        let (raft_id, member) = &self.find_member(active, server_id, false)?;
+        if active.status(*raft_id, &self.view, &self.own.server_id) == Status::Alive && !force {
             let detail = format!(
                 "member `{}` is ALIVE; run `mutirao member leave` on it, or remove it with FORCE true",
                 member.name
@@ -326,10 +360,12 @@ impl ConsensusGroup {
 
     /// Transfers the leadership. The answer is sent when the other member leads.
     fn transfer(&mut self, pending: PendingRequest, server_id: &ServerId, now: Time) {
-        let Some(active) = &mut self.active else { return };
-        let Some((raft_id, name)) = active.named(server_id).next().map(|(id, member)| (id, member.name.clone())) else {
-            return self.refuse(&pending, ErrorCode::NotFound, &no_such_member(server_id));
+        let Some(active) = &self.active else { return };
+        let (raft_id, name) = match self.find_member(active, server_id, true) {
+            Ok((raft_id, member)) => (raft_id, member.name.clone()),
+            Err((code, detail)) => return self.refuse(&pending, code, &detail),
         };
+        let Some(active) = &mut self.active else { return };
         if raft_id == active.membership.raft_id {
             return self.members_done(pending.reply, "LEAD", None, format!("`{name}` is already the leader"));
         }

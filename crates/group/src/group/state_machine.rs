@@ -726,9 +726,9 @@ impl ConsensusGroup {
         let two = if voters == 2 { "; a group of two needs both members for a majority" } else { "" };
         let here = self.own.address.for_this_machine();
         format!(
-            "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, \
-             and the group continues. If they never come back, `mutirao member recover --to {here}` lets this \
-             node continue without them, with its settings, locks and jobs{exercise}",
+            "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again with \
+             their state, and the group continues. If they never come back, `mutirao member recover --to {here}` \
+             lets this node continue without them, with its settings, locks and jobs{exercise}",
             missing.len(),
             who.join(", "),
             needed.saturating_sub(reachable),

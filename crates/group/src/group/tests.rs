@@ -591,3 +591,38 @@ fn clients_cannot_exhaust_app_leases_or_lock_out_an_admin() {
     let setting = SettingsQuery { name: Some("capacity".to_owned()), value: Json::new("5"), local: false };
     assert!(ask(Body::Settings(Box::new(setting))));
 }
+
+#[test]
+fn a_name_of_several_members_is_refused_with_their_ids() {
+    let admit = |nth, name: &str, host| {
+        let address = format!("10.0.0.{host}:9101").parse().unwrap();
+        let state_id = id(&format!("0000000{nth}"));
+        Command::Admit(NewMember { server_id: master(nth), state_id, name: name.to_owned(), address })
+    };
+    let commands = [admit(3, "twin", 3), admit(4, "twin", 4), admit(5, "restarted", 5), admit(6, "restarted", 5)];
+    let entry = |(index, command)| LedgerEntry { index, term: 1, what: LedgerItem::Command(Box::new(command)) };
+    let entries = (2..).zip(commands).map(entry).collect();
+    let (mut group, now) = leader(StoredGroup { entries, commit: 5, ..stored(1) });
+    let mut refusal = |action| {
+        let reply = Reply { link: LinkId(4), id: None, turn: None };
+        group.on_request(reply.link, reply, Body::Members(Box::new(action)), now);
+        let error = drain(&mut group).into_iter().find_map(|effect| match effect {
+            GroupEffect::Answer { body: Body::Error(error), .. } => Some(error),
+            _ => None,
+        });
+        error.expect("a refusal")
+    };
+    let lead = |word: &str| MembersAction::Lead { server_id: ServerId::new(word).unwrap() };
+    for action in [lead("twin"), MembersAction::Remove { server_id: ServerId::new("twin").unwrap(), force: true }] {
+        let error = refusal(action);
+        assert_eq!(error.code, ErrorCode::BadField);
+        assert!(
+            ["server-3 at 10.0.0.3", "server-4 at 10.0.0.4"].iter().all(|it| error.detail.contains(it)),
+            "{error:?}"
+        );
+    }
+    // These words each name one master, which has no vote yet.
+    for word in ["server-4", "restarted"] {
+        assert_eq!(refusal(lead(word)).code, ErrorCode::WrongState);
+    }
+}

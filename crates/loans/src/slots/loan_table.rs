@@ -186,9 +186,10 @@ impl SlotLoanTable {
         self.loans.keys().any(|(.., it)| it == worker)
     }
 
-    /// Finds a lent or borrowed worker by id or name.
-    pub(super) fn find_worker(&self, name: &str) -> Option<&ServerId> {
-        let found = self.loans.iter().find(|((.., worker), loan)| worker.as_str() == name || loan.worker_name == name);
+    /// Finds the lent or borrowed workers with this id or name.
+    pub(super) fn find_workers(&self, name: &str) -> impl Iterator<Item = &ServerId> {
+        let found =
+            self.loans.iter().filter(move |((.., worker), loan)| worker.as_str() == name || loan.worker_name == name);
         found.map(|((.., worker), _)| worker)
     }
 

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
+use mutirao_sorted::SortedSet;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::facts::Facts;
@@ -279,9 +280,9 @@ impl SlotLoans {
         self.loan_table.has_worker(worker)
     }
 
-    /// Finds a lent or borrowed worker by id or name.
-    pub fn find_worker(&self, name: &str) -> Option<&ServerId> {
-        self.loan_table.find_worker(name)
+    /// Finds the lent or borrowed workers with this id or name.
+    pub fn find_workers(&self, name: &str) -> SortedSet<&ServerId> {
+        self.loan_table.find_workers(name).collect()
     }
 
     /// A borrowed worker and its lender, for display.
