@@ -92,26 +92,28 @@ nav:
           - library.md
   - Classroom:
       - lessons/README.md
+      - lessons/peer.md
+      - lessons/bully.md
+      - lessons/voter.md
+      - lessons/failures.md
       - lessons/sprint-1.md
       - lessons/sprint-2.md
       - lessons/sprint-2.1.md
       - lessons/sprint-3.md
       - lessons/sprint-4.md
-      - lessons/peer.md
-      - lessons/voter.md
-      - lessons/failures.md
       - lessons/demo.md
       - classroom.md
       - Português:
           - lessons/pt-BR/README.md
+          - lessons/pt-BR/peer.md
+          - lessons/pt-BR/bully.md
+          - lessons/pt-BR/voter.md
+          - lessons/pt-BR/failures.md
           - lessons/pt-BR/sprint-1.md
           - lessons/pt-BR/sprint-2.md
           - lessons/pt-BR/sprint-2.1.md
           - lessons/pt-BR/sprint-3.md
           - lessons/pt-BR/sprint-4.md
-          - lessons/pt-BR/peer.md
-          - lessons/pt-BR/voter.md
-          - lessons/pt-BR/failures.md
           - lessons/pt-BR/demo.md
   - Reference:
       - commands.md

@@ -38,8 +38,19 @@ const RERUN_DELAY: Duration = Duration::from_millis(200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The lessons, in the order in which their first page lists them.
-const COURSE: [&str; 10] =
-    ["README", "sprint-1", "sprint-2", "sprint-2.1", "sprint-3", "sprint-4", "peer", "voter", "failures", "demo"];
+const COURSE: [&str; 11] = [
+    "README",
+    "peer",
+    "bully",
+    "voter",
+    "failures",
+    "sprint-1",
+    "sprint-2",
+    "sprint-2.1",
+    "sprint-3",
+    "sprint-4",
+    "demo",
+];
 
 /// A stand-in for Cargo that runs this program and skips everything that would build.
 const CARGO: &str = r#"#!/bin/sh

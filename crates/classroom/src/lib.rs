@@ -1,5 +1,5 @@
-//! Tools for students who implement the protocol themselves: a conformance checker, a practice partner, a recorder, a
-//! load tester, and the validation of teams' manifests.
+//! Tools for students who implement the protocol themselves: checkers for one program and for a cluster, a practice
+//! partner, a recorder, a load tester, and the validation of teams' manifests.
 //!
 //! The tools exchange plain JSON over their own sockets. They avoid the node's decoders, which are deliberately lenient
 //! and would hide the mistakes that the tools have to report.
@@ -9,4 +9,5 @@ pub mod load;
 pub mod manifest;
 pub mod partner;
 pub mod recording;
+pub mod relay;
 pub(crate) mod socket;

@@ -10,7 +10,7 @@
 //!       │   printer   output of `node tool cluster`            tour      output of the measurement
 //!       │   page      output of `node demo --page`             screen    wraps and paces the output of `node demo`
 //!       │   sprints   the steps of the four sprints            testbed   starts, kills and queries their nodes
-//!       │   relay     reports the lines between those nodes    abridge   shortens a line of JSON
+//!       │   capture   reports the lines between those nodes    abridge   shortens a line of JSON
 //!       v
 //!   m1, m2, ..., w1, w2, ...     child: a process that ends with its parent, and its log
 //! ```
@@ -19,6 +19,7 @@
 //! `src/cli`.
 
 mod abridge;
+mod capture;
 mod child;
 mod jobs;
 mod merge;
@@ -27,7 +28,6 @@ mod phases;
 mod plan;
 mod polling;
 mod printer;
-mod relay;
 mod runner;
 mod screen;
 mod sprints;

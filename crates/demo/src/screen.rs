@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Receiver;
 
 use crate::abridge::abridge;
+use crate::capture::CapturedLine;
 use crate::printer::Printer;
-use crate::relay::CapturedLine;
 use crate::testbed::NAMES;
 
 /// Width of the output, in characters.

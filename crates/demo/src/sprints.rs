@@ -5,8 +5,8 @@
 
 use serde_json::{Value, json};
 
+use crate::capture::CapturedLine;
 use crate::plan::NodeIndex;
-use crate::relay::CapturedLine;
 use crate::screen::{DemoAbort, PacedScreen};
 use crate::testbed::{CAPACITY, INTERVAL, M1, M2, M3, MASTERS, TIMEOUT, Testbed, W1};
 

@@ -1,4 +1,4 @@
-//! The cluster for the sprint demos: three masters, each behind a [`CapturingRelay`], and one worker. The testbed
+//! The cluster for the sprint demos: three masters, each behind a [`Relay`], and one worker. The testbed
 //! starts, kills and queries them, and records their traffic.
 //!
 //! All waits poll a condition, and abort on Ctrl-C or if a node dies. Dropping the testbed kills all nodes.
@@ -8,14 +8,15 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use mutirao_classroom::relay::Relay;
 use mutirao_client::connection::Connection;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use serde_json::Value;
 
+use crate::capture::{self, CapturedLine};
 use crate::child::{NodeProcess, describe_exit};
 use crate::plan::NodeIndex;
-use crate::relay::{CapturedLine, CapturingRelay};
 use crate::runner::{ClusterDir, RunnerEvent, STOP_TIMEOUT};
 use crate::screen::DemoAbort;
 
@@ -57,7 +58,7 @@ const MASTER_OPTIONS: &str = "--output text --no-udp --cpu-threshold 0 --expect 
 pub(super) struct Testbed {
     children: SortedMap<NodeIndex, NodeProcess>,
     /// One relay per master, by index.
-    relays: Vec<CapturingRelay>,
+    relays: Vec<Relay>,
     sender: Sender<RunnerEvent>,
     events: Receiver<RunnerEvent>,
     relayed: Receiver<CapturedLine>,
@@ -71,7 +72,10 @@ impl Testbed {
     /// Reserves the relay ports, without starting any node.
     pub(super) fn new(signals: Receiver<()>) -> Result<Testbed, DemoAbort> {
         let (report, relayed) = unbounded();
-        let relays = MASTERS.iter().map(|master| CapturingRelay::reserve(NAMES[master.0], report.clone()));
+        let relays = MASTERS.into_iter().map(|master| {
+            let report = report.clone();
+            Relay::reserve(0, move || capture::observer(NAMES[master.0], report.clone()))
+        });
         let relays = relays.collect::<io::Result<_>>().map_err(failure("open a port on 127.0.0.1"))?;
         let (sender, events) = unbounded();
         let dir = ClusterDir::new(None).map_err(DemoAbort::Failed)?;
@@ -83,11 +87,11 @@ impl Testbed {
         let name = NAMES[node.0];
         let limit = WAIT_TIMEOUT.as_secs();
         let role = if node == W1 {
-            format!("worker --master {} --slots 1", self.relays[M3.0].address)
+            format!("worker --master {} --slots 1", self.relays[M3.0].address())
         } else {
-            let own = self.relays[node.0].address;
-            let others = self.relays.iter().filter(|relay| relay.address != own);
-            let peers: Vec<String> = others.map(|relay| format!("--peer {}", relay.address)).collect();
+            let own = self.relays[node.0].address();
+            let others = self.relays.iter().filter(|relay| relay.address() != own);
+            let peers: Vec<String> = others.map(|relay| format!("--peer {}", relay.address())).collect();
             format!("{MASTER_OPTIONS} --capacity {CAPACITY} --lease {limit} --advertise {own} {}", peers.join(" "))
         };
         let timeout = if node == M1 { TIMEOUT } else { limit };
@@ -104,7 +108,7 @@ impl Testbed {
         // Close the relay first. If it kept accepting connections for a dead master, the peers would get no answers and
         // would retry with other dialects of the protocol.
         if let Some(relay) = self.relays.get_mut(node.0) {
-            relay.close().map_err(failure("keep a port on 127.0.0.1"))?;
+            relay.close();
         }
         if let Some(child) = self.children.get_mut(&node) {
             child.kill();
@@ -114,7 +118,7 @@ impl Testbed {
 
     /// The name of the master that advertises this address.
     pub(super) fn name_at(&self, address: &str) -> Option<&'static str> {
-        self.relays.iter().position(|relay| relay.address.to_string() == address).map(|index| NAMES[index])
+        self.relays.iter().position(|relay| relay.address().to_string() == address).map(|index| NAMES[index])
     }
 
     /// Sends one request to a master. Returns the request and the response, or `None` if there is no response.
@@ -216,8 +220,7 @@ impl Testbed {
 impl Drop for Testbed {
     /// Waits for the nodes to exit, so that none writes to the directory while it is being deleted.
     fn drop(&mut self) {
-        // Ignore errors, because the ports are no longer needed.
-        self.relays.iter_mut().for_each(|relay| drop(relay.close()));
+        self.relays.clear();
         self.children.values_mut().for_each(NodeProcess::kill);
         let deadline = Instant::now() + STOP_TIMEOUT;
         while !self.children.is_empty()

@@ -9,10 +9,10 @@ use std::time::Duration;
 use mutirao_cli_support::ProgramName;
 use mutirao_sorted::SortedMap;
 
+use crate::capture::CapturedLine;
 use crate::phases::DemoPhase;
 use crate::plan::{ClusterPlan, DemoLendingRule, NodeIndex};
 use crate::printer::{PREFIX_WIDTH, summary_lines, with_prefix};
-use crate::relay::CapturedLine;
 use crate::runner::{OutputItem, Presenter, RunSummary};
 use crate::screen::{DemoAbort, PacedScreen, WIDTH, wrap};
 

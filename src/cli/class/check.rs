@@ -3,14 +3,17 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
+use mutirao_classroom::check::cluster::{self, ClusterOptions, StartCommand};
 use mutirao_classroom::check::course::catalogue::manifest;
 use mutirao_classroom::check::report::{CheckReportFormat, Language};
 use mutirao_classroom::check::target::ResolvedAddress;
 use mutirao_classroom::check::{
     CaseVerdict, CheckCase, CheckOptions, CheckRun, CheckedGeneration, CheckedRole, cases, cli_name,
 };
+use mutirao_cli_support::interrupts::{interrupts, is_hangup_ignored, is_interrupted};
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_wire::{Address, InvalidInput};
 
@@ -25,17 +28,38 @@ const EXAMPLES: &str = "Examples:
   node class check 127.0.0.1:9101
   node class check 127.0.0.1:9101 S1 S2 --lang pt-BR
   node class check 127.0.0.1:9200 --as worker
+  node class check --start 'python3 bully.py {port} {peers}'
   node class check --list";
+
+const SINGLE_PROGRAM_OPTIONS: [&str; 10] = [
+    "target",
+    "cases",
+    "role",
+    "generation",
+    "list",
+    "print_manifest",
+    "neighbour",
+    "supervisor",
+    "discovery",
+    "worker_port",
+];
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = WARNING, after_long_help = format!("{WARNING}\n\n{EXAMPLES}"))]
 pub(crate) struct ClassCheckArgs {
     /// Where the checked master listens. With --as worker: where the checker listens for the worker
-    #[arg(value_name = "HOST:PORT", required_unless_present_any = ["list", "print_manifest"])]
+    #[arg(value_name = "HOST:PORT", required_unless_present_any = ["list", "print_manifest", "start"])]
     target: Option<ResolvedAddress>,
     /// Cases such as S2-CT01, or groups such as S2 and R [default: all of the role and generation]
     #[arg(value_name = "CASE")]
     cases: Vec<String>,
+    /// Run a cluster of this shell command under faults, and judge its elections and redirects
+    ///
+    /// {port} is where a node must listen. {peers} is one HOST:PORT word for each other node, and a word such as
+    /// --peer={peer} is repeated for each. Each property must hold within three times --timeout after a fault. A
+    /// timeline is saved as check-SEED.html.
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = SINGLE_PROGRAM_OPTIONS)]
+    start: Option<StartCommand>,
     /// Role to check: master (serving workers), worker, or peer (talking to other masters) [default: master and peer]
     #[arg(long = "as", value_name = "ROLE")]
     role: Option<CheckedRole>,
@@ -63,13 +87,13 @@ pub(crate) struct ClassCheckArgs {
     /// Time limit for an answer
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_timeout)]
     timeout: Duration,
-    /// How long to wait for the program to connect, report or release a worker on its own
+    /// How long to wait for the program to start, connect, report or release a worker on its own
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_timeout)]
     wait: Duration,
-    /// Time limit for the whole check [default: 3m, or six times a longer --within or --timeout]
+    /// Time limit for the whole check [default: 3m, or six times a longer --within or --timeout; none with --start]
     #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
     time_limit: Option<Duration>,
-    /// Random seed for the generated ids [default: random]
+    /// Random seed for the generated ids, and for the faults of --start [default: random]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
     /// Report format
@@ -99,8 +123,34 @@ fn print(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
+fn check_cluster(options: &ClusterOptions, format: CheckReportFormat) -> u8 {
+    let progress = |text: &str| print(if format == CheckReportFormat::Text { text } else { "" });
+    let report = match interrupts(!is_hangup_ignored()).and_then(|stop| cluster::run(options, &stop, &progress)) {
+        Ok(report) => report,
+        Err(error) => return exit::error(exit::FAILURE, format!("cannot run the cluster: {error}")),
+    };
+    let timeline = report.save_timeline(Path::new("")).or_else(|_| report.save_timeline(&std::env::temp_dir()));
+    let timeline = timeline.inspect_err(|error| eprintln!("warning: cannot save the timeline: {error}")).ok();
+    print(&report.format(format, timeline.as_deref()));
+    if report.count(CaseVerdict::Failed) > 0 {
+        exit::FAILURE
+    } else if is_interrupted() {
+        exit::INTERRUPTED
+    } else if report.count(CaseVerdict::NotReached) > 0 {
+        exit::NOT_REACHED
+    } else {
+        exit::OK
+    }
+}
+
 pub(crate) fn run(args: ClassCheckArgs) -> u8 {
     let ClassCheckArgs { role, generation, supervisor, discovery, timeout, wait, format, lang, verbose, .. } = args;
+    let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
+    if let Some(command) = args.start {
+        let time_limit = args.time_limit;
+        let options = ClusterOptions { command, seed, timeout, start_limit: wait, time_limit, language: lang };
+        return check_cluster(&options, format);
+    }
     if args.print_manifest {
         let masters: Vec<Address> = args.neighbour.into_iter().take(2).map(Address::of).collect();
         print(&format!("{:#}\n", manifest(&masters, supervisor.map(Address::of))));
@@ -131,7 +181,6 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
         Some(CheckedRole::Worker) => eprintln!("{} {target}", lang.phrase("waiting")),
         _ => eprintln!("{}", lang.phrase("warning")),
     }
-    let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
     let neighbours = args.neighbour;
     let worker_port = args.worker_port;
     let time_limit = args.time_limit;

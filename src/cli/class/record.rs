@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use mutirao_classroom::recording;
 use mutirao_classroom::recording::diagram::SequenceDiagram;
-use mutirao_classroom::recording::{TrafficRecord, relay};
+use mutirao_classroom::recording::{TrafficRecord, recorder};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::parse_port;
 use mutirao_wire::Address;
@@ -114,7 +114,7 @@ fn record(args: &ListenArgs, to: Address) -> Result<Vec<TrafficRecord>, u8> {
     let mut file = args.out.as_deref().map(create).transpose()?;
     // The channel is unbuffered, so Ctrl-C cannot lose the record of a line that was already forwarded.
     let (sender, records) = crossbeam_channel::bounded(0);
-    std::thread::spawn(move || relay::serve(&listener, &to, &sender));
+    std::thread::spawn(move || recorder::serve(&listener, &to, sender));
     let mut kept = Vec::new();
     let mut size = 0_usize;
     while let Some(record) = crossbeam_channel::select! { recv(records) -> next => next.ok(), recv(stop) -> _ => None }

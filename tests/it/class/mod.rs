@@ -1,6 +1,8 @@
 //! `node class`: checker, partner and recorder.
 
 mod check;
+#[cfg(target_os = "linux")]
+mod cluster;
 mod course;
 mod generated;
 mod lessons;

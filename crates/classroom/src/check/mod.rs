@@ -11,6 +11,7 @@
 //! failed that case.
 
 mod borrowing;
+pub mod cluster;
 pub mod course;
 mod detect;
 mod dialect;

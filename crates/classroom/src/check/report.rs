@@ -50,7 +50,7 @@ fn lookup(pointer: &str) -> Option<&'static str> {
     FILES.iter().find_map(|file| file.pointer(pointer)?.as_str())
 }
 
-fn name(value: impl serde::Serialize) -> String {
+pub(super) fn name(value: impl serde::Serialize) -> String {
     json!(value).as_str().unwrap_or_default().to_owned()
 }
 
@@ -144,7 +144,7 @@ fn reproduction(run: &CheckRun, result: &CaseResult) -> String {
     short.unwrap_or_else(|| command(run, result))
 }
 
-fn escape_xml(text: &str) -> String {
+pub(super) fn escape_xml(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;");
     text.replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}")
 }
@@ -189,7 +189,7 @@ impl Language {
         format!("{} {target} (--generation {} --seed {seed})", self.phrase("heading"), cli_name(&run.generation()))
     }
 
-    fn row(self, label: &str, text: &str) -> String {
+    pub(super) fn row(self, label: &str, text: &str) -> String {
         format!("    {:<10} {text}\n", self.phrase(label))
     }
 

@@ -17,14 +17,23 @@ pub struct SequenceDiagram {
     rows: Vec<DiagramRow>,
 }
 
-struct DiagramRow {
-    t: f64,
-    /// The arrow's source and destination lanes, or `None` for a note.
-    arrow: Option<[usize; 2]>,
-    label: String,
+#[derive(Clone)]
+pub(crate) struct DiagramRow {
+    /// The time in seconds.
+    pub(crate) t: f64,
+    /// The arrow's source and destination lanes, or `None` for a note. If both are the same, the row marks that lane.
+    pub(crate) arrow: Option<[usize; 2]>,
+    pub(crate) label: String,
+    /// The tooltip of the label in SVG, or empty.
+    pub(crate) detail: String,
 }
 
 impl SequenceDiagram {
+    /// A diagram of exactly these rows. There must be at least one lane.
+    pub(crate) fn new(lanes: Vec<String>, rows: Vec<DiagramRow>) -> SequenceDiagram {
+        SequenceDiagram { lanes, rows }
+    }
+
     /// Builds the diagram, or returns `None` if there is nothing to show. With `all`, repeats are not collapsed and
     /// connection closes are included.
     pub fn of(records: &[TrafficRecord], all: bool) -> Option<SequenceDiagram> {
@@ -48,7 +57,7 @@ impl SequenceDiagram {
                 TrafficEvent::Close { .. } | TrafficEvent::Proc { .. } => continue,
             };
             let arrow = names.map(|names| names.map(|name| diagram.lane(name)));
-            diagram.rows.push(DiagramRow { t: *t, arrow, label: clipped(&label, 100) });
+            diagram.rows.push(DiagramRow { t: *t, arrow, label: clipped(&label, 100), detail: String::new() });
         }
         if !all {
             diagram.collapse_repeats();
@@ -121,7 +130,7 @@ impl SequenceDiagram {
             format!("{margin:>9}  {}\n", String::from_iter(line).trim_end())
         };
         let mut text = draw("seconds", columns.iter().copied().zip(self.lanes.clone()).collect());
-        for DiagramRow { t, arrow, label } in &self.rows {
+        for DiagramRow { t, arrow, label, .. } in &self.rows {
             let label = format!(" {label} ");
             let piece = match arrow.map(|lanes| lanes.map(|lane| columns[lane])) {
                 Some([from, to]) if from < to => (from + 1, format!("{label:-^0$}>", to - from - 2)),
@@ -153,7 +162,7 @@ impl SequenceDiagram {
         let width = self.rows.iter().map(|row| 110 + 8 * row.label.chars().count()).fold(xs[xs.len() - 1], usize::max);
         let height = 60 + 26 * self.rows.len();
         let text =
-            |x, y, class, text: &str| format!("<text x='{x}' y='{y}' class='{class}'>{}</text>\n", escaped(text, "&#"));
+            |x, y, class, text: &str| format!("<text x='{x}' y='{y}' class='{class}'>{}</text>\n", escape_markup(text));
         let mut svg = format!(
             "<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{height}' viewBox='0 0 {width} {height}'>\n\
              <title>Sequence diagram</title><style>text{{font:13px monospace;stroke:#fff;stroke-width:4;paint-order:stroke}}\
@@ -163,19 +172,33 @@ impl SequenceDiagram {
         for (name, x) in self.lanes.iter().zip(&xs) {
             svg += &format!("<path d='M{x} 32V{height}' stroke='#bbb'/>{}", text(x - 8, 24, "name", name));
         }
-        for (DiagramRow { t, arrow, label }, y) in self.rows.iter().zip((60..).step_by(26)) {
+        for (DiagramRow { t, arrow, label, detail }, y) in self.rows.iter().zip((60..).step_by(26)) {
             svg += &text(84, y + 4, "time", &format!("{t:.3}"));
             let Some([from, to]) = arrow.map(|lanes| lanes.map(|lane| xs[lane])) else {
                 svg += &text(104, y + 4, "note", label);
                 continue;
             };
+            if from == to {
+                svg += &format!("<circle cx='{from}' cy='{}' r='4' fill='#a40'/>", y - 4);
+                svg += &text(from + 10, y, "note", label);
+                continue;
+            }
             let back = if from < to { -8 } else { 8 };
             let colour = if label.starts_with('(') { "#aaa" } else { "#26b" };
-            svg += &text((from + to) / 2, y - 6, "label", label);
+            let label = text((from + to) / 2, y - 6, "label", label);
+            svg += &match detail.as_str() {
+                "" => label,
+                _ => format!("<g><title>{}</title>{label}</g>", escape_markup(detail)),
+            };
             svg += &format!("<path d='M{from} {y}H{to}m0 0l{back} -3v6z' stroke='{colour}' fill='{colour}'/>\n");
         }
         svg + "</svg>\n"
     }
+}
+
+/// Escapes text for SVG and HTML.
+pub(crate) fn escape_markup(text: &str) -> String {
+    escaped(text, "&#")
 }
 
 /// Escapes ASCII punctuation as numeric entities starting with `prefix`. Drops U+FFFE and U+FFFF, which XML forbids

@@ -5,7 +5,7 @@
 
 pub mod diagram;
 mod differences;
-pub mod relay;
+pub mod recorder;
 pub mod replay;
 
 use std::io::{self, ErrorKind};
@@ -20,8 +20,10 @@ use mutirao_wire::{Address, InvalidInput, quote};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::relay::TrafficDirection;
+
 /// Lines are split after about this many bytes, to bound the memory used per connection.
-const MAX_LINE: usize = 1 << 20;
+pub(crate) const MAX_LINE: usize = 1 << 20;
 
 /// An event and its time in seconds.
 #[derive(Deserialize, Serialize)]
@@ -41,14 +43,6 @@ enum TrafficEvent {
     Proc { label: String },
     Killed { label: String },
     Note { text: String },
-}
-
-#[derive(Clone, Copy, Deserialize, PartialEq, Serialize)]
-enum TrafficDirection {
-    #[serde(rename = "c>s")]
-    ToServer,
-    #[serde(rename = "s>c")]
-    ToClient,
 }
 
 /// A recorded line, or part of one.
@@ -73,13 +67,6 @@ impl RecordedData {
     fn bytes(&self) -> Vec<u8> {
         let exact = self.base64.as_ref().and_then(|text| BASE64_STANDARD.decode(text).ok());
         exact.unwrap_or_else(|| self.raw.clone().into_bytes())
-    }
-}
-
-impl TrafficDirection {
-    /// Maps `[client, server]` to `[sender, receiver]`, or vice versa.
-    fn order<T>(self, [first, second]: [T; 2]) -> [T; 2] {
-        if self == TrafficDirection::ToServer { [first, second] } else { [second, first] }
     }
 }
 
@@ -130,25 +117,25 @@ fn endpoints(records: &[TrafficRecord]) -> SortedMap<u64, [&str; 2]> {
     named.collect()
 }
 
-fn parse(raw: &str) -> Option<Value> {
+pub(crate) fn parse(raw: &str) -> Option<Value> {
     serde_json::from_str(raw).ok()
 }
 
 /// The type of a line, such as `HEARTBEAT ALIVE` or `request_help`.
-fn kind(raw: &str) -> String {
+pub(crate) fn kind(raw: &str) -> String {
     let Some(Value::Object(fields)) = parse(raw) else { return "(no JSON object)".to_owned() };
     let word = |name: &str| fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?.1.as_str();
     let words: Vec<&str> = ["type", "worker", "task", "response", "status"].into_iter().filter_map(word).collect();
     if words.is_empty() { "(no type)".to_owned() } else { clipped(&words.join(" "), 40) }
 }
 
-fn is_secret(text: &str) -> bool {
+pub(crate) fn is_secret(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     ["token", "secret", "password", "authorization", "cookie"].iter().any(|word| text.contains(word))
 }
 
 /// Formats a line for display, hiding it if it may contain credentials.
-fn display_line(raw: &str) -> String {
+pub(crate) fn display_line(raw: &str) -> String {
     match raw.strip_suffix('\n') {
         _ if is_secret(raw) => format!("{} (hidden: it may hold credentials)", kind(raw)),
         Some(line) => clipped(line, 1000),
@@ -157,12 +144,12 @@ fn display_line(raw: &str) -> String {
 }
 
 /// Truncates `text` to `max_chars` characters on one line, escaping control characters.
-fn clipped(text: &str, max_chars: usize) -> String {
+pub(crate) fn clipped(text: &str, max_chars: usize) -> String {
     let text = printable(text).replace('\n', "\\n");
     quote(&text, max_chars) + if text.chars().nth(max_chars).is_some() { "..." } else { "" }
 }
 
-fn connect(to: &Address, timeout: Duration) -> io::Result<TcpStream> {
+pub(crate) fn connect(to: &Address, timeout: Duration) -> io::Result<TcpStream> {
     let sockets = to.to_string().to_socket_addrs()?;
     let mut result = Err(ErrorKind::AddrNotAvailable.into());
     for socket in sockets {
@@ -172,6 +159,6 @@ fn connect(to: &Address, timeout: Duration) -> io::Result<TcpStream> {
 }
 
 /// Whether a read error only means that no data has arrived yet.
-fn is_would_block(error: &io::Error) -> bool {
+pub(crate) fn is_would_block(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }
