@@ -12,7 +12,7 @@ use crate::exit;
 
 /// The result of a command. By default its value is the exit code, which need not be 0: a command that has reported a
 /// failed job has no error of its own.
-pub type CommandResult<T = u8> = Result<T, CommandError>;
+pub type CliResult<T = u8> = Result<T, CommandError>;
 
 /// Why a command has stopped. It does not implement `Display`, so that `?` can convert everything that does.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ mod program_name;
 use std::env;
 use std::io::{self, IsTerminal};
 
-pub use command_error::{CommandError, CommandResult};
+pub use command_error::{CliResult, CommandError};
 pub use program_name::ProgramName;
 
 /// Whether to colour standard output: it is a terminal, and `NO_COLOR` is not set.
