@@ -33,8 +33,8 @@ const CALL_THREADS: usize = 64;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// Another process listens on the port.
-    #[error("{0}; pick another --port, or stop that process")]
+    /// Another process listens on the port, or connections still hold it.
+    #[error("{0}; pick another --port, or {remedy}", remedy = port_remedy(.0))]
     PortTaken(BindError),
     /// The address cannot be used.
     #[error("{0}")]
@@ -403,10 +403,12 @@ fn storage_config(security: &Security) -> StorageConfig {
 
 /// Binds the node's listening port.
 pub fn listen(bind: SocketAddr) -> Result<Listener, StartError> {
-    Listener::bind(bind).map_err(|error| match error {
-        BindError::Taken(_) => StartError::PortTaken(error),
-        BindError::Other(..) => StartError::Bind(error),
-    })
+    Listener::bind(bind)
+        .map_err(|error| if error.is_port_taken() { StartError::PortTaken(error) } else { StartError::Bind(error) })
+}
+
+fn port_remedy(error: &BindError) -> &'static str {
+    if matches!(error, BindError::Taken(_)) { "stop that process" } else { "try again in a minute" }
 }
 
 /// The stored id of a node, or a new one.

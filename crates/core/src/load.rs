@@ -106,7 +106,12 @@ impl LoadMonitor {
     /// Whether to redirect new clients to an unsaturated peer with this load score. A saturated node always redirects,
     /// because CPU load does not reflect queue length.
     pub(crate) fn should_redirect_to(&self, score: Score) -> bool {
-        self.saturated.is_some() || (self.hot && score < self.score())
+        self.saturated.is_some() || self.is_hotter_than(score)
+    }
+
+    /// Whether this node is under high CPU load, and a peer with this score is better off.
+    pub(crate) fn is_hotter_than(&self, score: Score) -> bool {
+        self.hot && score < self.score()
     }
 
     /// This node's own load score, which includes no round-trip time.

@@ -272,6 +272,96 @@ fn leave_is_accepted_only_on_the_link_of_the_leaving_node() {
     assert_eq!(driver.statuses()[0].1, Status::Alive);
 }
 
+/// A node whose configured peers, on consecutive ports from 9102, have answered in turn with these ids.
+fn with_answers(ids: &[&str]) -> (NodeDriver, Vec<LinkId>) {
+    let peers: Vec<String> = (0..ids.len()).map(|nth| format!("127.0.0.1:{}", 9102 + nth)).collect();
+    let mut driver = NodeDriver::new(config(&Vec::from_iter(peers.iter().map(String::as_str))));
+    driver.until(0);
+    let links: Vec<LinkId> = ids.iter().map(|_| driver.open()).collect();
+    for (link, who) in links.iter().zip(ids) {
+        driver.answer_heartbeat(*link, who);
+    }
+    (driver, links)
+}
+
+fn rows(expected: &[(&str, Status)]) -> Vec<(String, Status)> {
+    expected.iter().map(|(key, status)| ((*key).to_owned(), *status)).collect()
+}
+
+#[test]
+fn a_configured_peer_that_said_goodbye_times_out_without_a_further_event() {
+    let (mut driver, links) = with_answers(&["b"]);
+    driver.until(1000).receive(links[0], Body::Leave { server_id: id("b") });
+    assert_eq!(driver.events().last(), Some(&EventKind::PeerLeft));
+    assert_eq!(driver.until(6999).statuses(), rows(&[("b", Status::Left)]));
+    assert_eq!(driver.until(7000).statuses(), rows(&[("b", Status::Timeout)]));
+    assert_eq!(driver.until(60_000).events(), []);
+}
+
+#[test]
+fn a_discovered_peer_that_said_goodbye_stays_left() {
+    let mut driver = NodeDriver::new(config(&[]));
+    let inbound = driver.accept(0, "127.0.0.1:50000");
+    let presence = Some(Box::new(presence("b", "127.0.0.1:9102")));
+    driver.receive(inbound, Body::Heartbeat(Heartbeat { sender: None, presence, listens: None }));
+    driver.receive(inbound, Body::Leave { server_id: id("b") });
+    assert_eq!(driver.until(60_000).statuses(), rows(&[("b", Status::Left)]));
+}
+
+#[test]
+fn peers_with_one_id_keep_their_rows_and_keys_and_get_a_warning() {
+    let (mut driver, links) = with_answers(&["same", "same", "same"]);
+    let is_warning = |output: &&Output| matches!(output, Output::Log { text, .. } if text.contains("the same id"));
+    assert_eq!(driver.out.iter().filter(is_warning).count(), 2);
+    driver.out.clear();
+    for ms in [2000, 4000, 6000] {
+        driver.until(ms).answer_heartbeat(links[1], "same");
+    }
+    let expected = [("127.0.0.1:9103", Status::Alive), ("127.0.0.1:9104", Status::Timeout), ("same", Status::Timeout)];
+    assert_eq!(driver.statuses(), rows(&expected));
+    assert_eq!(driver.out.iter().filter(is_warning).count(), 0);
+}
+
+#[test]
+fn an_id_that_is_the_address_of_another_row_is_not_used_as_a_key() {
+    let (driver, _) = with_answers(&["127.0.0.1:9103", "127.0.0.1:9103"]);
+    assert_eq!(driver.statuses(), rows(&[("127.0.0.1:9102", Status::Alive), ("127.0.0.1:9103", Status::Alive)]));
+}
+
+#[test]
+fn a_native_peer_under_two_names_has_two_rows_of_which_one_counts() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102", "localhost:9102"]));
+    driver.until(0);
+    let links = [driver.open(), driver.open()];
+    let presence = Some(Box::new(presence("b", "127.0.0.1:9102")));
+    let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence });
+    driver.receive(links[0], answer.clone()).receive(links[1], answer.clone());
+    let rows = driver.node.registry(driver.now);
+    let keys = Vec::from_iter(rows.iter().map(|row| (row.key.as_str(), row.is_second_address())));
+    assert_eq!(keys, [("b", false), ("localhost:9102", true)]);
+    // The first address stops answering, so the id goes to the one at which the node is still alive.
+    for ms in (1000..=12_000).step_by(1000) {
+        driver.until(ms).receive(links[1], answer.clone());
+    }
+    assert_eq!(driver.statuses(), self::rows(&[("127.0.0.1:9102", Status::Timeout), ("b", Status::Alive)]));
+}
+
+#[test]
+fn a_peer_that_sends_the_heartbeat_back_has_a_row_unless_this_node_has_received_it() {
+    for (is_forwarded_here, expected) in [(false, rows(&[("127.0.0.1:9102", Status::Alive)])), (true, Vec::new())] {
+        let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
+        driver.until(0);
+        let link = driver.open();
+        let Body::Heartbeat(heartbeat) = driver.sent(link) else { panic!("no heartbeat") };
+        if is_forwarded_here {
+            let inbound = driver.accept(0, "127.0.0.1:50000");
+            driver.receive(inbound, Body::Heartbeat(heartbeat.clone()));
+        }
+        let answer = HeartbeatAnswer { server_id: id("self"), presence: heartbeat.presence };
+        assert_eq!(driver.receive(link, Body::HeartbeatAnswer(answer)).statuses(), expected);
+    }
+}
+
 #[test]
 fn this_node_among_its_own_peers_is_left_out() {
     let mut driver = NodeDriver::new(config(&["127.0.0.1:9101"]));
@@ -381,21 +471,6 @@ fn a_lost_learnt_peer_is_contacted_at_the_address_that_it_next_connects_from() {
 }
 
 #[test]
-fn one_node_at_two_configured_addresses_is_shown_once() {
-    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102", "127.0.0.2:9102"]));
-    driver.until(0);
-    let first = driver.open();
-    let second = driver.open();
-    driver.answer_heartbeat(first, "b").answer_heartbeat(second, "b");
-    assert_eq!(driver.statuses(), [("b".to_owned(), Status::Alive)]);
-    // One of the two addresses stops answering, but the node is still alive at the other.
-    for ms in (1000..=12_000).step_by(1000) {
-        driver.until(ms).answer_heartbeat(second, "b");
-    }
-    assert_eq!(driver.statuses(), [("b".to_owned(), Status::Alive)]);
-}
-
-#[test]
 fn time_spent_suspended_does_not_count_towards_peer_timeouts() {
     let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
@@ -492,7 +567,7 @@ fn a_name_without_a_presence_is_shown_while_the_same_peer_answers() {
     let link = driver.open();
     let shown = |driver: &NodeDriver| driver.node.registry(driver.now).pop().map(|entry| (entry.name, entry.role));
     let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: None });
-    let details = mutirao_wire::third_party::HeartbeatDetails { name: Some("beta".to_owned()), is_course: false };
+    let details = mutirao_wire::third_party::HeartbeatDetails { name: Some("beta".to_owned()), ..Default::default() };
     driver.receive(link, answer.with(mutirao_wire::cause::ExtraKeys::Heartbeat(details)));
     assert_eq!(shown(&driver), Some((Some("beta".to_owned()), None)));
     driver.until(2500);

@@ -184,8 +184,8 @@ fn stuck_job(record: &JobRecord) -> Option<(String, OperatorAlert)> {
 
 fn lost_members(state: &ClusterState, missed_voters: &[String]) -> Vec<(AlertKind, String, OperatorAlert)> {
     let mut found = Vec::new();
-    for (key, master) in state.masters.iter().filter(|(key, it)| it.status == "TIMEOUT" && !missed_voters.contains(key))
-    {
+    let is_lost = |master: &MasterOverview| master.status == "TIMEOUT" && !master.stopped_cleanly;
+    for (key, master) in state.masters.iter().filter(|(key, it)| is_lost(it) && !missed_voters.contains(key)) {
         let text = format!("Master {} does not answer", master.name);
         let (remedy, command) = match master.native {
             true => ("Start it again. To remove it permanently", command_for("member", "rm", &master.name)),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::facts::Facts;
+use mutirao_wire::node_notes::{LoadField, NodeNotes};
 use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
 use super::collector::{MAX_LISTED, RoundResults};
@@ -30,6 +31,7 @@ const THROUGHPUT_STEPS: u64 = 58;
 /// A master as the registry knows it.
 pub struct KnownMaster {
     pub entry: NodeEntry,
+    pub notes: NodeNotes,
     /// Whether the master appears to be down, although its timeout has not passed.
     pub is_suspect: bool,
 }
@@ -131,7 +133,7 @@ impl ClusterCollector {
 }
 
 fn master(
-    KnownMaster { entry, is_suspect }: &KnownMaster,
+    KnownMaster { entry, notes, is_suspect }: &KnownMaster,
     report: Option<&RoundResults>,
     now: Duration,
 ) -> MasterOverview {
@@ -141,6 +143,7 @@ fn master(
     let answer = report.and_then(|it| it.load.as_ref());
     let stats = report.and_then(|it| it.stats.as_ref());
     let load = answer.map(|answer| answer.load).or(entry.load);
+    let reported = |field| if answer.is_some() || notes.has_reported(field) { load } else { None };
     let listed = report.map_or(0, |report| report.workers.len() as u64);
     // LOAD and WORKERS are answered at different times, so use the worker count from LOAD only if the list is missing
     // or truncated. Do not use it for an unresponsive master, whose workers may already be listed elsewhere.
@@ -153,6 +156,8 @@ fn master(
         name: entry.name.clone().unwrap_or_else(|| key_of(&entry.key)),
         address: entry.address.to_string(),
         status: entry.status.as_str().to_owned(),
+        stopped_cleanly: notes.stopped_cleanly,
+        unreported: notes.unreported.iter().map(|field| field.as_str().to_owned()).collect(),
         reason: match (entry.status, entry.role, report) {
             (Status::Alive, ..) if !is_current => "this master stopped responding".to_owned(),
             (Status::Alive, None, _) => "third-party master; no statistics are available".to_owned(),
@@ -165,10 +170,10 @@ fn master(
         leader: entry.leads && is_current,
         saturated: load.is_some_and(|load| load.saturated),
         hot: answer.is_some_and(|answer| answer.hot),
-        cpu: load.map(|load| load.cpu.get() / 10),
-        waiting: sum(|service| service.waiting).or(load.map(|load| load.pending)),
-        running: sum(|service| service.running).or(load.map(|load| load.running)),
-        startable: load.map(|load| load.pending),
+        cpu: reported(LoadField::Cpu).map(|load| load.cpu.get() / 10),
+        waiting: sum(|service| service.waiting).or(reported(LoadField::Pending).map(|load| load.pending)),
+        running: sum(|service| service.running).or(reported(LoadField::Running).map(|load| load.running)),
+        startable: reported(LoadField::Pending).map(|load| load.pending),
         capacity: answer.map(|answer| answer.capacity),
         release: answer.map(|answer| answer.release),
         oldest: report.and_then(|report| Some(report.time.saturating_sub(stats?.oldest?).as_secs())),
@@ -317,7 +322,11 @@ mod tests {
         let rest = r#""ADDRESS":"h:1","ROLE":"master","LEADS":true,"STATUS":"ALIVE","LEARNT":"configured""#;
         let nodes = ["a", "b"].map(|id| format!(r#"{{"KEY":"{id}","SERVER_ID":"{id}",{rest}}}"#)).join(",");
         let Body::NodesAnswer(page) = answer("NODES", &format!(r#""NODES":[{nodes}]"#)) else { panic!() };
-        let known: Vec<_> = page.nodes.into_iter().map(|entry| KnownMaster { entry, is_suspect: false }).collect();
+        let known: Vec<_> = page
+            .nodes
+            .into_iter()
+            .map(|entry| KnownMaster { entry, notes: Default::default(), is_suspect: false })
+            .collect();
         collector.state(&known, false, Duration::from_secs(second))
     }
 

@@ -175,6 +175,12 @@ pub struct MasterOverview {
     pub address: String,
     /// `ALIVE`, `TIMEOUT`, `LEFT` or `UNKNOWN`.
     pub status: String,
+    /// Whether the master said goodbye. It then raises no alert, even once it is TIMEOUT.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped_cleanly: bool,
+    /// The values of its load that a third-party master has not reported, as in `NODES`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreported: Vec<String>,
     /// Why the master is not ALIVE, or why its statistics are missing.
     pub reason: String,
     /// The time of the master's last answer if it has stopped responding, or else `None`. Its statistics and worker

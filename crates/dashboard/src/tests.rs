@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mutirao_wire::node_notes::NodeNotes;
 use mutirao_wire::{Body, ServerId, decode};
 use serde_json::{Value, json};
 
@@ -16,6 +17,8 @@ struct MockCluster {
     /// The fields of the answers, by master and task. Any other task is unknown.
     answers: Value,
     dead: Vec<&'static str>,
+    /// The notes about every master.
+    notes: NodeNotes,
     asked: Vec<String>,
     seconds: u64,
 }
@@ -81,7 +84,11 @@ impl MockCluster {
             }
         }
         let Body::NodesAnswer(page) = body("NODES", json!({"NODES": nodes})) else { panic!("no page of nodes") };
-        let known: Vec<_> = page.nodes.into_iter().map(|entry| KnownMaster { entry, is_suspect: false }).collect();
+        let known: Vec<_> = page
+            .nodes
+            .into_iter()
+            .map(|entry| KnownMaster { entry, notes: self.notes.clone(), is_suspect: false })
+            .collect();
         self.collector.state(&known, false, now)
     }
 
@@ -190,6 +197,15 @@ fn a_full_disk_and_a_failing_worker_raise_alerts() {
         "Worker desk failed 3 jobs: no ink | member resume desk",
     ];
     assert_eq!(cluster.alerts(), expected);
+}
+
+#[test]
+fn a_master_that_stopped_cleanly_is_shown_as_timeout_without_an_alert() {
+    let cluster = &mut MockCluster { dead: vec!["b"], ..MockCluster::default() };
+    assert_eq!(cluster.alerts(), ["Master b does not answer | member rm b"]);
+    cluster.notes.stopped_cleanly = true;
+    assert_eq!(cluster.alerts(), [""; 0]);
+    assert_eq!(cluster.poll().masters["b"].status, "TIMEOUT");
 }
 
 #[test]

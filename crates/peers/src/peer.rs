@@ -9,23 +9,24 @@
 //!                            │  └────────> LEFT                         │
 //!                            └── answer ────┴───────────────────────────┘
 //! ```
+//!
+//! A LEFT peer that the operator has named is *shown* as TIMEOUT once the timeout has passed since its goodbye. Its state
+//! stays LEFT, because nothing has failed: there is no further event, and loans and the group have already reacted.
 
 use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::{ExpectedMaster, Implementation, Participation};
+use mutirao_wire::node_notes::NodeNotes;
 use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Seconds, Time, micros};
-use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Permille, Presence, Score, ServerId, Status};
+use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
 
 use super::heartbeat::HeartbeatSender;
 use super::registry::{CapabilityProbes, LoadError};
 
 /// The inverse weight of a new sample in the smoothed round-trip time (RFC 6298, section 2).
 const RTT_WEIGHT: u64 = 8;
-
-/// The CPU usage assumed for a peer that does not report it, in thousandths.
-const UNKNOWN_CPU: u64 = 500;
 
 /// A peer's liveness and load according to gossip, in a large cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -52,6 +53,10 @@ pub struct RegistryPeer {
     pub(crate) refusal: Option<(ServerId, String)>,
     /// The id in the peer's last answer.
     pub server_id: Option<ServerId>,
+    /// When the peer first gave that id. Among rows with one id, the earliest has it as its key.
+    pub(crate) identified_at: Time,
+    /// Whether the peer has answered with this node's id as its `SERVER_ID`, and users were warned of that.
+    pub(crate) has_used_own_id: bool,
     /// A native peer's description of itself.
     pub presence: Option<Box<Presence>>,
     pub status: Status,
@@ -100,6 +105,8 @@ impl RegistryPeer {
             is_masked: false,
             refusal: None,
             server_id: None,
+            identified_at: now,
+            has_used_own_id: false,
             presence: None,
             status: Status::Unknown,
             is_self: false,
@@ -201,15 +208,15 @@ impl RegistryPeer {
         match &self.probes.load {
             Some(Ok(load)) if self.is_third_party() => Some(*load),
             Some(Err(LoadError::Invalid(_) | LoadError::Unreachable)) if self.is_third_party() => None,
-            // Missing fields are read as zero, so an all-zero load means that the peer has reported none.
+            // A program that copies the form of native heartbeats often fills it with zeros, which are no report.
             _ if self.is_third_party() && in_heartbeat == Some(LoadReport::default()) => None,
-            _ => in_heartbeat.map(PeerLoad::from),
+            _ => in_heartbeat.map(|load| PeerLoad::from_report(load, &self.probes.omitted)),
         }
     }
 
     /// The peer's score as seen from this node, which ranks it among peers by its CPU load and round-trip time.
     pub(crate) fn score(&self) -> Score {
-        let cpu = self.load().and_then(|load| load.cpu).unwrap_or(Permille::new(UNKNOWN_CPU));
+        let cpu = self.load().unwrap_or_default().report().cpu;
         Score::of(cpu, Duration::from_micros(self.rtt_us.unwrap_or_default()))
     }
 
@@ -246,6 +253,28 @@ impl RegistryPeer {
         if self.status == Status::Alive && is_asked { self.silent_since + timeout } else { Time::FAR }
     }
 
+    /// When a LEFT peer begins to be shown as TIMEOUT. `None` if it never will be.
+    pub(crate) fn left_until(&self, timeout: Duration) -> Option<Time> {
+        (self.status == Status::Left && self.is_named).then(|| self.gone_since + timeout)
+    }
+
+    /// The status that users see.
+    pub(crate) fn shown_status(&self, timeout: Duration, now: Time) -> Status {
+        if self.activity_without_answer().is_some() {
+            Status::Alive
+        } else if self.left_until(timeout).is_some_and(|until| until <= now) {
+            Status::Timeout
+        } else {
+            self.status
+        }
+    }
+
+    pub(crate) fn notes(&self) -> NodeNotes {
+        let is_known = self.last_seen.is_some() || self.presence.is_some();
+        let unreported = if is_known { self.load().unwrap_or_default().unreported() } else { Vec::new() };
+        NodeNotes { stopped_cleanly: self.status == Status::Left, unreported }
+    }
+
     /// When to forget the peer. Only discovered peers that are not ALIVE are forgotten.
     pub(crate) fn forget_due(&self, forget: Duration) -> Time {
         let is_forgettable = self.learnt != Learnt::Configured && self.status != Status::Alive;
@@ -260,7 +289,7 @@ impl RegistryPeer {
             .min(self.probes.deadline())
     }
 
-    /// The peer's key in the registry: its id, or its address if the id is unknown.
+    /// The peer's key in the registry, unless another row has it: its id, or its address if the id is unknown.
     pub(crate) fn key(&self) -> String {
         self.server_id.as_ref().map_or_else(|| self.address.to_string(), |id| id.as_str().to_owned())
     }
@@ -287,7 +316,7 @@ impl RegistryPeer {
             group_id: presence.and_then(|presence| presence.group_presence.group_id.clone()),
             leads: self.status == Status::Alive
                 && presence.is_some_and(|it| it.group_presence.leader.as_ref() == Some(&it.server_id)),
-            status: if self.activity_without_answer().is_some() { Status::Alive } else { self.status },
+            status: self.shown_status(timeout, now),
             last_seen: self.last_seen.map(|seen| now.since(seen)),
             rtt,
             load,

@@ -6,11 +6,12 @@
 //! Peers are configured, or discovered through their own heartbeats. Each row is an address that this node connects to,
 //! and the answers show which node is there. If another id answers at an address, it replaces the old one, unless it
 //! belongs to another cluster (`occupants`). If a discovered node turns out to be at a configured address, only the
-//! configured row remains. So the table contains no outdated rows.
+//! configured row remains. So the table contains no outdated rows. `rows` decides which of them users see.
 
 mod activity;
 mod occupants;
 mod probes;
+mod rows;
 mod suppression;
 mod views;
 
@@ -101,6 +102,8 @@ pub struct Registry {
     is_master: bool,
     has_unstored_occupants: bool,
     has_probes: bool,
+    /// When this node last received a heartbeat with its own id.
+    heard_itself_at: Option<Time>,
 }
 
 impl Registry {
@@ -124,6 +127,7 @@ impl Registry {
             is_master: config.role == Role::Master,
             has_unstored_occupants: false,
             has_probes: false,
+            heard_itself_at: None,
         };
         let unique: SortedSet<&Address> = config.peers.iter().collect();
         for address in unique {
@@ -318,13 +322,16 @@ impl Registry {
     fn on_nonstandard_reply(&mut self, key: PeerRowId, named: Option<ServerId>, rtt: Duration, now: Time) {
         let named = named.filter(|named| *named != self.own_id);
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        let known = named.or_else(|| peer.server_id.take()).or_else(|| ServerId::new(peer.address.to_string()));
+        let known = named.or_else(|| peer.server_id.clone()).or_else(|| ServerId::new(peer.address.to_string()));
         let Some(server_id) = known else { return };
         peer.is_self = false;
-        peer.server_id = Some(server_id.clone());
+        let is_new_id = peer.server_id.replace(server_id.clone()).as_ref() != Some(&server_id);
         if peer.on_answer(rtt, now) {
             let detail = "answered the heartbeat, but not with ALIVE".to_owned();
             self.out.notice(RegistryNotice::changed(peer, EventKind::PeerAlive, detail));
+        }
+        if is_new_id {
+            self.on_new_id(key, now);
         }
         self.identify(key, &server_id, None, now);
         self.rearm(key);
@@ -346,6 +353,10 @@ impl Registry {
             && presence.is_none()
             && !peer.is_own_port
             && !is_own_address(&self.own_addresses, &address);
+        if echoes && !peer.probes.is_course && !std::mem::replace(&mut peer.has_used_own_id, true) {
+            let text = format!("peer {address} answers with the id of this node; give each node its own SERVER_ID");
+            self.out.log(LogLevel::Warn, text);
+        }
         let named = peer.server_id.clone().or_else(|| ServerId::new(address.to_string())).filter(|_| echoes);
         let server_id = named.unwrap_or(server_id);
         if server_id == self.own_id {
@@ -374,6 +385,7 @@ impl Registry {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         peer.is_self = false;
         peer.has_answered_alive = true;
+        let is_new_id = peer.server_id.as_ref() != Some(&server_id);
         // An id equal to the address was only a placeholder, so no real node was replaced.
         let unnamed = |old: &ServerId| old.as_str() == address.to_string();
         let replaced = peer.server_id.replace(server_id.clone()).filter(|old| *old != server_id && !unnamed(old));
@@ -395,8 +407,20 @@ impl Registry {
         self.probe(key, link, now);
         self.rearm(key);
         self.merge(key, &server_id);
+        if is_new_id {
+            self.on_new_id(key, now);
+        }
         // After a late answer, the next request is due at once.
         self.tick(now);
+    }
+
+    /// Whether the pending heartbeat on this link may have reached this node itself or a copy of it, judging by the port
+    /// and by the heartbeats that this node has received.
+    pub fn may_lead_here(&self, link: LinkId, now: Time) -> bool {
+        let Some(peer) = self.row_on(link) else { return true };
+        let waited = peer.heartbeat.waited(now);
+        let has_arrived = self.heard_itself_at.is_some_and(|at| waited.is_none_or(|waited| now.since(at) <= waited));
+        !peer.has_used_own_id && (has_arrived || peer.address.port == self.own_addresses.0.port())
     }
 
     /// Keeps links that answer with this node's own id open, until [`Registry::confirm_self`] confirms that they lead
@@ -417,8 +441,12 @@ impl Registry {
     /// is used only if it matches the connection or a configured peer. Otherwise the connection's host is used, with
     /// the advertised port.
     pub fn on_presence(&mut self, presence: &Presence, remote: SocketAddr, now: Time) {
+        if presence.server_id == self.own_id {
+            self.heard_itself_at = Some(now);
+            return;
+        }
         // Workers connect to their master, which does not connect back.
-        if presence.server_id == self.own_id || presence.role == Role::Worker {
+        if presence.role == Role::Worker {
             return;
         }
         let address = self.connect_address(&presence.address, remote);

@@ -189,6 +189,12 @@ pub trait Watcher {
     /// Called in each loop iteration, before the events, once the node has begun to use consensus features.
     #[doc(hidden)]
     fn agreement_is_used(&mut self) {}
+    /// Like `agreement_is_used`, but also called if somebody has only asked who leads, or the leader has changed.
+    #[doc(hidden)]
+    fn leader_is_of_interest(&mut self) {}
+    /// Called before each `registry`, with the further keys of its entries.
+    #[doc(hidden)]
+    fn registry_notes(&mut self, _notes: mutirao_wire::node_notes::RegistryNotes) {}
     /// Called before each `registry` on a master, with the reason why no other master lends workers for the waiting
     /// jobs. `None` if there are no such jobs.
     #[doc(hidden)]
@@ -228,9 +234,21 @@ pub enum BindError {
     /// Another process uses the port. Choose another port, or stop that process.
     #[error("port taken: another process listens on {0}")]
     Taken(SocketAddr),
-    /// The address does not belong to this machine, or is not allowed.
+    /// The address does not belong to this machine or is not allowed, or only connections hold the port. In that case,
+    /// the error's kind is `AddrInUse`, and a later attempt may succeed.
     #[error("cannot listen on {0}: {1}")]
     Other(SocketAddr, io::Error),
+}
+
+impl BindError {
+    /// Whether the port is in use, by a listener or by connections.
+    #[doc(hidden)]
+    pub fn is_port_taken(&self) -> bool {
+        match self {
+            BindError::Taken(_) => true,
+            BindError::Other(_, error) => error.kind() == io::ErrorKind::AddrInUse,
+        }
+    }
 }
 
 /// An error that stopped a node.

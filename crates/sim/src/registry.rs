@@ -54,7 +54,8 @@ pub(super) fn plan(seed: u64) -> Plan {
 struct ExpectedPeerState {
     last_seen: Option<Time>,
     id: Option<String>,
-    left: bool,
+    /// When the peer said goodbye, unless it has answered since.
+    left_at: Option<Time>,
     /// How long the observing node has been paused since the peer's last answer.
     paused: Duration,
     /// The part of `paused` that the node can detect through missed deadlines.
@@ -139,7 +140,7 @@ impl Oracle for RegistryOracle {
         }
         // The full registry, which includes gossip members, only changes together with an event, so check it only then.
         if observations.iter().any(|observation| matches!(observation, NodeObservation::Event(_))) {
-            check_unique(&it.node.view().registry(local)).map_err(in_node)?;
+            check_unique(&it.node.view().registry_rows(local)).map_err(in_node)?;
         }
         if is_large { Ok(()) } else { node.check(&it.node.view().heartbeat_peers(local), local).map_err(in_node) }
     }
@@ -170,13 +171,17 @@ impl Oracle for RegistryOracle {
     }
 }
 
-/// Checks that no id and no address is listed twice.
+/// Checks that no key and no address is listed twice, and that an id is repeated only at a configured address.
 fn check_unique(registry: &[NodeEntry]) -> InvariantResult {
-    let mut ids = SortedSet::new();
+    let mut keys = SortedSet::new();
     let mut addresses = SortedSet::new();
     for entry in registry {
+        if !keys.insert(&entry.key) {
+            return Err(format!("the key {} is listed twice", entry.key));
+        }
         if let Some(id) = &entry.server_id
-            && !ids.insert(id)
+            && id.as_str() != entry.key
+            && entry.learnt != Learnt::Configured
         {
             return Err(format!("the id {id} is listed twice"));
         }
@@ -217,7 +222,7 @@ impl ExpectedRegistry {
             NodeObservation::Received { body: Body::Leave { server_id }, .. } => {
                 let id = server_id.as_str().to_owned();
                 for peer in self.peers.values_mut().filter(|peer| peer.id.as_ref() == Some(&id)) {
-                    peer.left = true;
+                    peer.left_at.get_or_insert(now);
                 }
                 self.departed.insert(id);
             }
@@ -270,6 +275,7 @@ impl ExpectedRegistry {
                 Status::Unknown => Ok(()),
                 // The peer was learnt from its incoming heartbeat, and left before the node connected back.
                 Status::Left if parted => Ok(()),
+                Status::Timeout if parted && self.configured.contains(&host) => Ok(()),
                 status => Err(format!("{host} never answered, but is {}", status.as_str())),
             };
         };
@@ -283,11 +289,12 @@ impl ExpectedRegistry {
         }
         let silent = peer.last_seen.map(|seen| now.since(seen)).unwrap_or_default();
         let (early, late) = self.bounds(peer);
-        let expected: &[Status] = match peer.left {
-            true => &[Status::Left],
-            false if silent < early => &[Status::Alive],
-            false if silent > late => &[Status::Timeout],
-            false => &[Status::Alive, Status::Timeout],
+        let expected: &[Status] = match peer.left_at {
+            Some(left_at) if self.configured.contains(&host) && left_at + self.timeout <= now => &[Status::Timeout],
+            Some(_) => &[Status::Left],
+            None if silent < early => &[Status::Alive],
+            None if silent > late => &[Status::Timeout],
+            None => &[Status::Alive, Status::Timeout],
         };
         if expected.contains(&entry.status) {
             return Ok(());

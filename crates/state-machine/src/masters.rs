@@ -15,6 +15,8 @@ pub struct MasterView {
     /// The open outbound link to the master, if any.
     pub link: Option<LinkId>,
     pub alive: bool,
+    /// Whether the registry shows the master as LEFT. Only for display.
+    pub has_left: bool,
     /// The name of the master's group.
     pub group: String,
     /// The group state reported in the master's heartbeats.

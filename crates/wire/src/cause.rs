@@ -202,6 +202,8 @@ pub enum ExtraKeys {
     Loan(crate::LoanId),
     /// The resources (`HAS`) of each worker in a page, in page order.
     Resources(Vec<Option<WorkerResources>>),
+    /// The further keys of the entries in a page of `NODES`.
+    Nodes(crate::node_notes::RegistryNotes),
     /// Advice that accompanies the explanation of a job.
     Advice(crate::software::SoftwareAdvice),
     /// The non-voting peers in the answer to `ELECT`.

@@ -1,5 +1,10 @@
 //! Error answers and their codes.
 
+use crate::{MAX_QUOTE, quote};
+
+/// The length to which another program's error code is shortened for display.
+const MAX_CODE_QUOTE: usize = 40;
+
 /// An error answer: `{"TASK":"...","RESPONSE":"ERROR","ERROR":"<code>","DETAIL":"...","RETRY":true|false}`.
 ///
 /// A request is either carried out completely or not at all. After [`ErrorCode::TimedOut`], [`ErrorCode::Lost`],
@@ -22,6 +27,19 @@ impl ErrorAnswer {
     pub fn new(task: impl Into<String>, code: ErrorCode, detail: impl Into<String>) -> ErrorAnswer {
         let retry = code.retry();
         ErrorAnswer { task: task.into(), code, detail: detail.into(), retry }
+    }
+
+    /// The code and the sentence on one short line, for logs. A third-party program may send neither.
+    #[doc(hidden)]
+    pub fn summary(&self) -> String {
+        let code = quote(self.code.as_str(), MAX_CODE_QUOTE);
+        let detail = quote(&self.detail, MAX_QUOTE);
+        match (code.is_empty(), detail.is_empty()) {
+            (false, false) => format!("{code}: {detail}"),
+            (false, true) => code,
+            (true, false) => format!("an error: {detail}"),
+            (true, true) => "an error without ERROR or DETAIL".to_owned(),
+        }
     }
 }
 

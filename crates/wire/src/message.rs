@@ -210,6 +210,7 @@ cloned_once! {
         },
         /// `REDIRECT` without an address: asks which node a new client should use. The receiver answers
         /// [`Body::Redirect`], naming itself or a better peer.
+        #[doc(alias = "REDIRECT")]
         WhereTo {
             /// `HOPS`: redirects that the requester has followed so far. Default 0.
             hops: u32,

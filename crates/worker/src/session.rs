@@ -491,8 +491,7 @@ impl WorkerMachine {
 
     /// Handles an error response from the master.
     fn on_error(&mut self, link: LinkId, error: &ErrorAnswer, now: Time) {
-        let code = quote(error.code.as_str(), 40);
-        let detail = quote(&error.detail, MAX_QUOTE);
+        let summary = error.summary();
         match self.session_link() {
             Some((_, SessionStage::Identifying { .. })) => self.on_master_identified(link, None, now),
             Some((_, SessionStage::AliveSent { .. })) => {
@@ -500,18 +499,18 @@ impl WorkerMachine {
                 if joined && error.retry {
                     self.close(link);
                     self.schedule_reconnect(now, now);
-                    self.reason = format!("the master refused this worker with {code}: {detail}");
+                    self.reason = format!("the master refused this worker with {summary}");
                 } else if !joined && matches!(error.code, ErrorCode::Other(_) | ErrorCode::UnknownTask) {
-                    self.on_alive_rejected(&format!("refused this worker with {code}: {detail}"), now);
+                    self.on_alive_rejected(&format!("refused this worker with {summary}"), now);
                 } else {
-                    self.give_up(&format!("refused this worker with {code}: {detail}"), now);
+                    self.give_up(&format!("refused this worker with {summary}"), now);
                 }
             }
             Some((_, SessionStage::Native { .. })) if error.code == ErrorCode::NotAMaster => {
-                self.give_up(&format!("is not a master any more: {detail}"), now);
+                self.give_up(&format!("is not a master any more: {}", quote(&error.detail, MAX_QUOTE)), now);
             }
             _ => {
-                self.out.log(LogLevel::Warn, format!("the master refused a message with {code}: {detail}"));
+                self.out.log(LogLevel::Warn, format!("the master refused a message with {summary}"));
                 self.on_third_party_message(link, ThirdPartyMessage::Refused, now);
             }
         }

@@ -24,6 +24,7 @@ use mutirao_os::wall_clock;
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
+use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::non_voters::NonVoters;
 use mutirao_wire::{Address, Body, Message, NodeEntry, NodesAnswer, NodesQuery, Role, Status, decode, quote};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -329,12 +330,14 @@ impl Doctor {
         self.check_network(&node, has_remote_peers);
     }
 
-    /// The native masters in the registry, and the peers that have never answered.
+    /// The native masters in the registry that have not stopped cleanly, and the peers that have never answered.
     fn peers(&self, at: &Address) -> Result<Vec<NodeEntry>, AskError> {
         let mut connection = Connection::new(at.clone(), self.timeout).with_credentials(credentials::current());
         let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
-        let (_, pages) = all_pages::<NodesAnswer>(&mut connection, Duration::ZERO, page)?;
-        let entries = pages.into_iter().flat_map(|page| page.nodes).filter(|it| it.status != Status::Left);
+        let (lines, pages) = all_pages::<NodesAnswer>(&mut connection, Duration::ZERO, page)?;
+        let notes = RegistryNotes::from_lines(&lines);
+        let entries = pages.into_iter().flat_map(|page| page.nodes);
+        let entries = entries.filter(|it| !notes.of(it).stopped_cleanly && !it.is_second_address());
         Ok(entries.filter(|it| it.role == Some(Role::Master) || it.server_id.is_none()).collect())
     }
 

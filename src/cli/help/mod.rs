@@ -116,7 +116,7 @@ Examples:
     {name} tool cluster --kill m2@2
 
   Two masters in separate terminals. If you stop one with Ctrl-C, the other
-  shows LEFT; if you kill it, TIMEOUT. After a restart it is ALIVE again, with
+  shows LEFT, and after 6 s TIMEOUT. After a restart it is ALIVE again, with
   the same id:
     {name} --port 9101 --peer 127.0.0.1:9102
     {name} --port 9102 --peer 127.0.0.1:9101

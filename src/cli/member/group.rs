@@ -164,6 +164,7 @@ fn colour(status: &str) -> Color {
     match Status::parse(status) {
         Some(Status::Alive) => table::HEALTHY,
         Some(Status::Timeout) => table::BROKEN,
+        Some(Status::Left) => table::ENDED,
         _ => table::UNUSUAL,
     }
 }

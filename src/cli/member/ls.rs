@@ -15,6 +15,7 @@ use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::NeighbourView;
+use mutirao_wire::node_notes::{LoadField, NodeNotes, RegistryNotes};
 use mutirao_wire::shared::{Entry, KeyPage, Keys, Read, TAG_PREFIX};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
@@ -63,6 +64,7 @@ pub(crate) struct MemberListArgs {
 /// The members, loans and neighbours that one master reports.
 struct MasterListing {
     masters: Vec<NodeEntry>,
+    notes: RegistryNotes,
     workers: Vec<WorkerView>,
     /// The cards of each worker, in the same order.
     gpus: Vec<Vec<GpuOverview>>,
@@ -92,6 +94,11 @@ struct MemberRow {
     lent_to: Option<String>,
     address: Option<String>,
     status: &'static str,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    stopped_cleanly: bool,
+    /// The values that a live third-party master has not reported, by their keys in `NODES`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unreported: Vec<&'static str>,
     running: Option<u64>,
     slots: Option<u32>,
     waiting: Option<u64>,
@@ -171,6 +178,7 @@ fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> 
         gpus: gpus::of_workers(&worker_lines, workers.len()),
         workers,
         masters,
+        notes: RegistryNotes::from_lines(&master_lines),
         facts: Facts::from_lines(&[worker_lines, master_lines].concat()),
         loans: loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default(),
         credits: loan::totals::fetch_all(connection).ok().flatten().map(|(_, account)| account).unwrap_or_default(),
@@ -293,16 +301,20 @@ fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) 
 /// The masters known to any queried master. With `absent_ones`, also the group members that none of them has seen.
 fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<MemberRow> {
     let mut entries = Vec::from_iter(parts.iter().flat_map(|part| {
-        part.answer.masters.iter().map(|entry| (entry, Facts::of_node(entry, &part.answer.facts).is_drained))
+        part.answer.masters.iter().filter(|entry| !entry.is_second_address()).map(|entry| (entry, &part.answer))
     }));
     // Sort the freshest entries first, so that a master's own entry wins.
     entries.order_by_key(|(entry, _)| entry.last_seen.unwrap_or(Duration::MAX));
     let mut all = Vec::<MemberRow>::new();
-    for (entry, is_drained) in entries.into_iter().filter(|(entry, _)| entry.role != Some(Role::Worker)) {
-        let mut member = master(entry, is_drained);
+    for (entry, listing) in entries.into_iter().filter(|(entry, _)| entry.role != Some(Role::Worker)) {
+        let is_drained = Facts::of_node(entry, &listing.facts).is_drained;
+        let mut member = master(entry, &listing.notes.of(entry), is_drained);
+        // Third-party programs may have the same id, and then only their addresses tell them apart.
+        let has_twin = entry.role.is_none()
+            && listing.masters.iter().any(|it| it.server_id == entry.server_id && it.address != entry.address);
         let is_same = |known: &&mut MemberRow| match entry.server_id {
-            Some(_) => known.server_id == member.server_id,
-            None => known.address == member.address,
+            Some(_) if !has_twin => known.server_id == member.server_id,
+            _ => known.address == member.address,
         };
         match all.iter_mut().find(is_same) {
             // Only other masters report a master as drained, so take the reason from their entry even if there is a
@@ -334,17 +346,20 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
     all
 }
 
-fn master(entry: &NodeEntry, is_drained: bool) -> MemberRow {
+fn master(entry: &NodeEntry, notes: &NodeNotes, is_drained: bool) -> MemberRow {
     let is_out = entry.status != Status::Alive || is_drained;
-    let load = entry.load.as_ref().filter(|_| entry.status == Status::Alive);
+    let is_alive = entry.status == Status::Alive;
+    let reported = |field| if is_alive && notes.has_reported(field) { entry.load } else { None };
     MemberRow {
         name: entry.name.clone().unwrap_or_default(),
         server_id: entry.server_id.as_ref().map(ToString::to_string).unwrap_or_default(),
         role: "master",
         address: Some(entry.address.to_string()),
         status: entry.status.as_str(),
-        running: load.map(|load| load.running),
-        waiting: load.map(|load| load.pending),
+        stopped_cleanly: notes.stopped_cleanly,
+        unreported: if is_alive { notes.unreported.iter().map(|field| field.as_str()).collect() } else { Vec::new() },
+        running: reported(LoadField::Running).map(|load| load.running),
+        waiting: reported(LoadField::Pending).map(|load| load.pending),
         last_seen_ms: entry.last_seen.map(|age| age.as_millis() as u64),
         reason: if is_out { entry.reason.clone() } else { String::new() },
         ..MemberRow::default()
@@ -427,6 +442,10 @@ impl MemberRow {
 
     fn row(&self, with_version: bool) -> Vec<String> {
         let number = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
+        let reported = |count, field: LoadField| match self.unreported.contains(&field.as_str()) {
+            true => table::UNREPORTED.to_owned(),
+            false => number(count),
+        };
         let more = self.group_role.map(str::to_owned).or_else(|| Some(format!("lent to {}", self.lent_to.as_ref()?)));
         let farm = self.farm.clone().unwrap_or_default();
         let mut cells = vec![
@@ -436,8 +455,9 @@ impl MemberRow {
             if self.role == "neighbour" && !farm.is_empty() { format!("of {farm}") } else { farm },
             self.address.clone().unwrap_or_default(),
             self.status.to_owned(),
-            number(self.running) + &self.slots.map(|slots| format!("/{slots}")).unwrap_or_default(),
-            number(self.waiting),
+            reported(self.running, LoadField::Running)
+                + &self.slots.map(|slots| format!("/{slots}")).unwrap_or_default(),
+            reported(self.waiting, LoadField::Pending),
             number(self.done),
             number(self.failed),
             self.last_seen_ms.map(Duration::from_millis).map(age_text).unwrap_or_default(),

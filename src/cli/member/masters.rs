@@ -13,7 +13,6 @@ use mutirao_client::question::{WithLines, all_pages, question};
 use mutirao_os::PROGRAM;
 use mutirao_proxy::discovery::instances;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
-use mutirao_wire::facts::Facts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
 use serde_json::json;
@@ -57,8 +56,8 @@ pub(crate) fn list(args: &NodesArgs) -> u8 {
     let mut node = args.node.to().open();
     let style = OutputStyle::for_stdout(args.json);
     let outcome = entries(&mut node, args.service.as_ref());
-    let facts = outcome.as_ref().map(|(lines, _)| Facts::from_lines(lines)).unwrap_or_default();
-    let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, &facts, style.viewport()).get(1..) {
+    let lines = outcome.as_ref().map(|(lines, _)| lines.clone()).unwrap_or_default();
+    let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, &lines, style.viewport()).get(1..) {
         Some(lines) => lines.join("\n"),
         None => format!(
             "no master offers this service; to search the registered web services too, use `{PROGRAM} member resolve`"
@@ -93,7 +92,9 @@ pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> u8 {
 }
 
 fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, AskError> {
-    let healthy = |entry: &NodeEntry| (entry.status == Status::Alive).then(|| entry.address.to_string());
+    let healthy = |entry: &NodeEntry| {
+        (entry.status == Status::Alive && !entry.is_second_address()).then(|| entry.address.to_string())
+    };
     let mut found = SortedSet::new();
     if let Some(service) = ServiceName::new(name) {
         found.extend(instances(node, &service, &[], None)?.iter().map(|it| it.target.address.to_string()));

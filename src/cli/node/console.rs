@@ -15,6 +15,7 @@ use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::message_text::for_display;
+use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Event, EventKind, HistoryEntry, Iso8601, LoadAnswer, NodeEntry, Status};
 
@@ -70,10 +71,14 @@ pub(crate) struct Console {
     last_seen: LastSeenTimes,
     /// The workers of a master, to be shown with its registry.
     farm: Option<FarmView>,
-    /// Whether events about Raft leaders, terms and quorum are shown. They are irrelevant until a feature that needs
-    /// consensus is used.
+    /// The further keys of the next registry's entries.
+    notes: RegistryNotes,
+    /// Whether events about Raft leaders, terms and members are shown. They are irrelevant until somebody asks who
+    /// leads, or a feature that needs consensus is used.
     shows_group: bool,
-    /// The latest leader or quorum event that was hidden. It is shown once `shows_group` becomes true.
+    /// Whether a lost majority is shown. Only such a feature makes that relevant.
+    shows_quorum: bool,
+    /// The latest leader or quorum event that was hidden. It is shown once its kind is.
     deferred_event: Option<(Event, Option<(HistoryEntry, Facts)>)>,
     /// The formatter that describes events in short sentences, and the node address to use in the commands that it
     /// suggests. `None` if events are logged in full.
@@ -126,6 +131,7 @@ impl Console {
             adds_line: adapts && !is_worker,
             detail,
             shows_group,
+            shows_quorum: shows_group,
             formatter,
             ..console
         })
@@ -158,7 +164,9 @@ impl Console {
             shown: None,
             last_seen,
             farm: None,
+            notes: RegistryNotes::default(),
             shows_group: false,
+            shows_quorum: false,
             deferred_event: None,
             formatter: None,
             is_open: false,
@@ -194,11 +202,8 @@ impl Console {
             // Don't keep an event that names no leader. A new member gets one before it knows the other members.
             EventKind::Leader if event.server_id.is_none() => {}
             EventKind::Leader | EventKind::QuorumLost => self.deferred_event = Some((event.clone(), entry.clone())),
-            EventKind::QuorumBack => {
-                self.deferred_event = self.deferred_event.take().filter(|(it, _)| it.kind == EventKind::Leader)
-            }
             EventKind::GroupLeft | EventKind::MemberAdmitted => self.deferred_event = None,
-            EventKind::GroupJoined | EventKind::MemberRemoved => {}
+            EventKind::QuorumBack | EventKind::GroupJoined | EventKind::MemberRemoved => {}
             _ => return false,
         }
         true
@@ -206,6 +211,9 @@ impl Console {
 
     fn show_event(&mut self, event: &Event, entry: Option<(HistoryEntry, Facts)>) {
         self.condition.on_event(event, entry.as_ref().map(|(_, facts)| facts));
+        if self.condition.missing_voters.is_none() {
+            self.deferred_event.take_if(|(deferred, _)| deferred.kind == EventKind::QuorumLost);
+        }
         if self.mode == ConsoleMode::Json {
             return self.sender.try_send(ConsoleItem::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
         }
@@ -216,7 +224,9 @@ impl Console {
         if matches!(event.kind, EventKind::JobEnded | EventKind::GroupsMeet) || is_noise {
             return log::debug!("{}", view::event_text(event));
         }
-        if !self.shows_group && self.defer_group_event(event, &entry) {
+        let is_about_quorum = matches!(event.kind, EventKind::QuorumLost | EventKind::QuorumBack);
+        let is_shown = if is_about_quorum { self.shows_quorum } else { self.shows_group };
+        if !is_shown && self.defer_group_event(event, &entry) {
             return;
         }
         if event.kind.is_change() {
@@ -266,6 +276,7 @@ impl Watcher for Console {
             group: group.filter(|_| self.shows_group),
             farm: self.farm.take(),
             nodes: nodes.to_vec(),
+            notes: std::mem::take(&mut self.notes),
             seen: self.last_seen.update(nodes, unix),
             taken_at: Instant::now(),
             unix,
@@ -273,6 +284,9 @@ impl Watcher for Console {
             is_open: self.is_open,
             condition: self.condition.clone(),
         };
+        if !self.shows_quorum {
+            view.condition.missing_voters = None;
+        }
         self.detail = self.detail.updated(&view);
         view.detail = self.detail;
         let has_line = self.adds_line && nodes.len() <= MAX_PEERS_IN_A_LINE && self.peers_changed(nodes);
@@ -308,9 +322,21 @@ impl Watcher for Console {
 
     fn agreement_is_used(&mut self) {
         self.shows_group = true;
+        self.shows_quorum = true;
         if let Some((event, entry)) = self.deferred_event.take() {
             self.show_event(&event, entry);
         }
+    }
+
+    fn leader_is_of_interest(&mut self) {
+        self.shows_group = true;
+        if let Some((event, entry)) = self.deferred_event.take_if(|(event, _)| event.kind == EventKind::Leader) {
+            self.show_event(&event, entry);
+        }
+    }
+
+    fn registry_notes(&mut self, notes: RegistryNotes) {
+        self.notes = notes;
     }
 
     fn named_event(&mut self, event: &Event, entry: (HistoryEntry, Facts)) {

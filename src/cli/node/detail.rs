@@ -37,7 +37,7 @@ impl TableDetail {
     }
 }
 
-/// Explains why the first few unresponsive peers are not answering. Peers that have left are skipped. `own` is this
+/// Explains why the first few unresponsive peers are not answering. Peers that are LEFT are skipped. `own` is this
 /// node's listening address.
 pub(crate) fn reasons(view: &ConsoleView, own: &str, width: u16) -> Vec<String> {
     let is_silent = |entry: &&NodeEntry| matches!(entry.status, Status::Unknown | Status::Timeout);
@@ -87,6 +87,7 @@ pub(crate) fn legend(view: &ConsoleView, shown: &[String]) -> Vec<String> {
         ),
         ("  HOT", format!("HOT: CPU load is above {threshold} %{result}")),
         ("  SCORE", "SCORE: from CPU and round trip (RTT); the lowest gets redirected clients".to_owned()),
+        ("  ?", "?: not reported by the peer; its score assumes a CPU load of 50 %".to_owned()),
         ("  LEARNT", "LEARNT: whether a peer was named with --peer, or found by its heartbeat".to_owned()),
         ("no majority", "no majority: elections, locks and settings need over half of the voting masters".to_owned()),
         (" leads", "leads: this master was elected to manage locks and settings".to_owned()),

@@ -145,7 +145,7 @@ fn answer(request: &Body, identity: &Identity) -> Option<Body> {
             // Leave `presence` unset, or the peer would expect this node to take part in elections and loans.
             let alive =
                 Body::HeartbeatAnswer(HeartbeatAnswer { server_id: identity.server_id.clone(), presence: None });
-            let details = HeartbeatDetails { name: Some(identity.name.clone()), is_course: false };
+            let details = HeartbeatDetails { name: Some(identity.name.clone()), ..HeartbeatDetails::default() };
             // Third-party programs may compare the whole line, so only native peers get the extra details.
             Some(if heartbeat.presence.is_some() { alive.with(ExtraKeys::Heartbeat(details)) } else { alive })
         }

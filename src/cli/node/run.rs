@@ -15,7 +15,7 @@ use mutirao_cli_support::options::OptionError;
 use mutirao_core::WorkerExitReason;
 use mutirao_os::PROGRAM;
 use mutirao_runtime::in_process::run_with_link;
-use mutirao_runtime::{Listener, NodeLaunch, RunError, Stop, Tls, TlsError};
+use mutirao_runtime::{BindError, Listener, NodeLaunch, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::SliceOrder;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
@@ -101,7 +101,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
     check_services(&options.setup)?;
     let bind = options.setup.config.bind;
     let listener = listen(bind).map_err(|error| match error {
-        StartError::PortTaken(_) if supervised.is_none() && stored::listens_on(bind.port()) => {
+        StartError::PortTaken(BindError::Taken(_)) if supervised.is_none() && stored::listens_on(bind.port()) => {
             NodeRunError::PortUsedByLab(bind.port())
         }
         error => error.into(),
@@ -339,7 +339,6 @@ pub(super) fn command_without(args: impl Iterator<Item = OsString>, option: &str
 
 #[cfg(test)]
 mod tests {
-    use mutirao_runtime::BindError;
     use mutirao_store::StateDir;
 
     use super::*;
@@ -359,6 +358,8 @@ mod tests {
         let taken = NodeRunError::from(StartError::PortTaken(BindError::Taken(BIND.parse().unwrap())));
         assert_eq!(taken.exit_code(), exit::PORT_TAKEN);
         assert!(taken.to_string().contains("port taken") && taken.to_string().contains("--port"), "{taken}");
+        let held = BindError::Other(BIND.parse().unwrap(), std::io::ErrorKind::AddrInUse.into());
+        assert!(StartError::PortTaken(held).to_string().ends_with("or try again in a minute"));
         let denied = BindError::Other(BIND.parse().unwrap(), std::io::ErrorKind::PermissionDenied.into());
         assert_eq!(NodeRunError::from(StartError::Bind(denied)).exit_code(), exit::FAILURE);
     }

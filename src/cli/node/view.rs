@@ -6,6 +6,7 @@ use mutirao_group::GroupStanding;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{FarmView, Identity};
 use mutirao_wire::facts::Facts;
+use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::{Address, Event, EventKind, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 
@@ -23,6 +24,8 @@ pub(crate) struct ConsoleView {
     pub(crate) farm: Option<FarmView>,
     /// The registry entries, with ages as of `taken_at`.
     pub(crate) nodes: Vec<NodeEntry>,
+    /// The further keys of those entries.
+    pub(crate) notes: RegistryNotes,
     /// When each entry was last seen, in seconds since 1970; see [`LastSeenTimes`].
     pub(crate) seen: Vec<Option<f64>>,
     /// When this view was taken, to update the ages.
@@ -133,7 +136,7 @@ impl<'a> SeedEntry<'a> {
     }
 }
 
-/// The registry as a JSON object. The key is the id of a peer, or its address while the id is unknown.
+/// The registry as a JSON object. Its keys are those of `NODES`: a peer's id, or else its address.
 struct RegistryText<'a>(&'a ConsoleView);
 
 impl Serialize for RegistryText<'_> {
@@ -151,7 +154,8 @@ pub(crate) fn text_line(view: &ConsoleView) -> String {
 /// A compact registry line for terminals, with only each peer's status: `[ab12cd34] registry: {"beta":"ALIVE"}`.
 pub(crate) fn short_line(view: &ConsoleView) -> String {
     let pair = |entry: &NodeEntry| {
-        let name = entry.name.clone().unwrap_or_else(|| entry.address.to_string());
+        let is_unique = |name: &String| view.nodes.iter().filter(|it| it.name.as_ref() == Some(name)).count() == 1;
+        let name = entry.name.clone().filter(is_unique).unwrap_or_else(|| entry.address.to_string());
         format!("{}:{}", json(&name), json(&entry.status.as_str()))
     };
     let pairs: Vec<String> = view.nodes.iter().map(pair).collect();
@@ -200,6 +204,9 @@ struct JsonEntry<'a> {
     score: Option<f64>,
     learnt: &'static str,
     reason: &'a str,
+    stopped_cleanly: bool,
+    /// The keys of `load` whose values are only assumed.
+    unreported: Vec<String>,
 }
 
 #[derive(serde::Serialize)]
@@ -234,6 +241,8 @@ pub(crate) fn json_line(view: &ConsoleView) -> String {
         score: entry.score.map(score),
         learnt: entry.learnt.as_str(),
         reason: &entry.reason,
+        stopped_cleanly: view.notes.of(entry).stopped_cleanly,
+        unreported: view.notes.of(entry).unreported.iter().map(|field| field.as_str().to_ascii_lowercase()).collect(),
     });
     json(&JsonRegistry {
         event: "registry",
@@ -365,6 +374,7 @@ pub(crate) mod tests {
             farm: Some(FarmView::default()),
             seen: LastSeenTimes::default().update(&nodes, 1_769_000_001.75),
             nodes,
+            notes: RegistryNotes::default(),
             taken_at: Instant::now(),
             unix: 1_769_000_001.75,
             detail: TableDetail::Fixed,

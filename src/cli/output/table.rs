@@ -6,6 +6,7 @@ use std::time::Duration;
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, presets};
 use mutirao_group::GroupStanding;
 use mutirao_os::PROGRAM;
+use mutirao_wire::node_notes::{LoadField, RegistryNotes};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{GroupRole, NodeEntry, Permille, Status, status_words};
@@ -30,7 +31,10 @@ pub(crate) fn terminal_size() -> (u16, u16) {
     terminal_size::terminal_size().map_or((80, 24), |(width, height)| (width.0, height.0))
 }
 
-/// One row of the peer table, in the order of [`TITLES`]. Cells with unknown values are empty.
+/// The cell for a value that a peer has not reported.
+pub(crate) const UNREPORTED: &str = "?";
+
+/// One row of the peer table, in the order of [`TITLES`]. Cells that do not apply are empty.
 pub(crate) type PeerRow = [String; 10];
 
 pub(crate) const TITLES: [&str; 10] =
@@ -77,8 +81,13 @@ const HEARTBEATS: TableColumns = TableColumns {
 };
 
 /// Builds a peer's table row. `since` is the age of the data, and is added to the last-seen time.
-pub(crate) fn peer_row(entry: &NodeEntry, since: Duration) -> PeerRow {
+pub(crate) fn peer_row(entry: &NodeEntry, notes: &RegistryNotes, since: Duration) -> PeerRow {
     let load = entry.load.as_ref();
+    let notes = notes.of(entry);
+    let reported = |field, text: Option<String>| match notes.has_reported(field) {
+        true => text.unwrap_or_default(),
+        false => UNREPORTED.to_owned(),
+    };
     [
         name_and_id(entry.name.as_deref(), entry.server_id.as_ref().map(|id| id.tag())),
         entry.address.to_string(),
@@ -86,8 +95,8 @@ pub(crate) fn peer_row(entry: &NodeEntry, since: Duration) -> PeerRow {
         entry.status.as_str().to_owned(),
         entry.last_seen.map(|age| age_text(age + since)).unwrap_or_default(),
         entry.rtt.map(rtt_text).unwrap_or_default(),
-        load.map(|load| format!("{:.1} %", load.cpu.get() as f64 / 10.0)).unwrap_or_default(),
-        load.map(|load| load.pending.to_string()).unwrap_or_default(),
+        reported(LoadField::Cpu, load.map(|load| format!("{:.1} %", load.cpu.get() as f64 / 10.0))),
+        reported(LoadField::Pending, load.map(|load| load.pending.to_string())),
         entry.score.map(|score| format!("{:.1}", score.0 as f64 / 1000.0)).unwrap_or_default(),
         entry.learnt.as_str().to_owned(),
     ]
@@ -152,7 +161,7 @@ pub(crate) fn live(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec
 /// Renders the minimal table: the node's identity and the status of its peers.
 fn heartbeat_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<String> {
     let row = |entry| {
-        let [name, address, _, status, seen, ..] = peer_row(entry, view.taken_at.elapsed());
+        let [name, address, _, status, seen, ..] = peer_row(entry, &view.notes, view.taken_at.elapsed());
         [name, address, status, seen]
     };
     let rows: Vec<[String; 4]> = view.nodes.iter().map(row).collect();
@@ -173,7 +182,9 @@ fn full_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<Stri
     let mut lines = vec![fit(&header(view, address), viewport.width), load_text(view, viewport.width)];
     // Don't mark the Raft leader until a feature that needs consensus is used.
     let shows_leader = is_fixed || view.group.is_some();
-    let row = |entry: &NodeEntry| peer_row(&NodeEntry { leads: entry.leads && shows_leader, ..entry.clone() }, since);
+    let row = |entry: &NodeEntry| {
+        peer_row(&NodeEntry { leads: entry.leads && shows_leader, ..entry.clone() }, &view.notes, since)
+    };
     let nodes: Vec<PeerRow> = view.nodes.iter().map(row).collect();
     let Some(farm) = &view.farm else {
         if nodes.is_empty() {
@@ -231,7 +242,7 @@ fn truncated_grid(
 fn header(view: &ConsoleView, address: &str) -> String {
     let who = name_and_id(Some(&view.identity.name), Some(view.identity.server_id.short()));
     // Several peers claim to lead if they are in different groups, or for a moment after an election.
-    let leaders: Vec<&NodeEntry> = view.nodes.iter().filter(|node| node.leads).collect();
+    let leaders: Vec<&NodeEntry> = view.nodes.iter().filter(|node| node.leads && !node.is_second_address()).collect();
     let leader = if leaders.len() == 1 && view.detail != TableDetail::Fixed { leaders.first() } else { None };
     let Some(group) = view.group else { return format!("{who}  {address}") };
     let role = group_text(group, leader.and_then(|it| it.name.as_deref()));
@@ -405,6 +416,7 @@ pub(crate) fn fit(text: &str, width: u16) -> String {
 #[cfg(test)]
 mod tests {
     use mutirao_state_machine::FarmView;
+    use mutirao_wire::node_notes::NodeNotes;
     use mutirao_wire::{Event, EventKind, ServerId, ServiceName, WorkerState, WorkerView};
 
     use super::*;
@@ -452,6 +464,16 @@ mod tests {
         let mut leader = many(1);
         leader.nodes[0].leads = true;
         assert!(live(&leader, "x", VIEWPORT)[3].contains("master, leads"));
+    }
+
+    #[test]
+    fn a_value_that_the_peer_has_not_reported_is_a_question_mark() {
+        let mut view = ConsoleView { detail: TableDetail::Work, ..many(1) };
+        let notes = NodeNotes { unreported: vec![LoadField::Cpu], ..NodeNotes::default() };
+        view.notes = [(view.nodes[0].address.clone(), notes)].into_iter().collect();
+        let [.., cpu, pending, _, _] = peer_row(&view.nodes[0], &view.notes, Duration::ZERO);
+        assert_eq!([cpu, pending], ["?", "0"]);
+        assert!(live(&view, "x", VIEWPORT).iter().any(|line| line.starts_with("?: ")));
     }
 
     /// Renders the live table at the level of detail that a newly started node would choose, with whitespace collapsed.

@@ -10,12 +10,14 @@ use mutirao_dashboard::{
 };
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedSet};
+use mutirao_wire::node_notes::LoadField;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::style::Color;
 
 use crate::cli::node_args::DEFAULT_NODE;
+use crate::cli::output::table::UNREPORTED;
 
 /// Each pane's title, which heads its name column, and the headers of its other columns.
 pub(super) const TITLES: [(&str, &str); PANES] = [
@@ -175,8 +177,17 @@ impl RowSource {
         let own = master.unlisted.saturating_add((count(true, true) + count(true, false)) as u64);
         let workers = format!("{own}{}{}", signed('-', count(true, false)), signed('+', count(false, true)));
         let running = master.running.map(|own| own.saturating_add(master.guests()));
-        let [running, waiting, capacity, release] = [running, master.waiting, master.capacity, master.release]
-            .map(|number| number.map_or("-".to_owned(), |number| number.to_string()));
+        let is_unreported = |field: LoadField| master.unreported.iter().any(|name| name == field.as_str());
+        let figure = |number: Option<u64>, field| match number {
+            None if is_unreported(field) => UNREPORTED.to_owned(),
+            _ => number.map_or("-".to_owned(), |number| number.to_string()),
+        };
+        let running = figure(running, LoadField::Running);
+        let waiting = figure(master.waiting, LoadField::Pending);
+        let workers =
+            if own == 0 && is_unreported(LoadField::Workers) { workers.replacen('0', UNREPORTED, 1) } else { workers };
+        let [capacity, release] =
+            [master.capacity, master.release].map(|number| number.map_or("-".to_owned(), |number| number.to_string()));
         let oldest = master.oldest.map_or("-".to_owned(), |since| age(self.state.now.saturating_sub(since)));
         let limits = if master.lends_slots { "-".to_owned() } else { format!("{capacity}/{release}") };
         let was = if self.lost { "was " } else { "" };
@@ -187,6 +198,7 @@ impl RowSource {
         text.extend(master.lent_slots.map(|count| format!(", lends {}", counted(count, "slot"))));
         text.extend(master.borrowed_slots.map(|count| format!(", borrows {}", counted(count, "slot"))));
         text.extend(master.cpu.map(|cpu| format!(", CPU {cpu}%")));
+        text.extend(is_unreported(LoadField::Cpu).then(|| format!(", CPU {UNREPORTED}")));
         text.extend((!master.reason.is_empty()).then(|| format!(": {}", master.reason)));
         let colour = match self.is_current(master) {
             true if master.saturated => Color::Yellow,

@@ -41,11 +41,11 @@ fn the_peer_passes_the_checker_and_is_alive_until_it_ends() {
 #[test]
 #[ignore = "needs python3"]
 fn a_saturated_master_reads_the_load_of_the_peer_and_redirects_to_it() {
-    let peer = example("peer.py", "7");
+    let peer = example("peer.py", "1");
     let address = peer.address();
     let node =
         NodeProcess::start(&[&["--peer", &address, "--capacity", "1", "--hold", "0"], &NO_TIMEOUTS[..]].concat());
-    wait_until("the peer's load", || node.entry_of(&address).is_some_and(|entry| entry["PENDING"] == 7));
+    wait_until("the peer's load", || node.entry_of(&address).is_some_and(|entry| entry["PENDING"] == 1));
     for user in ["ana", "bia"] {
         node.ask(&json!({"TASK": "QUERY", "USER": user}).to_string());
     }

@@ -88,6 +88,61 @@ fn sigterm_says_goodbye_and_ends_with_zero() {
     second.process.signal(Signal::TERM);
     assert_eq!(second.process.wait().0.code(), Some(0));
     first.wait_status(&address, "LEFT");
+    assert_eq!(first.entry_of(&address).unwrap()["STOPPED_CLEANLY"], true);
+}
+
+#[test]
+fn a_stopped_peer_goes_from_left_to_timeout_in_nodes_and_elect_and_alarms_nobody() {
+    let port = free_port();
+    let address = format!("127.0.0.1:{port}");
+    let first = NodeProcess::start(&[&FAST[..], &["--peer", &address, "--log-level", "info"]].concat());
+    let second = NodeProcess::start_on(port, &[&FAST[..], &["--peer", &first.address(), "--ephemeral"]].concat());
+    let elect = || first.ask(r#"{"TASK":"ELECT"}"#);
+    let as_voter = || {
+        let voters = elect()["VOTERS"].as_array().unwrap().clone();
+        voters.into_iter().find(|it| it["ADDRESS"] == *address).map(|it| it["STATUS"].clone()).unwrap_or_default()
+    };
+    wait_until("the second to vote", || as_voter() == "ALIVE");
+    wait_until("the leases, as for `why`", || first.ask(r#"{"TASK":"LEASE"}"#)["RESPONSE"] == "OK");
+    second.process.signal(Signal::INT);
+    wait_until("the goodbye", || first.entry_of(&address).unwrap()["STOPPED_CLEANLY"] == true);
+    wait_until("the timeout", || {
+        // ELECT is asked first, so a peer that is still LEFT afterwards cannot have been TIMEOUT there.
+        let voter = as_voter();
+        let status = first.status_of(&address).unwrap();
+        assert!(voter == "LEFT" || status == "TIMEOUT", "{voter} in ELECT, but {status} in NODES");
+        status == "TIMEOUT"
+    });
+    assert_eq!(as_voter(), "TIMEOUT");
+    assert_eq!(first.entry_of(&address).unwrap()["STOPPED_CLEANLY"], true);
+    wait_until("the majority to be missed", || elect()["REASON"].to_string().contains("voters are missing"));
+    assert!(!first.ok("doctor").contains(&address));
+    let log = first.process.stderr.text();
+    assert!(!log.contains("TIMEOUT") && !log.contains("QUORUM"), "{log}");
+}
+
+#[test]
+fn peers_with_one_id_and_few_values_are_listed_as_they_are() {
+    let student = || {
+        let alive = |_: &Value| Some(json!({"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": "example"}));
+        FakePeer::replying(free_port(), "example", alive, |connection| {
+            while connection.receive().is_some() {
+                connection.send_json(&json!({"TASK": "LOAD", "RESPONSE": "OK", "PENDING": 7}));
+            }
+        })
+    };
+    let peers = [student(), student()];
+    let node = node(FAST, &[&peers[0].address(), &peers[1].address()]);
+    wait_until("both loads", || node.nodes().iter().filter(|it| it["PENDING"] == 7).count() == 2);
+    let rows = node.nodes();
+    assert_eq!((&rows[0]["KEY"], &rows[1]["KEY"]), (&rows[0]["ADDRESS"], &json!("example")));
+    assert_eq!(rows[0]["CPU"], 50.0);
+    assert_eq!(rows[0]["UNREPORTED"], json!(["CPU", "MEMORY", "RUNNING", "WORKERS", "SATURATED"]));
+    for command in ["status", "member ls"] {
+        let text = node.ok(command);
+        let is_row = |line: &&str| line.starts_with("example ") && line.contains(" ? ") && line.contains(" 7 ");
+        assert_eq!(text.lines().filter(is_row).count(), 2, "{text}");
+    }
 }
 
 #[test]

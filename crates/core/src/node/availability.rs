@@ -39,13 +39,22 @@ impl<'a> Availability<'a> {
         load: &LoadMonitor,
         can_reach: impl Fn(&Address) -> bool,
     ) -> Option<ConnectedMaster<'a>> {
-        let mut others = self.masters_in_service().filter(|other| other.accepts_clients() && can_reach(other.address));
-        if self.is_retiring() {
-            return others
-                .next()
-                .or_else(|| self.handover_targets().find(|other| other.is_native && can_reach(other.address)));
+        self.redirect_targets(load, can_reach).into_iter().next()
+    }
+
+    /// All masters that qualify for [`Availability::redirect_target`], best score first.
+    pub(super) fn redirect_targets(
+        self,
+        load: &LoadMonitor,
+        can_reach: impl Fn(&Address) -> bool,
+    ) -> Vec<ConnectedMaster<'a>> {
+        let others = self.masters_in_service().filter(|other| other.accepts_clients() && can_reach(other.address));
+        let mut found: Vec<_> =
+            others.filter(|other| self.is_retiring() || load.should_redirect_to(other.score)).collect();
+        if found.is_empty() && self.is_retiring() {
+            found.extend(self.handover_targets().find(|other| other.is_native && can_reach(other.address)));
         }
-        others.find(|other| load.should_redirect_to(other.score))
+        found
     }
 
     pub(super) fn redirect_to(&self, other: &ConnectedMaster<'_>, task: &str, hops: u32) -> Redirect {

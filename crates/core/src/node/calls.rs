@@ -8,7 +8,7 @@ use mutirao_wire::inner_call::CallWithdrawal;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, Broadcast, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, Message,
-    Place as Where, Redirect, RequestId, Role, ServiceName, ServiceOffer, Status, Watch,
+    Place as Where, Redirect, RequestId, Role, ServiceName, ServiceOffer, Watch,
 };
 
 use super::subjects::CallHandler;
@@ -53,7 +53,8 @@ impl CallHandler<'_> {
             // All peers are asked, because the services in their last heartbeat may be out of date.
             let alive = self.registry.masters();
             let peers = self.members().entries(now).into_iter();
-            let masters = peers.filter(|peer| peer.role == Some(Role::Master) && peer.status != Status::Left);
+            let notes = self.members().notes(now);
+            let masters = peers.filter(|peer| peer.role == Some(Role::Master) && !notes.of(peer).stopped_cleanly);
             for server_id in masters.filter_map(|peer| peer.server_id) {
                 let distant = self.members().distant(&server_id);
                 let route = match alive.iter().find(|peer| peer.presence.server_id == server_id) {

@@ -17,7 +17,7 @@ impl GroupHandler<'_> {
         if self.own.stopped || !self.group.as_ref().is_some_and(|group| group.is_poll_due(now)) {
             return;
         }
-        let mut view = self.registry.group_view();
+        let mut view = self.registry.group_view(now);
         let address = self.directory().own_address();
         let load = self.load.report();
         view.own_load = (load.pending, load.workers);
@@ -28,6 +28,10 @@ impl GroupHandler<'_> {
         }
         let Some(group) = &mut self.group else { return };
         group.poll_peers(view, address, now);
+        // ELECT must show a member as TIMEOUT as soon as the registry does.
+        if let Some(due) = self.registry.next_shown_timeout(now) {
+            group.poll_soon(due);
+        }
         let peers = &self.own.config.peers;
         let needs_review = !peers.is_empty() && group.is_stuck(now) && self.is_exercise();
         let contacts = needs_review.then(|| self.registry.contacts(peers));

@@ -6,8 +6,9 @@ use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::incident::{Incident, IncidentKind};
+use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Event, HistoryQuery, Message, Role, ServerId, Status, Unreached};
+use mutirao_wire::{Body, Event, HistoryQuery, Message, NodeEntry, Role, ServerId, Status, Unreached};
 
 use super::subjects::HistoryHandler;
 
@@ -65,9 +66,11 @@ impl HistoryHandler<'_> {
             return self.outbox.reply(&reply, Body::HistoryAnswer(Box::new(page)).with_facts(facts));
         }
         let alive = self.registry.masters();
-        let peers = self.registry.view(now).into_iter().filter(|peer| peer.role != Some(Role::Worker)).map(|peer| {
+        let notes: RegistryNotes = self.registry.notes().collect();
+        let is_master = |peer: &NodeEntry| peer.role != Some(Role::Worker) && !peer.is_second_address();
+        let peers = self.registry.view(now).into_iter().filter(is_master).map(|peer| {
             let native = alive.iter().find(|it| Some(&it.presence.server_id) == peer.server_id.as_ref());
-            let reason = match (peer.status, peer.role) {
+            let reason = match (notes.status_for_alerts(&peer), peer.role) {
                 (Status::Unknown, _) => "that master has never answered",
                 (Status::Timeout, _) => "that master does not answer heartbeats",
                 (Status::Left, _) => "that master has left",

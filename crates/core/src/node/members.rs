@@ -11,9 +11,11 @@ use mutirao_peers::gossip::GossipMember;
 use mutirao_peers::peer::GossipStatus;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::message_text::for_display::{GOSSIP_ALIVE, GOSSIP_SUSPECTED};
+use mutirao_wire::node_notes::{NodeNotes, RegistryNotes};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Body, DRAINED, ErrorAnswer, ErrorCode, EventKind, Learnt, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery,
@@ -50,8 +52,34 @@ fn status_of(member: &GossipMember) -> Status {
 }
 
 impl<'a> ClusterMembers<'a> {
-    /// The known nodes, as `NODES` reports them, ordered by key.
+    /// The known nodes, ordered by key. A native node has one entry, however many addresses lead to it.
     pub(super) fn entries(&self, now: Time) -> Vec<NodeEntry> {
+        let mut entries = self.rows(now);
+        entries.retain(|entry| !entry.is_second_address());
+        entries
+    }
+
+    /// The further keys of the entries in `NODES`.
+    pub(super) fn notes(&self, now: Time) -> RegistryNotes {
+        let stopped = NodeNotes { stopped_cleanly: true, ..NodeNotes::default() };
+        let unseen = self.other_members().filter(|member| self.has_left_long_ago(member, now));
+        self.registry.notes().chain(unseen.map(|member| (member.profile.address.clone(), stopped.clone()))).collect()
+    }
+
+    /// Whether gossip says that a named peer, which has never answered this node, left more than the timeout ago.
+    fn has_left_long_ago(&self, member: &GossipMember, now: Time) -> bool {
+        let is_at = |it: &GossipMember| it.profile.address == member.profile.address;
+        member.state == State::Left
+            && member.since + self.own.config.timeout <= now
+            && self.registry.rows().any(|row| {
+                row.is_named && row.status == Status::Unknown && row.address == member.profile.address
+            })
+            // If several nodes have used the address, only the latest is shown.
+            && !self.other_members().any(|it| is_at(it) && (it.state.is_live() || it.since > member.since))
+    }
+
+    /// The entries of `NODES`, ordered by key.
+    pub(super) fn rows(&self, now: Time) -> Vec<NodeEntry> {
         let mut entries = self.registry.view(now);
         let Some(gossip) = &self.gossip else { return entries };
         for entry in entries.iter_mut().filter(|_| self.cluster.is_large) {
@@ -103,7 +131,7 @@ impl<'a> ClusterMembers<'a> {
                 && service.is_none_or(|it| entry.server_id.as_ref().is_some_and(|id| self.is_offered_by(id, it)))
         };
         let after = |entry: &NodeEntry| query.after.as_ref().is_none_or(|after| entry.key > *after);
-        let all = self.entries(now);
+        let all = self.rows(now);
         let mut nodes: Vec<NodeEntry> = all.into_iter().filter(|entry| asked(entry) && after(entry)).collect();
         let one = query.server_id.is_some() || query.address.is_some() || query.name.is_some();
         if one && nodes.is_empty() && query.after.is_none() {
@@ -115,6 +143,7 @@ impl<'a> ClusterMembers<'a> {
         let drained = nodes.iter().filter(|it| it.server_id.as_ref().is_some_and(|id| self.drains.has_master(id)));
         let facts = drained.map(|it| Facts { of: it.key.clone(), is_drained: true, ..Facts::default() }).collect();
         Body::NodesAnswer(Box::new(NodesAnswer { server_id: self.own.identity.server_id.clone(), nodes, more }))
+            .with(ExtraKeys::Nodes(self.notes(now)))
             .with_facts(facts)
     }
 
@@ -167,7 +196,7 @@ impl<'a> ClusterMembers<'a> {
             group: Some(profile.group.clone()),
             group_id: None,
             leads: false,
-            status: status_of(member),
+            status: if self.has_left_long_ago(member, now) { Status::Timeout } else { status_of(member) },
             last_seen: Some(now.since(contact.map_or(member.since, |contact| contact.last_seen))),
             rtt: contact.and_then(|contact| contact.rtt),
             load: Some(profile.load),

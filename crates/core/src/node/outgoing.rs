@@ -93,7 +93,7 @@ impl Lending<'_> {
                 Ok(Body::LoanDone(done)) => loans.on_action_done(token, *done, now),
                 Ok(Body::ReleaseAnswer(answer)) => loans.on_release_answer(token, *answer, now),
                 Ok(Body::Error(error)) => {
-                    loans.on_not_understood(token, &format!("{}: {}", error.code.as_str(), error.detail), now);
+                    loans.on_not_understood(token, &format!("it answered with {}", error.summary()), now);
                 }
                 Ok(_) => {
                     loans.on_failed(token, "the other master only acknowledged the request, without answering it", now)

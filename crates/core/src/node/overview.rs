@@ -66,7 +66,7 @@ impl Node {
 
     /// The known nodes, as `NODES` reports them, ordered by key.
     pub fn registry(&self, now: Time) -> Vec<NodeEntry> {
-        self.members().entries(now)
+        self.members().rows(now)
     }
 }
 

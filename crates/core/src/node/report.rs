@@ -75,7 +75,11 @@ impl StatusReporter<'_> {
     fn neighbours_report(&self, now: Time) -> Vec<NeighbourReport> {
         // Third-party nodes do not state their role. They count as masters, because nobody configures a worker as a
         // peer.
-        let masters = self.registry.view(now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
+        let masters = self
+            .registry
+            .view(now)
+            .into_iter()
+            .filter(|entry| entry.role != Some(Role::Worker) && !entry.is_second_address());
         let neighbours = masters.map(|entry| NeighbourReport {
             server: entry.key,
             available: entry.status == Status::Alive,
@@ -346,7 +350,9 @@ mod tests {
         let jobs = harness.jobs();
         assert_eq!((tasks.completed, tasks.failed), (jobs.counts.ok, jobs.counts.nok + jobs.counts.buried));
         assert_eq!(Some(tasks.oldest), jobs.oldest);
-        let Body::NodesAnswer(nodes) = harness.node.members().nodes(&NodesQuery::default(), None, harness.now) else {
+        let Body::NodesAnswer(nodes) =
+            harness.node.members().nodes(&NodesQuery::default(), None, harness.now).bare().clone()
+        else {
             panic!()
         };
         let nodes: Vec<NeighbourReport> = nodes

@@ -8,8 +8,8 @@ use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    AuthAnswer, Body, Epoch, ErrorAnswer, ErrorCode, JobOptions, JobTask, LoanAction, LoanId, MAX_QUOTE, Message,
-    Permission, RequestId, ServerId, Submit, cluster_request, job_listing, node_message, plain_answer, quote,
+    AuthAnswer, Body, Epoch, ErrorAnswer, ErrorCode, JobOptions, JobTask, LoanAction, LoanId, Message, Permission,
+    RequestId, ServerId, Submit, cluster_request, job_listing, node_message, plain_answer,
 };
 
 use super::Node;
@@ -66,10 +66,7 @@ impl Node {
                 if id.as_ref().is_some_and(|id| mutirao_farm::calls::CallKey::from_request_id(id.as_str()).is_some()) {
                     return self.call_handler().on_call_answer(id.as_ref(), Body::Error(error), now);
                 }
-                // The peer's text goes to logs and screens, so shorten it to one line.
-                let code = quote(error.code.as_str(), 40);
-                let detail = quote(&error.detail, MAX_QUOTE);
-                let reason = format!("it answered the heartbeat with {code}: {detail}");
+                let reason = format!("it answered the heartbeat with {}", error.summary());
                 self.registry.on_rejected(link, reason, !is_native_refusal(&error.code), now);
             }
             Body::CallAnswer(_) | Body::BroadcastAnswer(_) | Body::Redirect(_) if link.is_outbound() => {

@@ -180,7 +180,7 @@ impl DialectHandler<'_> {
     /// Handles a heartbeat answer that has no id, using the peer's address as its id.
     fn on_anonymous_peer_answer(&mut self, link: LinkId, now: Time) {
         if let Some(server_id) = self.registry.row_on(link).and_then(|row| ServerId::new(row.address.to_string())) {
-            self.registry.set_course_form(link, true);
+            self.registry.set_answer_form(link, true, Vec::new());
             self.registry.on_answer(link, None, HeartbeatAnswer { server_id, presence: None }, now);
         }
     }

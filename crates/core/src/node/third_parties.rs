@@ -47,6 +47,15 @@ impl Peers<'_> {
         }
     }
 
+    /// Whether another program has answered by sending this node's heartbeat back, even with its id. A secured node
+    /// cannot tell, because heartbeats that it receives before authentication do not reach the core.
+    pub(super) fn is_own_heartbeat_sent_back(&self, link: LinkId, presence: &Presence, now: Time) -> bool {
+        presence.server_id == self.own.identity.server_id
+            && presence.address == self.directory().address_on(link)
+            && !self.own.protected
+            && !self.registry.may_lead_here(link, now)
+    }
+
     /// Handles a message if it answers the `HELLO` probe. Returns whether it did.
     pub(super) fn on_hello_answer(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body) -> bool {
         let is_ours = |task: &str| id.map_or(task == "HELLO", |id| id.as_str() == HELLO_ID);

@@ -11,6 +11,7 @@ use mutirao_wire::apps::Endpoint;
 use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::gossip::{State, WebServer};
+use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -110,9 +111,24 @@ impl<'a> CoreView<'a> {
 
 /// Queries about peers, gossip and shared values.
 impl<'a> CoreView<'a> {
-    /// The known nodes, as `NODES` reports them, ordered by key.
+    /// The known nodes, ordered by key. A native node has one entry, however many addresses lead to it.
     pub fn registry(self, now: Time) -> Vec<NodeEntry> {
+        self.node().members().entries(now)
+    }
+
+    /// The entries of `NODES`, ordered by key.
+    pub fn registry_rows(self, now: Time) -> Vec<NodeEntry> {
         self.node().registry(now)
+    }
+
+    /// The further keys of those entries.
+    pub fn registry_notes(self, now: Time) -> RegistryNotes {
+        self.node().members().notes(now)
+    }
+
+    /// The next time at which a LEFT peer is shown as TIMEOUT. No event announces that.
+    pub fn next_shown_timeout(self, now: Time) -> Option<Time> {
+        self.node().registry.next_shown_timeout(now)
     }
 
     /// The peers that this node sends heartbeats to, without information from gossip.
@@ -252,6 +268,11 @@ impl<'a> CoreView<'a> {
     /// Whether the consensus group is in use, so that leader and quorum changes are worth showing to users.
     pub fn uses_consensus(self) -> bool {
         self.node().group.as_ref().is_some_and(|group| group.is_in_use())
+    }
+
+    /// Whether users should be told who leads the group.
+    pub fn shows_leader(self) -> bool {
+        self.node().group.as_ref().is_some_and(|group| group.shows_leader())
     }
 
     /// A short human-readable description of the consensus group. `None` if this node takes no part in one.

@@ -328,7 +328,7 @@ impl Explainer<'_> {
     }
 
     fn why_peer(&self, peer: &str, now: Time) -> Result<(String, String), String> {
-        let entry = self.members().entries(now).into_iter().find(|entry| {
+        let entry = self.members().rows(now).into_iter().find(|entry| {
             entry.key == peer || entry.name.as_deref() == Some(peer) || entry.address.to_string() == peer
         });
         if self.is_this_master(peer, entry.is_some()) {

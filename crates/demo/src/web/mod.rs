@@ -54,8 +54,10 @@ fn url(port: u16) -> String {
 
 /// Binds the address given by `option`. On failure, prints the error and returns the exit code.
 fn listen(option: &str, address: SocketAddr) -> Result<Listener, u8> {
-    Listener::bind(address).map_err(|error| match error {
-        BindError::Taken(_) => exit::error(exit::PORT_TAKEN, format!("{address} is in use; choose another {option}")),
+    Listener::bind(address).map_err(|error: BindError| match error {
+        _ if error.is_port_taken() => {
+            exit::error(exit::PORT_TAKEN, format!("{address} is in use; choose another {option}"))
+        }
         error => exit::error(exit::FAILURE, format!("{option}: {error}")),
     })
 }

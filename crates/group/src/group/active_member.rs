@@ -236,6 +236,7 @@ impl ActiveMember {
         }
         match view.master(&member.server_id) {
             Some(master) if master.alive && self.proofs.link_to(raft_id, true).is_some() => Status::Alive,
+            Some(master) if master.has_left => Status::Left,
             Some(_) => Status::Timeout,
             None => Status::Unknown,
         }

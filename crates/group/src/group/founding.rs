@@ -225,6 +225,7 @@ mod tests {
             address: "127.0.0.1:9101".parse().unwrap(),
             link: Some(LinkId(1 + 4 * nth as u64)),
             alive: true,
+            has_left: false,
             group: "default".to_owned(),
             presence,
             load: (0, 0),

@@ -172,6 +172,7 @@ mod tests {
             address: format!("10.0.0.{nth}:9101").parse().unwrap(),
             link: None,
             alive,
+            has_left: false,
             group: "default".to_owned(),
             presence: GroupPresence::default(),
             load,

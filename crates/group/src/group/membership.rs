@@ -32,7 +32,7 @@ impl ConsensusGroup {
         match self.search.next_step(filtered.as_ref().unwrap_or(&self.view), self.left_group.as_ref(), now) {
             FoundingStep::Wait(why) => {
                 if why != self.wait_reason {
-                    let level = if self.is_in_use { LogLevel::Info } else { LogLevel::Debug };
+                    let level = if self.shows_leader() { LogLevel::Info } else { LogLevel::Debug };
                     self.out.log(level, format!("no group yet: {why}"));
                 }
                 self.wait_reason = why;

@@ -8,7 +8,7 @@ use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Command, ErrorAnswer, ErrorCode, GroupRole, LeaseAction, LeaseRequest, MAX_LEASE_WAIT, MembersAction,
-    MembersDone, Message, NewMember, RaftId, RequestId, ServerId, Status,
+    MembersDone, Message, NewMember, Permission, RaftId, RequestId, ServerId, Status,
 };
 
 use super::active_member::ActiveMember;
@@ -29,7 +29,12 @@ impl ConsensusGroup {
         // its own, such as to join again, and those may still be forwarded.
         let forwarded = reply.id.as_ref().is_some_and(is_forwarded);
         let by_member = forwarded && self.active.as_ref().is_some_and(|active| active.proofs.identity(link).is_some());
-        self.is_in_use |= !matches!(&body, Body::Members(action) if matches!(**action, MembersAction::Admit(_)));
+        if body.permission() == Permission::Read && self.missing_voters(now).is_none() {
+            // Commands such as `why` read the leases of any group, which shows no need for its majority.
+            self.is_leader_of_interest = true;
+        } else {
+            self.is_in_use |= !matches!(&body, Body::Members(action) if matches!(**action, MembersAction::Admit(_)));
+        }
         let until = now + REQUEST_TIMEOUT;
         let mut pending = PendingRequest {
             reply,

@@ -89,6 +89,8 @@ pub struct ConsensusGroup {
     pub(super) peer_count: Option<usize>,
     /// See [`ConsensusGroup::is_in_use`].
     pub(super) is_in_use: bool,
+    /// Whether somebody has asked who leads, or the leader has changed.
+    pub(super) is_leader_of_interest: bool,
     /// Whether this master has never had a secret, and its node supports [`GroupNotice::Archive`].
     pub may_be_exercise: bool,
     /// A snapshot is taken after this many entries.
@@ -122,6 +124,7 @@ impl ConsensusGroup {
         let search = GroupSearch::new(own.server_id.clone(), own.group.clone(), settings.expect, timeout, now);
         let mut new = ConsensusGroup {
             is_in_use: settings.expect.is_some(),
+            is_leader_of_interest: false,
             peer_count: None,
             settings,
             timeout,
@@ -200,16 +203,21 @@ impl ConsensusGroup {
         self.forget = forget;
     }
 
-    /// Whether anybody uses consensus. That is so if the ledger holds data besides its members, a request has arrived,
-    /// `--expect` is set, or the group is more than two idle masters on one machine. Until then, leaders and majorities
-    /// are of no interest to users.
+    /// Whether anybody uses consensus. That is so if the ledger holds data besides its members, a change was requested, a
+    /// read has found no majority, `--expect` is set, or the group is more than two idle masters on one machine. Until
+    /// then, the loss of the majority is of no interest to users.
     pub fn is_in_use(&self) -> bool {
         self.is_in_use
     }
 
-    /// Records a query for the leader, which counts as use of the group if other masters are known.
+    /// Whether users should be told who leads: the group is in use, somebody has asked, or the leader has changed.
+    pub fn shows_leader(&self) -> bool {
+        self.is_in_use || self.is_leader_of_interest
+    }
+
+    /// Records a query for the leader. It shows an interest in the election if other masters are known.
     pub fn on_leader_queried(&mut self) {
-        self.is_in_use |= !self.view.masters.is_empty();
+        self.is_leader_of_interest |= !self.view.masters.is_empty();
     }
 
     /// The group information that heartbeats carry.

@@ -63,6 +63,7 @@ fn view(group_id: &str, sees: u64) -> RegistryView {
         address: "10.0.0.3:9101".parse().unwrap(),
         link: Some(OTHER),
         alive: true,
+        has_left: false,
         group: "default".to_owned(),
         presence,
         load: (0, 0),
@@ -198,14 +199,14 @@ fn separate_groups_are_reported_late_with_a_command_that_can_work() {
 }
 
 #[test]
-fn an_idle_pair_on_one_machine_is_quiet_even_without_a_majority_until_somebody_asks_who_leads() {
+fn asking_who_leads_an_idle_pair_on_one_machine_does_not_make_its_majority_matter() {
     let mut group = second_of_two(true, vec![]);
     let mut local = view("aaaaaaaa", 2);
     local.masters[0].address = "127.0.0.1:9102".parse().unwrap();
     poll(&mut group, local, 5000);
-    assert!(group.missing_voters(at(5000)).is_some() && !group.is_in_use());
+    assert!(group.missing_voters(at(5000)).is_some() && !group.shows_leader());
     group.on_leader_queried();
-    assert!(group.is_in_use());
+    assert!(group.shows_leader() && !group.is_in_use());
 }
 
 fn lease(action: LeaseAction) -> Body {

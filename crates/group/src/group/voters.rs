@@ -80,18 +80,18 @@ impl ConsensusGroup {
         self.leave_if_removed(now);
     }
 
-    /// Logs the leader and the voters once the group is in use, and again whenever the voters change.
+    /// Logs the leader and the voters once they are of interest, and again whenever the voters change.
     fn log_agreement(&mut self, now: Time) {
         let lasts = self.quorum_timeout() * 2;
         let Some(active) = &mut self.active else { return };
         let Some(leader) = active.raft_status.leader else { return };
-        // Mark the group as in use only if a change of leader lasts. In a group of two, a master that is merely
+        // A change of leader is of interest only if it lasts. In a group of two, a master that is merely
         // shutting down also causes a brief change, by handing over its leadership.
         if *active.first_leader.get_or_insert(leader) != leader {
-            self.is_in_use |= *active.leader_changed_at.get_or_insert(now) + lasts <= now;
+            self.is_leader_of_interest |= *active.leader_changed_at.get_or_insert(now) + lasts <= now;
         }
         let voters = active.voters();
-        if !self.is_in_use || voters.len() < 2 || voters == active.logged_voters {
+        if !(self.is_in_use || self.is_leader_of_interest) || voters.len() < 2 || voters == active.logged_voters {
             return;
         }
         let name = |id: &RaftId| active.ledger.member(*id).map_or("a former member", |member| &member.name);

@@ -60,7 +60,7 @@ function farm(master) {
     h('div.title', {},
       h('h3', { class: master.name.length > SHORT_NAME && 'long' }, h('button.name', selects(master), master.name)),
       alive && master.leader && h('span.badge.leader', {}, '★ leader'),
-      h('span.badge.status', { class: alive ? 'good' : master.status === 'TIMEOUT' ? 'bad' : 'neutral' },
+      h('span.badge.status', { class: alive ? 'good' : master.status === 'TIMEOUT' && !master.stopped_cleanly ? 'bad' : 'neutral' },
         `${SYMBOLS[master.status] ?? '?'} ${master.status}`)),
     condition(master),
     master.tag && h('p.reason.member-tag', {}, h('bdi', {}, master.tag)),
@@ -102,7 +102,7 @@ export function partners(workers, side) {
   return masters.length > 2 ? count(masters.length, 'master') : masters.map(master => master.name).join(' and ');
 }
 
-function condition({ alive, stale, saturated, address, cpu }) {
+function condition({ alive, stale, saturated, address, cpu, unreported }) {
   if (!alive) {
     return h('p.condition', {}, h('span', {}, address),
       stale !== undefined && h('b.end', {}, `Last seen ${duration(cluster.now - stale)} ago`));
@@ -110,7 +110,7 @@ function condition({ alive, stale, saturated, address, cpu }) {
   return h('p.condition', {},
     h('span', {}, address),
     saturated && h('span.badge.warn', {}, '▲ overloaded'),
-    cpu !== undefined && h('span.end', {}, `CPU ${cpu}%`));
+    cpu === undefined ? unreported?.includes('CPU') && h('span.end', {}, 'CPU ?') : h('span.end', {}, `CPU ${cpu}%`));
 }
 
 /** The length of the queue as a number. Where thresholds decide about loans, also as a bar with both. */
@@ -121,7 +121,8 @@ function queue(master) {
   if (waiting === undefined && running === undefined) return undefined;
   const x = jobs => `${Math.min(100, (100 * jobs) / (1.5 * capacity || 1))}%`;
   const mark = jobs => jobs !== undefined && h('line', { x1: x(jobs), x2: x(jobs), y2: '100%' });
-  const figure = (jobs, label) => jobs !== undefined && h('span', {}, h('b', {}, number(jobs)), label);
+  const figure = (jobs, label) => (jobs !== undefined || master.unreported !== undefined)
+    && h('span', {}, h('b', {}, jobs === undefined ? '?' : number(jobs)), label);
   return h('div', {},
     h('p.figures', {}, figure(waiting, ' waiting'), figure(running === undefined ? running : running + guestJobs, ' running'),
       guestJobs > 0 && h('span.muted', {}, `${number(guestJobs)} of them for neighbours`),

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::Implementation;
+use mutirao_wire::node_notes::LoadField;
 use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{Address, Learnt, Role, Status};
@@ -76,7 +77,9 @@ pub enum LoadError {
 pub(crate) struct CapabilityProbes {
     plain: PlainHeartbeat,
     /// Whether the peer has answered in the form of one of the course's generations.
-    is_course: bool,
+    pub(super) is_course: bool,
+    /// The values of the load that the peer's last heartbeat answer has omitted, although it had the native form.
+    pub(crate) omitted: Vec<LoadField>,
     pub(crate) implementation: Implementation,
     /// The link on which `HELLO` is pending.
     hello_link: Option<LinkId>,
@@ -129,8 +132,13 @@ impl CapabilityProbes {
     /// ignored.
     pub(super) fn on_connect_failed(&mut self) {
         let implementation = self.implementation;
-        *self =
-            CapabilityProbes { implementation, load: Some(Err(LoadError::Unreachable)), ..CapabilityProbes::default() };
+        let omitted = std::mem::take(&mut self.omitted);
+        *self = CapabilityProbes {
+            implementation,
+            omitted,
+            load: Some(Err(LoadError::Unreachable)),
+            ..CapabilityProbes::default()
+        };
     }
 
     /// Whether `HELLO` is pending.
@@ -144,7 +152,8 @@ impl CapabilityProbes {
     pub(super) fn on_peer_replaced(&mut self) -> bool {
         let was_plain = self.plain == PlainHeartbeat::Required;
         let plain = if was_plain { PlainHeartbeat::Unused } else { self.plain };
-        *self = CapabilityProbes { plain, is_course: self.is_course, ..CapabilityProbes::default() };
+        let omitted = std::mem::take(&mut self.omitted);
+        *self = CapabilityProbes { plain, is_course: self.is_course, omitted, ..CapabilityProbes::default() };
         was_plain
     }
 
@@ -222,9 +231,12 @@ impl Registry {
     }
 
     /// Records whether the heartbeat answer about to be handled on this link uses the format of one of the course's
-    /// protocol generations.
-    pub fn set_course_form(&mut self, link: LinkId, is_course: bool) {
-        self.with_link(link, |peer, _| peer.probes.is_course = is_course);
+    /// protocol generations, and which values of the load it omits.
+    pub fn set_answer_form(&mut self, link: LinkId, is_course: bool, omitted: Vec<LoadField>) {
+        self.with_link(link, |peer, _| {
+            peer.probes.is_course = is_course;
+            peer.probes.omitted = omitted;
+        });
     }
 
     /// Sends the probes that are due after an answer to a heartbeat.

@@ -1,13 +1,13 @@
-//! Read-only views of the registry for client redirects, the consensus group, loans and users.
+//! Read-only views of the registry for client redirects, the consensus group and loans.
 
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_state_machine::masters::{MasterView, RegistryView};
 use mutirao_state_machine::{LinkId, masters};
+use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Learnt, NodeEntry, Presence, Role, Score, ServerId, Status};
+use mutirao_wire::{Address, Learnt, Presence, Role, Score, ServerId, Status};
 
 use super::Registry;
-use crate::peer::RegistryPeer;
 
 /// An ALIVE native master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,13 +24,15 @@ pub struct ConnectedMaster<'a> {
     pub is_native: bool,
 }
 
-/// An ALIVE third-party peer that has reported that it is not saturated. Clients may be sent to it only in answer to
+/// An ALIVE third-party peer that has reported a load, and is not saturated. Clients may be sent to it only in answer to
 /// `REDIRECT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThirdPartyTarget<'a> {
     /// The peer's score, as seen from this node.
     pub score: Score,
     pub address: &'a Address,
+    /// The values that the peer has reported.
+    pub load: PeerLoad,
     /// The peer's name, or else its id.
     pub name: &'a str,
 }
@@ -75,7 +77,7 @@ impl Registry {
         let idle = alive.filter(|peer| peer.load().is_some_and(|load| !load.report().saturated));
         let found = idle.filter_map(|peer| {
             let name = peer.name().unwrap_or(peer.server_id.as_ref()?.tag());
-            Some(ThirdPartyTarget { score: peer.score(), address: &peer.address, name })
+            Some(ThirdPartyTarget { score: peer.score(), address: &peer.address, load: peer.load()?, name })
         });
         let mut found: Vec<ThirdPartyTarget<'_>> = found.collect();
         found.order_by_key(|target| target.score);
@@ -84,7 +86,7 @@ impl Registry {
 
     /// What the consensus group needs from the registry: one entry per native master, and the number of configured
     /// peers that have not answered.
-    pub fn group_view(&self) -> RegistryView {
+    pub fn group_view(&self, now: Time) -> RegistryView {
         let mut masters: SortedMap<&ServerId, MasterView> = SortedMap::new();
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
             let (Some(server_id), Some(presence)) = (&peer.server_id, &peer.presence) else { continue };
@@ -97,6 +99,7 @@ impl Registry {
                 address: peer.address.clone(),
                 link: if peer.status == Status::Alive { peer.link() } else { None },
                 alive: peer.status == Status::Alive,
+                has_left: peer.shown_status(self.timeout, now) == Status::Left,
                 group: presence.group.clone(),
                 presence: presence.group_presence.clone(),
                 load: (presence.load.pending, presence.load.workers),
@@ -153,20 +156,5 @@ impl Registry {
             }
         }
         found.into_values().collect()
-    }
-
-    /// The rows to show to users, ordered by key, one per id. If two configured addresses lead to the same node, the
-    /// one that answered last is shown.
-    pub fn view(&self, now: Time) -> Vec<NodeEntry> {
-        let mut shown: SortedMap<String, &RegistryPeer> = SortedMap::new();
-        let rank =
-            |peer: &RegistryPeer| (peer.status == Status::Alive, peer.last_seen, peer.learnt == Learnt::Configured);
-        for peer in self.peers.values().filter(|peer| !peer.is_self) {
-            let best = shown.entry(peer.key()).or_insert(peer);
-            if rank(peer) > rank(best) {
-                *best = peer;
-            }
-        }
-        shown.into_values().map(|peer| peer.view(self.timeout, now)).collect()
     }
 }

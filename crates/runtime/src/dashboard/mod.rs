@@ -231,6 +231,7 @@ impl DashboardPublisher<'_> {
         };
         let masters =
             self.core.view().masters(self.scheduler.now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
-        masters.map(|entry| KnownMaster { is_suspect: is_suspect(&entry), entry }).collect()
+        let notes = self.core.view().registry_notes(self.scheduler.now);
+        masters.map(|entry| KnownMaster { is_suspect: is_suspect(&entry), notes: notes.of(&entry), entry }).collect()
     }
 }

@@ -40,6 +40,8 @@ pub(super) struct Observers {
     /// `live_at` is when the next one is due.
     live_left: u8,
     live_at: Time,
+    /// When a peer that was last shown as LEFT becomes TIMEOUT, which is a change without an event.
+    left_until: Time,
 }
 
 impl Observers {
@@ -69,6 +71,7 @@ impl Observers {
             registry_skips: 0,
             live_left: LIVE_REGISTRY_UPDATES,
             live_at: scheduler.now + LIVE_REGISTRY_INTERVAL,
+            left_until: Time::FAR,
         })
     }
 
@@ -99,6 +102,9 @@ impl Observers {
         if node.uses_consensus() {
             watcher.agreement_is_used();
         }
+        if node.shows_leader() {
+            watcher.leader_is_of_interest();
+        }
         for (event, lines) in self.events.drain(..) {
             // `named_event` adds the names of nodes. Watchers that display live state get it for most events. All
             // watchers get it for a lost quorum, so that they can list the missing voters.
@@ -124,7 +130,14 @@ impl Observers {
         node: CoreView<'_>,
         scheduler: &mut LoopScheduler,
     ) {
-        if self.live_left == 0 || !watcher.is_live() {
+        if !watcher.is_live() {
+            return;
+        }
+        if self.left_until <= scheduler.now {
+            self.show_registry(watcher, node, scheduler.now);
+        }
+        scheduler.timers.arm(self.left_until, TimerOwner::Registry);
+        if self.live_left == 0 {
             return;
         }
         if self.live_at <= scheduler.now {
@@ -159,7 +172,9 @@ impl Observers {
             watcher.farm(farm);
             watcher.unassisted_reason(node.why_nothing_is_borrowed(EXPLAIN_WAIT_AFTER, now));
         }
-        let nodes = node.registry(now);
+        let nodes = node.registry_rows(now);
+        self.left_until = node.next_shown_timeout(now).unwrap_or(Time::FAR);
+        watcher.registry_notes(node.registry_notes(now));
         if nodes.is_empty() {
             watcher.duplicate_ids(node.duplicate_id_peers());
         }

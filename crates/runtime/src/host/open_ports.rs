@@ -1,4 +1,4 @@
-//! Checks whether a local listening port is exposed to other machines. Linux only.
+//! Finds out what holds a local port, and whether a listener is exposed to other machines. Linux only.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
@@ -6,27 +6,49 @@ use std::net::{IpAddr, Ipv6Addr};
 /// The state code of a listening socket in `/proc/net/tcp` (include/net/tcp_states.h).
 const TCP_LISTEN: &str = "0A";
 
+/// The state codes of a connection that this machine has closed: `FIN_WAIT1`, `FIN_WAIT2`, `TIME_WAIT`, `LAST_ACK` and
+/// `CLOSING`.
+const TCP_CLOSED: [&str; 5] = ["04", "05", "06", "09", "0B"];
+
+/// What keeps a port in use. If there are several kinds, the last one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PortHolder {
+    ClosedConnection,
+    OpenConnection,
+    Listener,
+}
+
+/// What holds `port`. `None` if nothing is found.
+pub(crate) fn holder(port: u16) -> Option<PortHolder> {
+    let holder = |(_, _, state)| match state {
+        TCP_LISTEN => PortHolder::Listener,
+        _ if TCP_CLOSED.contains(&state) => PortHolder::ClosedConnection,
+        _ => PortHolder::OpenConnection,
+    };
+    socket_table().lines().filter_map(parse_socket).filter(|(_, at, _)| *at == port).map(holder).max()
+}
+
+fn socket_table() -> String {
+    ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(|table| fs::read_to_string(table).unwrap_or_default()).concat()
+}
+
 /// Whether a program listens on `port` at a non-loopback address. `None` if nothing listens on it, or this cannot be
 /// determined.
 pub(crate) fn is_open(port: u16) -> Option<bool> {
-    let tables =
-        ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(|table| fs::read_to_string(table).unwrap_or_default());
-    is_open_in_table(&tables.concat(), port)
+    is_open_in_table(&socket_table(), port)
 }
 
 fn is_open_in_table(table: &str, port: u16) -> Option<bool> {
-    let found = table.lines().filter_map(parse_listener).filter(|(_, at)| *at == port);
-    found.map(|(ip, _)| !ip.to_canonical().is_loopback()).reduce(|one, other| one || other)
+    let found = table.lines().filter_map(parse_socket).filter(|(_, at, state)| *at == port && *state == TCP_LISTEN);
+    found.map(|(ip, ..)| !ip.to_canonical().is_loopback()).reduce(|one, other| one || other)
 }
 
-/// Parses the local address from a line of `/proc/net/tcp`, if the socket is listening. The address is the second
+/// Parses a socket's local address and its state code from a line of `/proc/net/tcp`. The address is the second
 /// field, such as `0100007F:238D`, and consists of 32-bit words in native byte order.
-fn parse_listener(line: &str) -> Option<(IpAddr, u16)> {
+fn parse_socket(line: &str) -> Option<(IpAddr, u16, &str)> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (ip, port) = fields.next()?.split_once(':')?;
-    if fields.nth(1)? != TCP_LISTEN {
-        return None;
-    }
+    let state = fields.nth(1)?;
     let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
     let ip = match ip.len() {
         8 => IpAddr::from(word(0)?),
@@ -35,7 +57,7 @@ fn parse_listener(line: &str) -> Option<(IpAddr, u16)> {
             IpAddr::from(Ipv6Addr::from(<[u8; 16]>::try_from(words.concat()).ok()?))
         }
     };
-    Some((ip, u16::from_str_radix(port, 16).ok()?))
+    Some((ip, u16::from_str_radix(port, 16).ok()?, state))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
+use crate::host::open_ports::{self, PortHolder};
 use crate::limits::{ACCEPTS_PER_TURN, BACKLOG};
 use crate::{BindError, ShutdownHandle, os};
 
@@ -26,7 +27,7 @@ impl Listener {
     /// [`BindError::Taken`] if another process listens there, [`BindError::Other`] if the address cannot be used.
     pub fn bind(address: SocketAddr) -> Result<Listener, BindError> {
         let socket = bind(address).map_err(|error| match error.kind() {
-            ErrorKind::AddrInUse => BindError::Taken(address),
+            ErrorKind::AddrInUse => in_use_error(address),
             _ => BindError::Other(address, error),
         })?;
         let local = socket.local_addr().map_err(|error| BindError::Other(address, error))?;
@@ -43,6 +44,19 @@ impl Listener {
     pub fn shutdown_handle(&self) -> &ShutdownHandle {
         &self.shutdown_handle
     }
+}
+
+/// Tells a listener from mere connections. Those of a program without `SO_REUSEADDR` hold its port after it has stopped.
+fn in_use_error(address: SocketAddr) -> BindError {
+    let why = match open_ports::holder(address.port()) {
+        Some(PortHolder::Listener) | None => return BindError::Taken(address),
+        Some(PortHolder::OpenConnection) => "port taken by an open connection, although nothing listens there",
+        Some(PortHolder::ClosedConnection) => {
+            "port taken by the closed connections of an earlier program (TIME_WAIT), which SO_REUSEADDR in that program \
+             would avoid"
+        }
+    };
+    BindError::Other(address, io::Error::new(ErrorKind::AddrInUse, why))
 }
 
 fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
@@ -164,6 +178,28 @@ mod tests {
         let second = Listener::bind(first.local_addr()).unwrap_err();
         assert!(matches!(second, BindError::Taken(address) if address == first.local_addr()), "{second}");
         assert!(second.to_string().contains("port taken"));
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_port_that_only_connections_hold_is_not_blamed_on_a_listener() {
+        // Like Python's `socket.socket()`, and unlike Rust's listeners, this one does not set `SO_REUSEADDR`.
+        let student = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        student.bind(&any_port("127.0.0.1").into()).unwrap();
+        student.listen(1).unwrap();
+        let address = student.local_addr().unwrap().as_socket().unwrap();
+        let _client = std::net::TcpStream::connect(address).unwrap();
+        let (accepted, _) = student.accept().unwrap();
+        // Shut the sockets down, because a process that another test starts may briefly keep a copy of them open.
+        student.shutdown(std::net::Shutdown::Both).unwrap();
+        let refusal = || {
+            let error = Listener::bind(address).unwrap_err();
+            assert!(error.is_port_taken() && !matches!(error, BindError::Taken(_)), "{error}");
+            error.to_string()
+        };
+        assert!(refusal().contains("an open connection"));
+        accepted.shutdown(std::net::Shutdown::Both).unwrap();
+        assert!(refusal().contains("TIME_WAIT"));
     }
 
     #[test]

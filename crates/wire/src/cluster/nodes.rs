@@ -214,7 +214,8 @@ words! {
         Alive = "ALIVE",
         /// The peer has not answered for the length of the timeout.
         Timeout = "TIMEOUT",
-        /// The peer announced that it was leaving, and has not answered since.
+        /// The peer announced that it was leaving, and has not answered since. A peer that was named with `--peer` is
+        /// TIMEOUT once the timeout has passed.
         Left = "LEFT",
     }
 }
@@ -234,7 +235,8 @@ declare! {
     /// One entry of the registry.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct NodeEntry {
-        /// `KEY`: the id of the server, or its address while the id is not known. Unique in a registry.
+        /// `KEY`: the id of the server, or its address if the id is not known or is another entry's key. Unique in a
+        /// registry.
         pub key: String = "KEY",
         /// `SERVER_ID`. `None` until the peer has answered.
         pub server_id: Option<ServerId> = "SERVER_ID",
@@ -257,7 +259,8 @@ declare! {
         /// `RTT_MS`: the smoothed round-trip time of heartbeats to this peer, with a weight of 1/8 for each new sample.
         /// `None` if the peer never answered.
         pub rtt: Option<Duration> = "RTT_MS" as Micros,
-        /// The last known load of the peer. Only for native peers.
+        /// The last known load of the peer, if it reports any. A CPU load that it does not report is given as 50 %, and
+        /// other values as 0.
         pub load: Option<LoadReport> = "" as Flat,
         /// `SCORE`: 0.7 × CPU % + 0.3 × RTT ms, lower is better. `None` if the load is not known.
         pub score: Option<Score> = "SCORE",
@@ -269,6 +272,15 @@ declare! {
 }
 
 impl NodeEntry {
+    /// Whether this entry is a further address of a native node that has another entry. Whoever counts or asks nodes
+    /// must skip it. Third-party programs with one id are taken to be different nodes.
+    #[doc(hidden)]
+    pub fn is_second_address(&self) -> bool {
+        self.role.is_some()
+            && self.server_id.as_ref().is_some_and(|id| id.as_str() != self.key)
+            && self.key == self.address.to_string()
+    }
+
     /// The entry that a node would have in its own registry.
     #[doc(hidden)]
     pub fn from_own_presence(own: Presence) -> NodeEntry {

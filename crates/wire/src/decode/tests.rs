@@ -290,6 +290,18 @@ fn envelopes_and_workers_lines_are_ignored_and_their_tasks_are_not() {
 }
 
 #[test]
+fn an_error_is_summarised_by_the_parts_that_it_has() {
+    let summary = |fields: &str| match body(&format!(r#"{{"TASK":"LOAD","RESPONSE":"ERROR"{fields}}}"#)) {
+        Body::Error(error) => error.summary(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(summary(r#","ERROR":"BUSY","DETAIL":"full""#), "BUSY: full");
+    assert_eq!(summary(r#","ERROR":"BUSY""#), "BUSY");
+    assert_eq!(summary(r#","DETAIL":"full""#), "an error: full");
+    assert_eq!(summary(""), "an error without ERROR or DETAIL");
+}
+
+#[test]
 fn a_heartbeat_answer_decodes_in_every_generation() {
     let answer = |line: &str| match read(line.as_bytes()) {
         Ok((Message { body: Body::HeartbeatAnswer(answer), .. }, shape)) => (answer, shape),

@@ -421,6 +421,15 @@ impl Edge {
         self.decode_line(prepared, line, true, out).unwrap_or_default()
     }
 
+    fn heartbeat_details(&self, answer: &HeartbeatAnswer, line: &[u8]) -> Option<HeartbeatDetails> {
+        if answer.presence.is_some() {
+            return HeartbeatDetails::from_native_form(line);
+        }
+        let mut details = HeartbeatDetails::from_line(line)?;
+        details.is_course |= self.probe == Some(PeerProbe::CourseHeartbeats);
+        Some(details)
+    }
+
     /// Decodes a line, and answers it directly if the core is not needed. Returns the result for the caller, if any.
     ///
     /// Unless `is_last` is set, a line that is not JSON returns an error without changing any state, so that the caller
@@ -475,10 +484,9 @@ impl Edge {
                     }
                     loans::record_request_form(&mut message.body, shape);
                     if matches!(self.probe, Some(PeerProbe::Heartbeats | PeerProbe::CourseHeartbeats))
-                        && matches!(message.body, Body::HeartbeatAnswer(HeartbeatAnswer { presence: None, .. }))
-                        && let Some(mut details) = HeartbeatDetails::from_line(line)
+                        && let Body::HeartbeatAnswer(answer) = &message.body
+                        && let Some(details) = self.heartbeat_details(answer, line)
                     {
-                        details.is_course |= self.probe == Some(PeerProbe::CourseHeartbeats);
                         message.body = message.body.with(ExtraKeys::Heartbeat(details));
                     }
                     if self.reads_causes

@@ -131,6 +131,14 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
             });
         return line.flag("MORE", page.more || is_truncated).end();
     }
+    if let (Body::NodesAnswer(page), ExtraKeys::Nodes(notes)) = (body, extra) {
+        let line = response("NODES", "OK", id, out).text("SERVER_ID", page.server_id.as_str());
+        let (line, is_truncated) =
+            line.list("NODES", crate::MAX_LINE_BYTES - PAGE_END_RESERVE, &page.nodes, |entry, out| {
+                ObjectWriter::begin(out).flatten(entry).flatten(&notes.of(entry)).close();
+            });
+        return line.flag("MORE", page.more || is_truncated).end();
+    }
     let start = out.len();
     encode_body(body, id, out);
     // Reopen the object to append the extra keys. Its human-readable texts left room for a cause code.
@@ -161,7 +169,7 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
         ExtraKeys::NonVoters(_) if is_full => line.end(),
         ExtraKeys::NonVoters(peers) => line.flatten(peers).end(),
         ExtraKeys::Heartbeat(details) => line.maybe("NAME", details.name.as_deref()).end(),
-        ExtraKeys::Resources(_) => line.end(),
+        ExtraKeys::Resources(_) | ExtraKeys::Nodes(_) => line.end(),
     }
 }
 

@@ -113,7 +113,7 @@ impl DialectHandler<'_> {
         if let Some(loans) = self.loans.as_mut() {
             loans.peer_alive(&server_id, now);
         }
-        self.registry.set_course_form(link, true);
+        self.registry.set_answer_form(link, true, Vec::new());
         self.registry.on_answer(link, None, HeartbeatAnswer { server_id, presence: None }, now);
         self.registry.set_description(link, party.node_label.clone(), problem);
         self.course.peers.insert(address, CoursePeer { party, local_address });

@@ -32,11 +32,14 @@ impl GroupHandler<'_> {
 /// first non-voter.
 fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
     let members = answer.voters.iter().chain(&answer.learners);
-    let mut listed: SortedSet<&ServerId> = members.map(|member| &member.server_id).collect();
+    let members: SortedSet<&ServerId> = members.map(|member| &member.server_id).collect();
+    let mut listed = SortedSet::new();
     let mut peers = Vec::new();
     for peer in registry.rows().filter(|peer| peer.status == Status::Alive) {
         if let Some(server_id) = &peer.server_id
-            && listed.insert(server_id)
+            && !members.contains(server_id)
+            // Third-party programs with one id may be different nodes.
+            && (listed.insert(server_id) || (peer.is_named && peer.is_third_party()))
             && let Some((cause, reason)) = why_not_voting(peer, &answer)
         {
             let name = peer.name().unwrap_or(server_id.tag()).to_owned();

@@ -58,6 +58,7 @@ impl Peers<'_> {
         details: HeartbeatDetails,
         now: Time,
     ) {
+        answer.presence.take_if(|presence| self.is_own_heartbeat_sent_back(link, presence, now));
         if let Some(presence) = &mut answer.presence {
             self.discard_mirrored_fields(link, presence);
         }
@@ -74,7 +75,7 @@ impl Peers<'_> {
             group.poll_soon(now);
         }
         let peer = answer.server_id.clone();
-        self.registry.set_course_form(link, details.is_course);
+        self.registry.set_answer_form(link, details.is_course, details.omitted);
         self.registry.on_answer(link, id.map(RequestId::as_str), answer, now);
         if let Some(name) = details.name {
             self.registry.set_description(link, name, None);
@@ -89,6 +90,9 @@ impl Peers<'_> {
             self.farm.on_leave(server_id, now);
             if let Some(gossip) = self.gossip.as_mut() {
                 gossip.on_member_left(server_id, now);
+            }
+            if let Some(group) = self.group.as_mut() {
+                group.poll_soon(now);
             }
             return self.registry.on_peer_left(server_id, now);
         }

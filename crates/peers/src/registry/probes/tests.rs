@@ -158,7 +158,7 @@ fn the_second_answer_of_a_slow_native_peer_proves_nothing() {
 fn a_slow_course_peer_gets_neither_load_queries_nor_plain_heartbeats() {
     let mut bench = ProbeBench::new();
     bench.next();
-    bench.registry.set_course_form(bench.link, true);
+    bench.registry.set_answer_form(bench.link, true, Vec::new());
     assert!(bench.answer().is_empty());
     assert_eq!(bench.next(), ["full"]);
 }
@@ -214,11 +214,24 @@ fn a_master_that_skips_hello_is_a_third_party_and_gets_no_jobs() {
 }
 
 #[test]
+fn an_entry_has_the_cpu_load_that_its_score_assumes_and_notes_that_it_is_unreported() {
+    let mut bench = ProbeBench::new();
+    bench.answer();
+    bench.report(Ok(PeerLoad { pending: Some(3), saturated: Some(false), workers: Some(0), ..PeerLoad::default() }));
+    let entry = bench.registry.view(bench.now).remove(0);
+    let load = entry.load.unwrap();
+    assert_eq!((load.cpu, load.pending), (Permille::new(500), 3));
+    assert_eq!(entry.score, Some(mutirao_wire::Score::of(load.cpu, entry.rtt.unwrap())));
+    let (_, notes) = bench.registry.notes().next().unwrap();
+    assert_eq!(notes.unreported, [LoadField::Cpu, LoadField::Memory, LoadField::Running]);
+}
+
+#[test]
 fn one_broken_connection_does_not_make_a_master_a_third_party() {
     let mut bench = ProbeBench::new();
     for _ in 0..MAX_DISCONNECTS {
         assert!(bench.answer_as_master().contains(&"HELLO"));
-        assert_eq!(bench.registry.group_view().masters[0].implementation, Implementation::Unknown);
+        assert_eq!(bench.registry.group_view(bench.now).masters[0].implementation, Implementation::Unknown);
         bench.close();
         bench.next();
     }

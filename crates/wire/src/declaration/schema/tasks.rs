@@ -11,7 +11,8 @@ use crate::cause::CauseCodes;
 use crate::declaration::declare::{Declared, FieldValue};
 use crate::declaration::tasks::TaskDeclaration;
 use crate::message::TASKS;
-use crate::{Body, JobAnswer, JobTask, Permission, Redirect, ServerId, decode};
+use crate::node_notes::ListedNode;
+use crate::{Body, JobAnswer, JobTask, NodesAnswer, Permission, Redirect, ServerId, decode};
 
 /// Requests that need no permission, but only make sense on a connection between nodes.
 const HANDSHAKE: [(&str, &str); 2] = [("AUTH", "CHALLENGE"), ("AUTH", "PROVE")];
@@ -97,6 +98,10 @@ fn decode_example(task: &str, form: &ObjectForm) -> Option<Body> {
 const JOB_ANSWER_FIELDS: &[FieldSchema] =
     &[field("", Flat(JobAnswer::FIELDS), ""), field("", Flat(CauseCodes::FIELDS), "")];
 
+/// The later `NODES` replaces that of the published struct, whose entries lack some keys.
+const NODES_ANSWER_FIELDS: &[FieldSchema] =
+    &[field("", Flat(NodesAnswer::FIELDS), ""), field("NODES", Vec::<ListedNode>::SCHEMA, "The entries.")];
+
 fn answers(task: &TaskDeclaration) -> Vec<ObjectForm> {
     let mut answers = Vec::new();
     let mut add = |title, response, content| {
@@ -106,7 +111,7 @@ fn answers(task: &TaskDeclaration) -> Vec<ObjectForm> {
     };
     let flat = |fields| field("", Flat(fields), "");
     for answer in task.answers.iter().filter(|answer| !NODE_ONLY_ANSWERS.contains(&answer.key)) {
-        add(answer.key, "OK", *answer);
+        add(answer.key, "OK", if answer.key == "NodesAnswer" { flat(NODES_ANSWER_FIELDS) } else { *answer });
     }
     match task.name {
         "HEARTBEAT" => add("HeartbeatAnswer", "ALIVE", field("SERVER_ID", ServerId::SCHEMA, "Who answers.")),

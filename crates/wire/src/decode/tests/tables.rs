@@ -50,7 +50,7 @@ const PROTOCOL_TABLES: &[ManualTable] = &[
     ("## Native workers", 1, &[of::<WorkerWelcome>(), of::<Terms>()], &["TASK", "RESPONSE"]),
     ("### HELLO", 0, &[of::<HelloAnswer>(), of::<Presence>(), of::<LoadReport>()], &["SERVICES"]),
     ("### NODES", 0, &[of::<NodesAnswer>()], &[]),
-    ("### NODES", 1, &[of::<NodeEntry>(), of::<LoadReport>()], &["GROUP_ID", "LEADS"]),
+    ("### NODES", 1, &[of::<NodeEntry>(), of::<LoadReport>(), of::<node_notes::NodeNotes>()], &["GROUP_ID", "LEADS"]),
     ("### WORKERS", 0, &[of::<WorkerView>()], &["HAS"]),
     ("### LOAD", 0, &[of::<LoadAnswer>(), of::<LoadReport>()], &[]),
     ("### EVENTS", 0, &[of::<Event>()], &["TASK", "JOB_ID", "LOAN_ID"]),
