@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, CommandError, credentials};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel, ask, follow_redirects, unexpected};
 use mutirao_client::command_result;
 use mutirao_client::question::question;
@@ -61,19 +61,16 @@ get all output:
   node submit --wait shell.run -- COMMAND";
 
 /// Makes the call and prints its result, or lists the available services.
-pub(crate) fn run(args: &CallArgs) -> u8 {
-    let (to, wanted) = match args.parse_words() {
-        Ok(read) => read,
-        Err(why) => return exit::error(exit::USAGE, why),
-    };
+pub(crate) fn run(args: &CallArgs) -> CliResult {
+    let (to, wanted) = args.parse_words().map_err(CommandError::usage)?;
     let mut open =
         |address: &Address| Box::new(credentials::connection(address, to.timeout.0)) as Box<dyn RequestChannel>;
     let mut first = open(&to.first_reachable());
-    match wanted {
+    let output = match wanted {
         Some(call) if args.all => broadcast(first.as_mut(), call, args.request.style()),
         wanted => format_reply(call(first, wanted, &mut open), args.request.style()),
-    }
-    .print()
+    };
+    Ok(output.print())
 }
 
 impl CallArgs {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
+use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::{self, DurationArg};
 use mutirao_demo::web::{self, WebOptions};
 use mutirao_demo::{ClusterOptions, DemoLendingRule, ScheduledKill};
@@ -203,7 +204,7 @@ fn rule(lending: LendingRuleArg) -> DemoLendingRule {
 }
 
 impl DemoArgs {
-    pub(super) fn run(self) -> u8 {
+    pub(super) fn run(self) -> CliResult {
         if self.web {
             return run(&options(WEB_DEMO));
         }
@@ -268,15 +269,15 @@ impl WebArgs {
 }
 
 /// Runs a cluster and prints what happens.
-pub(super) fn run(args: &ClusterArgs) -> u8 {
+pub(super) fn run(args: &ClusterArgs) -> CliResult {
     match &args.web {
-        Some(web) => web.options().run().unwrap_or_else(|code| code),
+        Some(web) => web.options().run(),
         None => mutirao_demo::run(&args.options()),
     }
 }
 
 impl DemoServer {
-    pub(super) fn run(self) -> u8 {
+    pub(super) fn run(self) -> CliResult {
         web::demo_server((self.host, self.port).into(), self.server_id)
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
+use mutirao_cli_support::CliResult;
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::question::{WithLines, question};
 use mutirao_sorted::{SliceOrder, SortedSet};
@@ -83,7 +84,7 @@ fn parse_kind(text: &str) -> Result<HistoryKind, String> {
 }
 
 /// Searches the history and prints the entries. Gaps in the results are reported on standard error.
-pub(crate) fn run(args: HistoryArgs) -> u8 {
+pub(crate) fn run(args: HistoryArgs) -> CliResult {
     let HistoryArgs { about, node, service, worker, state, kind, limit, report, json } = args;
     if report.usage {
         return usage::run(&report, &node.to(), OutputStyle::for_stdout(json));
@@ -98,7 +99,7 @@ pub(crate) fn run(args: HistoryArgs) -> u8 {
     let found =
         if states.len() > 1 { search_each(channel, &query, &states, limit) } else { search(channel, &query, limit) };
     let style = OutputStyle::for_stdout(json);
-    CommandOutput::answer(found, style, |all| listing(&all, style)).print()
+    Ok(CommandOutput::answer(found, style, |all| listing(&all, style)).print())
 }
 
 /// Runs one search per state and merges the results, because a master can filter by only one state at a time. The

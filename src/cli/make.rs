@@ -7,7 +7,6 @@
 //! Make itself decides whether to delete a target. It does so if a signal kills the command, so the process that stands
 //! in for a job dies of the job's signal.
 
-use std::error::Error;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::Write;
@@ -18,6 +17,7 @@ use std::time::SystemTime;
 use std::{env, io};
 
 use clap::Args;
+use mutirao_cli_support::CliResult;
 use mutirao_client::engine::terminal::exported;
 use mutirao_client::user_files::{OldVersionPolicy, UserFiles, canonical_parent};
 use mutirao_conventions::variables::{exported_function_name, is_inherited, is_listed};
@@ -80,7 +80,7 @@ Examples:
 The workers must see the directory on a shared disk, or they are skipped.
 Outside a lab, set the environment variable NODE_TO to the master's address.";
 
-pub(crate) fn run(args: &MakeArgs) -> Result<u8, Box<dyn Error>> {
+pub(crate) fn run(args: &MakeArgs) -> CliResult {
     let mut make = Command::new("make");
     let version =
         Command::new("make").arg("--version").output().map_err(|error| format!("cannot run make: {error}"))?;

@@ -69,7 +69,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use credentials::CredentialArgs;
 use help::screens::{self, HelpDetail};
-use mutirao_cli_support::ProgramName;
+use mutirao_cli_support::{CliResult, CommandError, ProgramName};
 use node::{option_source, options};
 use old_spellings::Spelling;
 use tree::RootCommand;
@@ -90,10 +90,10 @@ struct Cli {
 
 /// Parses the command line, runs the command, and returns the exit code.
 pub fn main() -> ExitCode {
-    ExitCode::from(run_command())
+    ExitCode::from(run_command().unwrap_or_else(CommandError::report))
 }
 
-fn run_command() -> u8 {
+fn run_command() -> CliResult {
     mutirao_service::use_guards();
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     mutirao_process::arenas::restart_if_limited();
@@ -103,14 +103,14 @@ fn run_command() -> u8 {
     lab::stored::load();
     let cli = match parse(program_name, env::args_os()) {
         Ok(cli) => cli,
-        Err(error) => return print_parser_message(&error),
+        Err(error) => return Ok(print_parser_message(&error)),
     };
     let command = cli.command.unwrap_or_else(|| RootCommand::Master(Box::new(cli.run)));
     if matches!(command, RootCommand::Master(_) | RootCommand::Worker(_)) {
         option_source::warn_of_service_link();
     }
     if let Some(Err(error)) = cli.credentials.map(CredentialArgs::load) {
-        return exit::error(exit::USAGE, option_source::with_sources(&error.0, None));
+        return Err(CommandError::usage(option_source::with_sources(&error.0, None)));
     }
     // Don't reap orphans if the command waits for its own children. The reaper would steal their exit status, such as
     // that of the reload command in `node proxy export`.

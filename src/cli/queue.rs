@@ -1,10 +1,10 @@
 //! `node queue`: shows how the queues share the workers, and sets their weights and limits.
 
-use std::error::Error;
 use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::parse_name;
+use mutirao_cli_support::CliResult;
 use mutirao_client::Client;
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::failover::is_standby;
@@ -56,7 +56,7 @@ fn parse_limit(text: &str) -> Result<QueueLimitArg, &'static str> {
 }
 
 /// Makes the changes, if any, and prints the queues.
-pub(crate) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
+pub(crate) fn run(args: &QueueArgs) -> CliResult {
     let to = &args.request.to;
     let style = OutputStyle::for_stdout(args.request.json);
     let is_set = args.weight.is_some() || args.limit.is_some();

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use clap::Args;
 use indicatif::{DecimalBytes, ProgressBar, ProgressFinish};
+use mutirao_cli_support::CliResult;
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_software::{DownloadProgress, SoftwareReporter, SoftwareRequest, StepDisplay};
 use serde_json::json;
@@ -63,11 +64,11 @@ pub(crate) struct SoftwareArgs {
     solve_again: bool,
 }
 
-pub(crate) fn run_conda(args: &CondaArgs) -> u8 {
+pub(crate) fn run_conda(args: &CondaArgs) -> CliResult {
     print_bundle(SoftwareRequest { python: args.python.as_deref(), ..request(&args.file, true, args.solve_again) })
 }
 
-pub(crate) fn run(args: &SoftwareArgs) -> u8 {
+pub(crate) fn run(args: &SoftwareArgs) -> CliResult {
     print_bundle(SoftwareRequest {
         python: args.python.as_deref(),
         interpreter: args.interpreter.as_deref(),
@@ -82,15 +83,11 @@ pub(crate) fn request(path: &Path, is_conda_file: bool, solve_again: bool) -> So
 }
 
 /// Prepares a bundle, and prints its path, packages and requirements. Returns the exit code.
-fn print_bundle(request: SoftwareRequest<'_>) -> u8 {
-    match prepare(request) {
-        Ok(bundle) => {
-            let line = json!({"PATH": bundle.path.to_string_lossy(), "CONDA": {"id": bundle.id},
-                "NEEDS": bundle.needs, "PACKAGES": bundle.packages()});
-            CommandOutput::line(line.to_string(), exit::OK).print()
-        }
-        Err(error) => exit::error(exit::FAILURE, format!("{}: {error}", request.path.display())),
-    }
+fn print_bundle(request: SoftwareRequest<'_>) -> CliResult {
+    let bundle = prepare(request).map_err(|error| format!("{}: {error}", request.path.display()))?;
+    let line = json!({"PATH": bundle.path.to_string_lossy(), "CONDA": {"id": bundle.id},
+        "NEEDS": bundle.needs, "PACKAGES": bundle.packages()});
+    Ok(CommandOutput::line(line.to_string(), exit::OK).print())
 }
 
 /// Calls [`mutirao_software::prepare`] with progress reporting.

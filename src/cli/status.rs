@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_cli_support::credentials;
+use mutirao_cli_support::{CliResult, credentials};
 use mutirao_client::ask::{AskError, excerpt};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_client::question::{WithLines, each_page, question};
@@ -42,16 +42,14 @@ pub(crate) struct StatusArgs {
 }
 
 /// Queries the node and prints the report. Fails if the node does not answer.
-pub(crate) fn run(args: &StatusArgs) -> u8 {
+pub(crate) fn run(args: &StatusArgs) -> CliResult {
     let style = OutputStyle::for_stdout(args.json);
     let to = args.node.to();
     let address = to.first_reachable();
-    match NodeReport::fetch(&address, to.timeout.0) {
-        Ok(report) if args.json => CommandOutput::from(style.value(&report.json().to_string())),
-        Ok(report) => CommandOutput::from(report.text(&address, style.viewport())),
-        Err(error) => CommandOutput::error(error),
-    }
-    .print()
+    let report = NodeReport::fetch(&address, to.timeout.0)?;
+    let text =
+        if args.json { style.value(&report.json().to_string()) } else { report.text(&address, style.viewport()) };
+    Ok(CommandOutput::from(text).print())
 }
 
 /// The information collected from the queried node.

@@ -4,15 +4,14 @@
 //! declaration. A top-level command is either a frequently used verb or a noun, and nouns share the same subcommands:
 //! `ls`, `show`, `set`, `run`, `rm`. Former names are in [`super::old_spellings`].
 
-use std::error::Error;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use mutirao_cli_support::ProgramName;
+use mutirao_cli_support::{CliResult, ProgramName};
 
 use super::{
-    admin, app, batch, call, class, demo, doctor, each, exit, help, history, job, lab, loan, lock, make, member, node,
-    path, proxy, queue, setting, status, submit, tool, top, trash, undo, value, why,
+    admin, app, batch, call, class, demo, doctor, each, help, history, job, lab, loan, lock, make, member, node, path,
+    proxy, queue, setting, status, submit, tool, top, trash, undo, value, why,
 };
 
 #[derive(Debug, Subcommand)]
@@ -269,10 +268,6 @@ pub(super) enum ToolCommand {
     Describe(help::HelpCommand),
 }
 
-fn failed(error: Box<dyn Error>) -> u8 {
-    exit::error(exit::FAILURE, error)
-}
-
 impl RootCommand {
     /// Whether the command waits for its own child processes, which other code must then not reap.
     #[cfg(target_os = "linux")]
@@ -282,53 +277,49 @@ impl RootCommand {
     }
 
     /// Runs the command, and returns the exit code.
-    pub(super) fn run(self, invoked_as: ProgramName) -> u8 {
+    pub(super) fn run(self, invoked_as: ProgramName) -> CliResult {
         match self {
-            RootCommand::Up(args) => lab::finish(lab::up::up(&args)),
-            RootCommand::Down(args) if args.leave => lab::finish(lab::leave::run(&args)),
-            RootCommand::Down(_) => lab::finish(lab::up::down()),
-            RootCommand::Invite(args) => lab::finish(lab::invite::run(&args)),
-            RootCommand::Join(args) => lab::finish(lab::join::run(&args)),
-            RootCommand::Master(args) => node::run::run(*args),
-            RootCommand::Worker(args) => node::worker::run(*args),
+            RootCommand::Up(args) => Ok(lab::finish(lab::up::up(&args))),
+            RootCommand::Down(args) if args.leave => Ok(lab::finish(lab::leave::run(&args))),
+            RootCommand::Down(_) => Ok(lab::finish(lab::up::down())),
+            RootCommand::Invite(args) => Ok(lab::finish(lab::invite::run(&args))),
+            RootCommand::Join(args) => Ok(lab::finish(lab::join::run(&args))),
+            RootCommand::Master(args) => Ok(node::run::run(*args)),
+            RootCommand::Worker(args) => Ok(node::worker::run(*args)),
             RootCommand::Demo(args) => args.run(),
             RootCommand::Status(args) => status::run(&args),
             RootCommand::Top(args) => top::run(&args),
-            RootCommand::Why(args) => why::run(&args),
+            RootCommand::Why(args) => Ok(why::run(&args)),
             RootCommand::History(args) => history::run(args),
-            RootCommand::Doctor(args) => doctor::run(&args),
-            RootCommand::Submit(args) => submit::run(args).unwrap_or_else(submit::progress::SubmitCommandError::report),
-            RootCommand::Each(args) => each::run(args).unwrap_or_else(submit::progress::SubmitCommandError::report),
-            RootCommand::Make(args) => make::run(&args).unwrap_or_else(|error| exit::error(exit::FAILURE, error)),
+            RootCommand::Doctor(args) => Ok(doctor::run(&args)),
+            RootCommand::Submit(args) => submit::run(args),
+            RootCommand::Each(args) => each::run(args),
+            RootCommand::Make(args) => make::run(&args),
             RootCommand::Call(args) => call::run(&args),
-            RootCommand::Job(JobCommand::Ls(args)) => job::ls::run(&args),
+            RootCommand::Job(JobCommand::Ls(args)) => Ok(job::ls::run(&args)),
             RootCommand::Job(JobCommand::Show(args)) => job::show::run(&args),
-            RootCommand::Job(JobCommand::Change(command)) => job::change::run(command),
+            RootCommand::Job(JobCommand::Change(command)) => Ok(job::change::run(command)),
             RootCommand::Job(JobCommand::Undo(args)) => args.run(),
-            RootCommand::Trash(command) => {
-                trash::run(&command).unwrap_or_else(|error| exit::error(exit::FAILURE, error))
-            }
-            RootCommand::Batch(command) => batch::run(command).unwrap_or_else(failed),
-            RootCommand::Queue(QueueCommand::Ls(args) | QueueCommand::Set(args)) => {
-                queue::run(&args).unwrap_or_else(failed)
-            }
-            RootCommand::App(command) => app::run(command).unwrap_or_else(failed),
-            RootCommand::Lock(LockCommand::Ls(args)) => lock::lease::list(&args, lock::lease::LeaseKind::Lock),
+            RootCommand::Trash(command) => Ok(trash::run(&command)?),
+            RootCommand::Batch(command) => Ok(batch::run(command)?),
+            RootCommand::Queue(QueueCommand::Ls(args) | QueueCommand::Set(args)) => queue::run(&args),
+            RootCommand::App(command) => app::run(command),
+            RootCommand::Lock(LockCommand::Ls(args)) => Ok(lock::lease::list(&args, lock::lease::LeaseKind::Lock)),
             RootCommand::Lock(LockCommand::Run(args)) | RootCommand::Schedule(ScheduleCommand::Run(args)) => {
                 lock::run::run(args)
             }
             RootCommand::Schedule(ScheduleCommand::Ls(args)) => {
-                lock::lease::list(&args, lock::lease::LeaseKind::Schedule)
+                Ok(lock::lease::list(&args, lock::lease::LeaseKind::Schedule))
             }
-            RootCommand::Schedule(ScheduleCommand::Reset(args)) => lock::lease::run_reset(&args),
+            RootCommand::Schedule(ScheduleCommand::Reset(args)) => Ok(lock::lease::run_reset(&args)),
             RootCommand::Value(command) => value::run(&command),
-            RootCommand::Setting(command) => setting::run(command),
+            RootCommand::Setting(command) => Ok(setting::run(command)),
             RootCommand::Member(MemberCommand::Ls(args)) => member::ls::run(&args),
             RootCommand::Member(MemberCommand::Control(command)) => member::drain::run(command),
-            RootCommand::Member(MemberCommand::Group(command)) => member::group::run(command),
+            RootCommand::Member(MemberCommand::Group(command)) => Ok(member::group::run(command)),
             RootCommand::Member(MemberCommand::Resolve(args)) => member::masters::resolve(&args),
-            RootCommand::Member(MemberCommand::Masters(args)) => member::masters::list(&args),
-            RootCommand::Member(MemberCommand::Workers(args)) => member::workers::run(&args),
+            RootCommand::Member(MemberCommand::Masters(args)) => Ok(member::masters::list(&args)),
+            RootCommand::Member(MemberCommand::Workers(args)) => Ok(member::workers::run(&args)),
             RootCommand::Loan(LoanCommand::Ls(args)) => loan::run(&args),
             RootCommand::Loan(LoanCommand::Pause(args)) => loan::pause::pause(&args),
             RootCommand::Loan(LoanCommand::Resume) => loan::pause::resume(),
@@ -336,18 +327,18 @@ impl RootCommand {
                 member::drain::run(member::drain::ControlCommand::Release(args))
             }
             RootCommand::Proxy(args) => match args.command {
-                None => proxy::run(&args.start),
+                None => Ok(proxy::run(&args.start)),
                 Some(ProxyCommand::Backend(command)) => proxy::backend::run(command),
                 Some(ProxyCommand::Export(args)) => proxy::export::run(&args),
             },
-            RootCommand::Admin(AdminCommand::Setup(args)) => admin::setup::run(&args),
+            RootCommand::Admin(AdminCommand::Setup(args)) => Ok(admin::setup::run(&args)),
             RootCommand::Admin(AdminCommand::Secret { file }) => admin::token::secret(&file),
             RootCommand::Admin(AdminCommand::Token(args)) => admin::token::run(args),
             RootCommand::Admin(AdminCommand::Revoke(args)) => admin::token::run_revoke(args),
-            RootCommand::Admin(AdminCommand::Cert(args)) => admin::cert::run(&args),
-            RootCommand::Admin(AdminCommand::Backup(args)) => admin::backup::backup(&args),
-            RootCommand::Admin(AdminCommand::Restore(args)) => admin::backup::restore(&args),
-            RootCommand::Admin(AdminCommand::Salvage(args)) => admin::salvage::run(&args),
+            RootCommand::Admin(AdminCommand::Cert(args)) => Ok(admin::cert::run(&args)),
+            RootCommand::Admin(AdminCommand::Backup(args)) => Ok(admin::backup::backup(&args)),
+            RootCommand::Admin(AdminCommand::Restore(args)) => Ok(admin::backup::restore(&args)),
+            RootCommand::Admin(AdminCommand::Salvage(args)) => Ok(admin::salvage::run(&args)),
             RootCommand::Admin(AdminCommand::TestEvent(args)) => super::node::test_event::run(&args),
             RootCommand::Class(ClassCommand::Check(args)) => class::check::run(args),
             RootCommand::Class(ClassCommand::Partner(args)) => class::partner::run(args),
@@ -361,21 +352,21 @@ impl RootCommand {
                 class::course::finish(class::course::generate::compare(args))
             }
             RootCommand::Class(ClassCommand::Supervisor(args) | ClassCommand::Collector(args)) => {
-                class::supervisor::run(args)
+                Ok(class::supervisor::run(args))
             }
-            RootCommand::Class(ClassCommand::Record(args)) => class::record::run(&args).err().unwrap_or(exit::OK),
-            RootCommand::Class(ClassCommand::Replay(args)) => class::replay::run(args).err().unwrap_or(exit::OK),
+            RootCommand::Class(ClassCommand::Record(args)) => class::record::run(&args),
+            RootCommand::Class(ClassCommand::Replay(args)) => class::replay::run(args),
             RootCommand::Tool(ToolCommand::Send(args)) => tool::send::run(&args),
-            RootCommand::Tool(ToolCommand::Bridge(args)) => tool::bridge::run(&args).unwrap_or_else(failed),
+            RootCommand::Tool(ToolCommand::Bridge(args)) => tool::bridge::run(&args),
             RootCommand::Tool(ToolCommand::Conda(args)) => super::software::run_conda(&args),
             RootCommand::Tool(ToolCommand::Software(args)) => super::software::run(&args),
-            RootCommand::Tool(ToolCommand::Privacy(args)) => tool::privacy::run(&args).unwrap_or_else(failed),
+            RootCommand::Tool(ToolCommand::Privacy(args)) => tool::privacy::run(&args),
             RootCommand::Tool(ToolCommand::Load(args)) => tool::load::run(&args),
             RootCommand::Tool(ToolCommand::Simulate(args)) => tool::simulate::run(&args),
             RootCommand::Tool(ToolCommand::Cluster(args)) => demo::run(&args),
             RootCommand::Tool(ToolCommand::Webserver(server)) => server.run(),
             RootCommand::Tool(ToolCommand::Describe(command)) => help::run(command, invoked_as),
-            RootCommand::Help { topic } => help::help(&topic, invoked_as),
+            RootCommand::Help { topic } => Ok(help::help(&topic, invoked_as)),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::num::NonZeroUsize;
 
 use clap::Args;
 use mutirao_batch::fields::parse_name;
+use mutirao_cli_support::CliResult;
 use mutirao_client::files::format_paths;
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_client::user_files::FileVersion;
@@ -12,7 +13,6 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::{JobId, ServiceName};
 use serde_json::json;
 
-use crate::cli::exit;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::parse_job_id;
 
@@ -56,20 +56,20 @@ struct UndoArgs {
 }
 
 impl BatchUndoArgs {
-    pub(crate) fn run(&self) -> u8 {
+    pub(crate) fn run(&self) -> CliResult {
         self.common.run(UndoTarget::Batch(self.name.as_str(), self.runs.get()))
     }
 }
 
 impl JobUndoArgs {
-    pub(crate) fn run(&self) -> u8 {
+    pub(crate) fn run(&self) -> CliResult {
         self.common.run(UndoTarget::Job(self.job_id.as_str()))
     }
 }
 
 impl UndoArgs {
     /// Undoes the target's file changes. The exit code is 0 only if every file was restored.
-    fn run(&self, target: UndoTarget<'_>) -> u8 {
+    fn run(&self, target: UndoTarget<'_>) -> CliResult {
         let (noun, name) = match target {
             UndoTarget::Batch(name, _) => ("batch", name),
             UndoTarget::Job(id) => ("job", id),
@@ -78,7 +78,7 @@ impl UndoArgs {
             Ok(mut report) => {
                 report.removed.sort();
                 SavedOutputs::default().record_restored(&report);
-                return self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print();
+                return Ok(self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print());
             }
             Err(UndoError::NoRecord(Some(dir))) => {
                 format!("its files were saved by a command run in {dir:?}; repeat the undo in that directory")
@@ -89,7 +89,7 @@ impl UndoArgs {
             ),
             Err(error) => error.to_string(),
         };
-        exit::error(exit::FAILURE, format!("cannot undo {noun} {name}, so nothing was changed: {why}"))
+        Err(format!("cannot undo {noun} {name}, so nothing was changed: {why}").into())
     }
 
     /// Formats the undo report. `command` is the invoked command without its options, for use in hints.

@@ -1,6 +1,5 @@
 //! `node value set`, `show`, `watch` and `ls`: access the key-value store shared by all masters.
 
-use std::error::Error;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -8,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use mutirao_batch::fields::parse_key;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::Client;
 use mutirao_client::ask::AskError;
 use mutirao_os::PROGRAM;
@@ -98,10 +98,7 @@ pub(crate) struct ValueCommonArgs {
     json: bool,
 }
 
-/// The command's exit code, or a runtime error.
-type ValueCommandResult = Result<u8, Box<dyn Error>>;
-
-pub(crate) fn run(command: &ValuesCommand) -> u8 {
+pub(crate) fn run(command: &ValuesCommand) -> CliResult {
     use ValuesCommand::{Keys, Publish, Read, Rm, Watch};
     let (Publish { common, .. }
     | Read { common, .. }
@@ -110,17 +107,16 @@ pub(crate) fn run(command: &ValuesCommand) -> u8 {
     | Keys(Selection { common, .. })) = command;
     let client = &mut Client::from_connection(common.to.open());
     let style = OutputStyle::for_stdout(common.json);
-    let outcome = match command {
-        Publish { key, value, ttl, .. } => match value.as_ref().map(load).transpose() {
-            Ok(value) => publish(client, key, value.as_deref(), *ttl, style),
-            Err(error) => return exit::error(exit::USAGE, error),
-        },
+    match command {
+        Publish { key, value, ttl, .. } => {
+            let value = value.as_ref().map(load).transpose().map_err(CommandError::usage)?;
+            publish(client, key, value.as_deref(), *ttl, style)
+        }
         Rm { key, .. } => existing(client, key).and_then(|_| publish(client, key, None, None, style)),
         Read { key, .. } => read(client, key, style),
         Watch(selection) => watch(client, selection.prefix.as_deref().unwrap_or_default(), style),
         Keys(selection) => keys(client, selection.prefix.as_deref().unwrap_or_default(), style),
-    };
-    outcome.unwrap_or_else(|error| exit::error(exit::FAILURE, error))
+    }
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -150,7 +146,7 @@ fn publish(
     value: Option<&[u8]>,
     ttl: Option<Duration>,
     style: OutputStyle,
-) -> ValueCommandResult {
+) -> CliResult {
     let (line, _) = client.write(key, value, ttl)?;
     let text = match value {
         _ if style.json => style.value(&line),
@@ -160,11 +156,11 @@ fn publish(
     Ok(CommandOutput::from(text).print())
 }
 
-fn existing(client: &mut Client, key: &str) -> Result<Entry, Box<dyn Error>> {
+fn existing(client: &mut Client, key: &str) -> CliResult<Entry> {
     Ok(client.entry(key)?.ok_or_else(|| format!("`{key}` has no value; `{PROGRAM} value ls` lists the keys"))?)
 }
 
-fn read(client: &mut Client, key: &str, style: OutputStyle) -> ValueCommandResult {
+fn read(client: &mut Client, key: &str, style: OutputStyle) -> CliResult {
     let entry = existing(client, key)?;
     let value = entry.value.as_deref().unwrap_or_default();
     let text = match str::from_utf8(value) {
@@ -176,7 +172,7 @@ fn read(client: &mut Client, key: &str, style: OutputStyle) -> ValueCommandResul
     Ok(print(text.as_bytes(), exit::OK))
 }
 
-fn keys(client: &mut Client, prefix: &str, style: OutputStyle) -> ValueCommandResult {
+fn keys(client: &mut Client, prefix: &str, style: OutputStyle) -> CliResult {
     let entries = client.keys(prefix)?.into_iter();
     let row = |Entry { key, size, ttl, version, .. }| {
         [key, bytes_text(size), ttl.map_or_else(|| "-".to_owned(), age_text), version.node.short().to_owned()]
@@ -191,7 +187,7 @@ fn keys(client: &mut Client, prefix: &str, style: OutputStyle) -> ValueCommandRe
     Ok(print(text.as_bytes(), exit::OK))
 }
 
-fn watch(client: &Client, prefix: &str, style: OutputStyle) -> ValueCommandResult {
+fn watch(client: &Client, prefix: &str, style: OutputStyle) -> CliResult {
     let mut is_lost = false;
     for change in client.watch(prefix)? {
         if change.is_ok() && std::mem::take(&mut is_lost) {

@@ -1,6 +1,6 @@
 //! The error with which any command ends: an exit code, a cause and hints.
 //!
-//! Commands return it, and only the program's entry point prints it. Crates keep their own typed errors, because code
+//! Commands return it, and the program's entry point prints it. Crates keep their own typed errors, because code
 //! decides by type; a `CommandError` is only for people. `?` turns any error into one with [`exit::FAILURE`].
 
 use std::fmt::Display;
@@ -49,10 +49,15 @@ impl CommandError {
         self.hints.iter().fold(self.cause.clone(), |message, hint| format!("{message}; {hint}"))
     }
 
+    /// The error as it is printed, with its newline and without control characters.
+    pub fn line(&self) -> String {
+        format!("error: {}\n", printable_with_tabs(&self.message()))
+    }
+
     /// Prints the error on standard error, and returns its exit code.
     pub fn report(self) -> u8 {
         // Ignore write errors: the exit code must be returned even if standard error is a closed pipe.
-        let _: io::Result<()> = writeln!(io::stderr(), "error: {}", printable_with_tabs(&self.message()));
+        let _: io::Result<()> = io::stderr().write_all(self.line().as_bytes());
         self.code
     }
 }

@@ -38,37 +38,31 @@ pub mod web;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use mutirao_cli_support::exit;
 use mutirao_cli_support::interrupts::interrupts;
+use mutirao_cli_support::{CliResult, CommandError, exit};
 pub use plan::{ClusterOptions, ClusterPlan, DemoLendingRule, NodeIndex, ScheduledKill};
 use screen::{DemoAbort, PacedScreen};
 
 /// Runs a cluster and prints what happens.
-pub fn run(options: &ClusterOptions) -> u8 {
-    match ClusterPlan::new(options) {
-        Ok(plan) => with_signals(|signals| runner::run(plan, &mut printer::Printer::stdout(), signals)),
-        Err(message) => exit::error(exit::USAGE, message),
-    }
+pub fn run(options: &ClusterOptions) -> CliResult {
+    let plan = ClusterPlan::new(options).map_err(CommandError::usage)?;
+    runner::run(plan, &mut printer::Printer::stdout(), &signals()?)
 }
 
 /// Runs `node demo`: demonstrates the sprints and benchmarks the lending rule. With `page`, it runs a cluster for the
 /// dashboard instead.
-pub fn demo(rule: DemoLendingRule, page: bool) -> u8 {
-    with_signals(|signals| {
-        if page {
-            return runner::run(
-                ClusterPlan::for_dashboard(rule),
-                &mut page::DashboardPresenter(printer::Printer::stdout()),
-                signals,
-            );
-        }
-        match sprints_and_tour(rule, signals) {
-            Ok(code) => code,
-            Err(DemoAbort::Closed) => exit::FAILURE,
-            Err(DemoAbort::Interrupted) => exit::error(exit::FAILURE, "interrupted; all nodes were stopped"),
-            Err(DemoAbort::Failed(message)) => exit::error(exit::FAILURE, message),
-        }
-    })
+pub fn demo(rule: DemoLendingRule, page: bool) -> CliResult {
+    let signals = signals()?;
+    if page {
+        let mut presenter = page::DashboardPresenter(printer::Printer::stdout());
+        return runner::run(ClusterPlan::for_dashboard(rule), &mut presenter, &signals);
+    }
+    match sprints_and_tour(rule, &signals) {
+        Ok(code) => Ok(code),
+        Err(DemoAbort::Closed) => Ok(exit::FAILURE),
+        Err(DemoAbort::Interrupted) => Err(CommandError::from("interrupted").with_hint("all nodes were stopped")),
+        Err(DemoAbort::Failed(message)) => Err(message.into()),
+    }
 }
 
 fn sprints_and_tour(rule: DemoLendingRule, signals: &Receiver<()>) -> Result<u8, DemoAbort> {
@@ -78,17 +72,14 @@ fn sprints_and_tour(rule: DemoLendingRule, signals: &Receiver<()>) -> Result<u8,
     sprints::show(&mut testbed::Testbed::new(signals.clone())?, &mut screen)?;
     let plan = ClusterPlan::for_tour(rule);
     let mut tour = tour::Tour::begin(screen, &plan)?;
-    let code = runner::run(plan, &mut tour, signals);
+    // The tour may have a further error of its own.
+    let code = runner::run(plan, &mut tour, signals).unwrap_or_else(CommandError::report);
     tour.aborted.map_or(Ok(code), Err)
 }
 
-/// Installs signal handlers and runs `command`, which is responsible for stopping its nodes on Ctrl-C. Returns the exit
-/// code.
-fn with_signals(command: impl FnOnce(&Receiver<()>) -> u8) -> u8 {
-    match interrupts(true) {
-        Ok(signals) => command(&signals),
-        Err(error) => exit::error(exit::FAILURE, format!("cannot handle signals: {error}")),
-    }
+/// Installs signal handlers. The caller is then responsible for stopping its nodes on Ctrl-C.
+fn signals() -> CliResult<Receiver<()>> {
+    Ok(interrupts(true).map_err(|error| format!("cannot handle signals: {error}"))?)
 }
 
 /// Formats a duration: `0.31 s`.

@@ -17,7 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, Sender, select, unbounded};
-use mutirao_cli_support::exit;
+use mutirao_cli_support::{CliResult, CommandError, exit};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::WorkerState;
 use mutirao_wire::message_text::for_display::without_counts;
@@ -130,11 +130,11 @@ enum ClusterError {
 }
 
 /// Runs a cluster to completion, or until `signals` receives a message. Returns exit code 0 if everything succeeded.
-pub(super) fn run(mut plan: ClusterPlan, presenter: &mut dyn Presenter, signals: &Receiver<()>) -> u8 {
+pub(super) fn run(mut plan: ClusterPlan, presenter: &mut dyn Presenter, signals: &Receiver<()>) -> CliResult {
     // Require an empty directory, or the stored jobs of an earlier run would be mixed with the new ones.
     let is_used = |dir: &&Path| fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
     if let Some(dir) = plan.keep_dir.as_deref().filter(is_used).map(Path::display) {
-        return exit::error(exit::USAGE, format!("{dir}: the directory is not empty; expected a new or empty one"));
+        return Err(CommandError::usage(format!("{dir}: the directory is not empty; expected a new or empty one")));
     }
     for tries in 1.. {
         let outcome = plan.choose_ports().map_err(|error| ClusterError::Failed(error.to_string())).and_then(|()| {
@@ -142,14 +142,14 @@ pub(super) fn run(mut plan: ClusterPlan, presenter: &mut dyn Presenter, signals:
             ClusterRunner::new(&plan, dir.path.clone(), &mut *presenter).run(signals)
         });
         return match outcome {
-            Ok(true) => exit::OK,
-            Ok(false) => exit::FAILURE,
+            Ok(true) => Ok(exit::OK),
+            Ok(false) => Ok(exit::FAILURE),
             Err(ClusterError::PortTaken(_)) if plan.can_retry_ports() && tries < MAX_START_ATTEMPTS => continue,
-            Err(ClusterError::PortTaken(message)) => exit::error(exit::PORT_TAKEN, message),
-            Err(ClusterError::Failed(message)) => exit::error(exit::FAILURE, message),
+            Err(ClusterError::PortTaken(message)) => Err(CommandError::new(exit::PORT_TAKEN, message)),
+            Err(ClusterError::Failed(message)) => Err(message.into()),
         };
     }
-    exit::FAILURE
+    Ok(exit::FAILURE)
 }
 
 /// Directory for the state and the logs. A temporary one is deleted on drop.

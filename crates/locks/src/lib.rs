@@ -11,8 +11,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 pub use app_instance::launch;
-use mutirao_cli_support::exit;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_wire::Address;
 
 /// What to run, under which lease, and when.
@@ -59,14 +59,15 @@ pub enum MissedRunPolicy {
 }
 
 /// Runs the command whenever this process holds the lease. Prints errors, and returns the exit code.
-pub fn run(options: &LockOptions) -> u8 {
+pub fn run(options: &LockOptions) -> CliResult {
     let grace = options.grace.unwrap_or_else(|| holder::default_grace(options.ttl));
     let longest = holder::longest_grace(options.ttl);
     if grace > longest {
-        return exit::error(
-            exit::USAGE,
-            format!("--grace {}: expected at most a quarter of --ttl, {}", DurationArg(grace), DurationArg(longest)),
-        );
+        return Err(CommandError::usage(format!(
+            "--grace {}: expected at most a quarter of --ttl, {}",
+            DurationArg(grace),
+            DurationArg(longest)
+        )));
     }
     holder::run(options, grace)
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_auth::{AnyClaims, Secret, TokenRequest, TokenRole};
 use mutirao_cli_support::option_types::{DurationArg, parse_count};
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::TextDecoder;
 use mutirao_wire::time::parse_duration;
@@ -113,19 +114,19 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 /// Issues a token and prints it.
-pub(crate) fn run(args: TokenArgs) -> u8 {
-    issue(args).unwrap_or_else(|error| exit::error(exit::USAGE, error))
+pub(crate) fn run(args: TokenArgs) -> CliResult {
+    issue(args).map_err(CommandError::usage)
 }
 
 /// Revokes a token, or a lab member given by name.
-pub(crate) fn run_revoke(args: RevokeArgs) -> u8 {
+pub(crate) fn run_revoke(args: RevokeArgs) -> CliResult {
     // Treat the argument as a member name unless it is a token file. A directory may happen to have the same name as a
     // member.
     let name = args.file.as_deref().filter(|file| !file.is_file() || read_any_token("FILE", file).is_err());
     if let Some(name) = name.and_then(Path::to_str).filter(|name| lab::invite::is_known_name(name)) {
-        return lab::finish(lab::invite::revoke(name, args.keep_jobs, &args.request));
+        return Ok(lab::finish(lab::invite::revoke(name, args.keep_jobs, &args.request)));
     }
-    revoke(args).unwrap_or_else(|error| exit::error(exit::USAGE, error))
+    revoke(args).map_err(CommandError::usage)
 }
 
 fn issue(args: TokenArgs) -> TokenCommandResult {
@@ -182,14 +183,8 @@ fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> TokenCommandResul
 }
 
 /// Generates a new secret and writes it to `path`.
-pub(crate) fn secret(path: &Path) -> u8 {
-    match Secret::create(path) {
-        Ok(_) => {
-            let uses =
-                "pass this file to --secret-file on each master, or to --seal-key-file to encrypt what a node stores";
-            format!("created {}; {uses}", path.display()).into()
-        }
-        Err(error) => CommandOutput::error(format!("{error}; no secret was created")),
-    }
-    .print()
+pub(crate) fn secret(path: &Path) -> CliResult {
+    Secret::create(path).map_err(|error| CommandError::from(error).with_hint("no secret was created"))?;
+    let uses = "pass this file to --secret-file on each master, or to --seal-key-file to encrypt what a node stores";
+    Ok(CommandOutput::from(format!("created {}; {uses}", path.display())).print())
 }

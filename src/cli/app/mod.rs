@@ -6,12 +6,12 @@ mod settings;
 mod show;
 pub(crate) mod why;
 
-use std::error::Error;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::files::apps::AppArchive;
@@ -152,23 +152,21 @@ The file has a table for each app. Its keys are the options of `node app run`:
     instances = 3
     health = \"http://:PORT/health\"";
 
-type AppCommandResult = Result<u8, Box<dyn Error>>;
-
-pub(crate) fn run(command: AppCommand) -> AppCommandResult {
+pub(crate) fn run(command: AppCommand) -> CliResult {
     let (change, args) = match command {
         AppCommand::Run { name, update, args, settings } => match settings.declaration(name, update, "".as_ref()) {
             Ok((declaration, archive)) => {
                 let change = if update { AppChange::Update(declaration) } else { AppChange::Run(declaration) };
                 return apply_changes(vec![change], archive.as_slice(), &args);
             }
-            Err(why) => return Ok(exit::error(exit::USAGE, why)),
+            Err(why) => return Err(CommandError::usage(why)),
         },
         AppCommand::Scale { name, copies, args } => (AppChange::Scale { name, copies }, args),
         AppCommand::Stop { name, args } => (AppChange::Stop { name }, args),
         AppCommand::Apply { file, dry_run, prune, args } => {
             return match settings::read_apps(&file) {
                 Ok(declarations) => apply(declarations, dry_run, prune, &args),
-                Err(why) => Ok(exit::error(exit::USAGE, format!("{}: {why}", file.display()))),
+                Err(why) => Err(CommandError::usage(format!("{}: {why}", file.display()))),
             };
         }
         AppCommand::Ps { name, request } => {
@@ -208,7 +206,7 @@ fn send_change(master: &mut Connection, change: &AppChange) -> Result<AppChanged
 }
 
 /// Applies the apps declared in a file. Nothing is changed until the leader has validated all of them.
-fn apply(declarations: Vec<PreparedApp>, dry_run: bool, prune: bool, args: &AppChangeArgs) -> AppCommandResult {
+fn apply(declarations: Vec<PreparedApp>, dry_run: bool, prune: bool, args: &AppChangeArgs) -> CliResult {
     let mut master = args.request.to.open();
     let mut changes = Vec::new();
     let mut others = show::fetch_apps(&mut master, None)?.1;
@@ -240,7 +238,7 @@ fn apply(declarations: Vec<PreparedApp>, dry_run: bool, prune: bool, args: &AppC
 }
 
 /// Fails if a master would ignore a setting. Older masters skip the fields that they do not know.
-fn check_versions(master: &mut Connection, changes: &[AppChange]) -> Result<(), Box<dyn Error>> {
+fn check_versions(master: &mut Connection, changes: &[AppChange]) -> CliResult<()> {
     for change in changes {
         let Some(declaration) = change.declaration().filter(|declaration| declaration.has_newer_option()) else {
             continue;
@@ -269,7 +267,7 @@ fn warn_about_lease(change: &AppChange) {
 }
 
 /// Uploads the apps' input files, sends the changes to the master, and waits until each app has settled or failed.
-fn apply_changes(changes: Vec<AppChange>, archives: &[AppArchive], args: &AppChangeArgs) -> AppCommandResult {
+fn apply_changes(changes: Vec<AppChange>, archives: &[AppArchive], args: &AppChangeArgs) -> CliResult {
     let mut master = args.request.to.open();
     let mut codes = Vec::new();
     check_versions(&mut master, &changes)?;
@@ -293,7 +291,7 @@ fn apply_changes(changes: Vec<AppChange>, archives: &[AppArchive], args: &AppCha
 }
 
 /// Waits until an app has settled or failed, and reports its progress on standard error.
-fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &AppChangeArgs) -> Result<u8, AskError> {
+fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &AppChangeArgs) -> CliResult {
     let mut last_summary = String::new();
     let mut answered = Instant::now();
     let mut placed = Instant::now();
@@ -308,7 +306,7 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &A
                 placed = Instant::now();
                 continue;
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         };
         answered = Instant::now();
         let summary = show::summary(&app);
@@ -324,26 +322,26 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &A
         let has_failed = count > *restarts.get_or_insert(count) || current().any(|(_, it)| it.failures > 1);
         let more = format!("`{PROGRAM} app logs {name}` shows its output");
         if app.revision < revision {
-            return Ok(exit::error(exit::FAILURE, format!("{summary}; {more}; {FIXED_PORT_HINT}")));
+            return Err(format!("{summary}; {more}; {FIXED_PORT_HINT}").into());
         } else if app.revision > revision {
-            return Ok(exit::error(
-                exit::FAILURE,
-                format!(
-                    "{name} was changed again by another command while this one waited; `{PROGRAM} app ls` \
+            return Err(format!(
+                "{name} was changed again by another command while this one waited; `{PROGRAM} app ls` \
                      shows its current state"
-                ),
-            ));
+            )
+            .into());
         } else if app.settled {
             return Ok(args.report(name, "ready", summary));
         } else if let Some(why) = problem(InstanceState::Backoff).filter(|_| has_failed && !app.updating) {
-            return Ok(exit::error(
-                exit::FAILURE,
-                format!("{why}; the app keeps restarting until you run `{PROGRAM} app rm {name}`; {more}"),
-            ));
+            return Err(
+                format!("{why}; the app keeps restarting until you run `{PROGRAM} app rm {name}`; {more}").into()
+            );
         }
         match problem(InstanceState::Pending) {
             Some(why) if placed.elapsed() >= PLACEMENT_TIMEOUT => {
-                return Ok(exit::error(exit::UNFINISHED, format!("{why}; the app starts when a worker is available")));
+                return Err(CommandError::new(
+                    exit::UNFINISHED,
+                    format!("{why}; the app starts when a worker is available"),
+                ));
             }
             Some(_) => {}
             None => placed = Instant::now(),

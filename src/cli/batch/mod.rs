@@ -169,7 +169,7 @@ pub(crate) fn run(command: BatchCommand) -> BatchCommandResult<u8> {
                 .print())
         }
         BatchCommand::Close(batch) => batch.change(|_, _| Ok(()), Client::close_batch, "closed"),
-        BatchCommand::Undo(args) => Ok(args.run()),
+        BatchCommand::Undo(args) => Ok(args.run().unwrap_or_else(mutirao_cli_support::CommandError::report)),
         BatchCommand::Rm(batch) => batch.change(confirmation::for_removing, Client::remove_batch, "removed"),
         BatchCommand::Results { batch, table: true, bom, wait, .. } => {
             let until = wait.deadline();

@@ -15,6 +15,7 @@ use mutirao_classroom::check::{
 };
 use mutirao_cli_support::interrupts::{interrupts, is_hangup_ignored, is_interrupted};
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_wire::{Address, InvalidInput};
 
 use crate::cli::exit;
@@ -123,27 +124,25 @@ fn print(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
-fn check_cluster(options: &ClusterOptions, format: CheckReportFormat) -> u8 {
+fn check_cluster(options: &ClusterOptions, format: CheckReportFormat) -> CliResult {
     let progress = |text: &str| print(if format == CheckReportFormat::Text { text } else { "" });
-    let report = match interrupts(!is_hangup_ignored()).and_then(|stop| cluster::run(options, &stop, &progress)) {
-        Ok(report) => report,
-        Err(error) => return exit::error(exit::FAILURE, format!("cannot run the cluster: {error}")),
-    };
+    let report = interrupts(!is_hangup_ignored()).and_then(|stop| cluster::run(options, &stop, &progress));
+    let report = report.map_err(|error| format!("cannot run the cluster: {error}"))?;
     let timeline = report.save_timeline(Path::new("")).or_else(|_| report.save_timeline(&std::env::temp_dir()));
     let timeline = timeline.inspect_err(|error| eprintln!("warning: cannot save the timeline: {error}")).ok();
     print(&report.format(format, timeline.as_deref()));
     if report.count(CaseVerdict::Failed) > 0 {
-        exit::FAILURE
+        Ok(exit::FAILURE)
     } else if is_interrupted() {
-        exit::INTERRUPTED
+        Ok(exit::INTERRUPTED)
     } else if report.count(CaseVerdict::NotReached) > 0 {
-        exit::NOT_REACHED
+        Ok(exit::NOT_REACHED)
     } else {
-        exit::OK
+        Ok(exit::OK)
     }
 }
 
-pub(crate) fn run(args: ClassCheckArgs) -> u8 {
+pub(crate) fn run(args: ClassCheckArgs) -> CliResult {
     let ClassCheckArgs { role, generation, supervisor, discovery, timeout, wait, format, lang, verbose, .. } = args;
     let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
     if let Some(command) = args.start {
@@ -154,7 +153,7 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
     if args.print_manifest {
         let masters: Vec<Address> = args.neighbour.into_iter().take(2).map(Address::of).collect();
         print(&format!("{:#}\n", manifest(&masters, supervisor.map(Address::of))));
-        return exit::OK;
+        return Ok(exit::OK);
     }
     let has_role =
         |case: &&CheckCase| role.map_or(args.list || case.role != CheckedRole::Worker, |role| role == case.role);
@@ -164,7 +163,7 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
             Some(case) => format!("the case {name} needs --as {}", cli_name(&case.role)),
             None => format!("there is no case {name:?}; --list shows all"),
         };
-        return exit::error(exit::USAGE, message);
+        return Err(CommandError::usage(message));
     }
     chosen.retain(|case| args.cases.is_empty() || args.cases.iter().any(|name| case.is_named(name)));
     let Some(target) = args.target.filter(|_| !args.list) else {
@@ -174,7 +173,7 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
             let generations = case.generations.iter().map(cli_name).collect::<Vec<_>>().join(",");
             print(&format!("{:<13} {:<7} {generations:<19} {}\n", case.id, cli_name(&case.role), lang.title(case)));
         }
-        return exit::OK;
+        return Ok(exit::OK);
     };
     let target = if role == Some(CheckedRole::Worker) { target.preferred() } else { target.reachable(timeout) };
     match role {
@@ -197,10 +196,7 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
         wait,
         time_limit,
     };
-    let mut run = match CheckRun::start(options) {
-        Ok(run) => run,
-        Err(cause) => return exit::error(exit::FAILURE, lang.explain(&cause).join(" ")),
-    };
+    let mut run = CheckRun::start(options).map_err(|cause| lang.explain(&cause).join(" "))?;
     // Drop the cases that do not apply to this protocol generation, unless the user named one and that name matches no
     // case that does apply.
     let applies = |case: &CheckCase| case.generations.contains(&run.generation());
@@ -221,12 +217,12 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
     let count =
         |verdict| results.iter().filter(|result| result.verdict == verdict && !result.case.is_optional()).count();
     if count(CaseVerdict::Failed) > 0 {
-        exit::FAILURE
+        Ok(exit::FAILURE)
     } else if count(CaseVerdict::NotReached) + count(CaseVerdict::Undecided)
         > count(CaseVerdict::Passed) + count(CaseVerdict::Differs)
     {
-        exit::NOT_REACHED
+        Ok(exit::NOT_REACHED)
     } else {
-        exit::OK
+        Ok(exit::OK)
     }
 }

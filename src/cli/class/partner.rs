@@ -9,6 +9,7 @@ use mutirao_classroom::partner;
 use mutirao_classroom::partner::{Misbehaviour, PartnerOptions};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port};
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_wire::Address;
 
 use crate::cli::exit;
@@ -56,7 +57,7 @@ pub(crate) struct PartnerArgs {
     die_after: Option<u64>,
 }
 
-pub(crate) fn run(args: PartnerArgs) -> u8 {
+pub(crate) fn run(args: PartnerArgs) -> CliResult {
     let PartnerArgs {
         generation,
         master,
@@ -69,7 +70,7 @@ pub(crate) fn run(args: PartnerArgs) -> u8 {
         seed,
         ..
     } = args;
-    let usage = |text| exit::error(exit::USAGE, text);
+    let usage = |text| Err(CommandError::usage(text));
     let (home, listener) = match master {
         _ if generation == CheckedGeneration::Auto => {
             return usage("--generation: expected seed, 2025-2, 2026-1 or 2026-2");
@@ -93,7 +94,7 @@ pub(crate) fn run(args: PartnerArgs) -> u8 {
             Ok(bound) => bound,
             Err(error) => {
                 let code = if error.kind() == ErrorKind::AddrInUse { exit::PORT_TAKEN } else { exit::FAILURE };
-                return exit::error(code, format!("cannot listen on {host}, port {port}: {error}"));
+                return Err(CommandError::new(code, format!("cannot listen on {host}, port {port}: {error}")));
             }
         },
     };
@@ -102,6 +103,6 @@ pub(crate) fn run(args: PartnerArgs) -> u8 {
     let slow = args.slow.0;
     let die_after = args.die_after.unwrap_or(u64::MAX);
     let plan = PartnerOptions { generation, home, name, peers, tasks, work, slow, misbehaviours, seed, die_after };
-    let end = interrupts(true).and_then(|stop| partner::run(plan, listener, &stop));
-    end.map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+    partner::run(plan, listener, &interrupts(true)?)?;
+    Ok(exit::OK)
 }

@@ -11,6 +11,7 @@ use mutirao_classroom::recording::diagram::SequenceDiagram;
 use mutirao_classroom::recording::{TrafficRecord, recorder};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::parse_port;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_wire::Address;
 
 use crate::cli::{exit, path};
@@ -56,60 +57,58 @@ enum DiagramFormat {
     Svg,
 }
 
-/// Records or reads traffic, and prints its diagram. On failure, prints the error and returns the exit code.
-pub(crate) fn run(args: &ListenArgs) -> Result<(), u8> {
+/// Records or reads traffic, and prints its diagram.
+pub(crate) fn run(args: &ListenArgs) -> CliResult {
     let records = match &args.read {
-        Some(file) => recording::read(file).map_err(|error| exit::error(exit::USAGE, error))?,
+        Some(file) => recording::read(file).map_err(CommandError::usage)?,
         None => record(args, args.to.clone().expect("clap demands --to or --read"))?,
     };
-    let diagram = SequenceDiagram::of(&records, args.all)
-        .ok_or_else(|| exit::error(exit::FAILURE, "no message was recorded, so there is no diagram to draw"))?;
+    let diagram =
+        SequenceDiagram::of(&records, args.all).ok_or("no message was recorded, so there is no diagram to draw")?;
     let text = match args.diagram {
         DiagramFormat::Text => diagram.text(),
         DiagramFormat::Mermaid => diagram.mermaid(),
         DiagramFormat::Svg => diagram.svg(),
     };
     match io::stdout().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(exit::error(exit::FAILURE, error)),
-        _ => Ok(()),
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
+        _ => Ok(exit::OK),
     }
 }
 
 /// Binds the listener and prints its address.
-pub(crate) fn bind(host: IpAddr, port: u16) -> Result<TcpListener, u8> {
+pub(crate) fn bind(host: IpAddr, port: u16) -> CliResult<TcpListener> {
     let bound = TcpListener::bind((host, port)).and_then(|listener| Ok((listener.local_addr()?, listener)));
     let (address, listener) = bound.map_err(|error| {
         let code = if error.kind() == ErrorKind::AddrInUse { exit::PORT_TAKEN } else { exit::FAILURE };
-        exit::error(code, format!("cannot listen on port {port} of {host}: {error}"))
+        CommandError::new(code, format!("cannot listen on port {port} of {host}: {error}"))
     })?;
     eprintln!("listening on {address}; Ctrl-C stops");
     Ok(listener)
 }
 
 /// Creates a file that only its owner can read, because a recording may contain tokens.
-fn create(path: &Path) -> Result<File, u8> {
+fn create(path: &Path) -> CliResult<File> {
     let mut options = File::options();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let file = options.write(true).create_new(true).open(path);
-    file.map_err(|error| exit::error(exit::USAGE, format!("cannot create {}: {error}", path.display())))
+    file.map_err(|error| CommandError::usage(format!("cannot create {}: {error}", path.display())))
 }
 
-fn record(args: &ListenArgs, to: Address) -> Result<Vec<TrafficRecord>, u8> {
+fn record(args: &ListenArgs, to: Address) -> CliResult<Vec<TrafficRecord>> {
     if !args.host.is_loopback() && !args.insecure {
-        return Err(exit::error(
-            exit::USAGE,
-            format!("this --host exposes {to} to other machines; add --insecure to allow that"),
-        ));
+        return Err(CommandError::usage(format!(
+            "this --host exposes {to} to other machines; add --insecure to allow that"
+        )));
     }
     // If the target host can be bound, it is this machine.
     if to.port == args.port && TcpListener::bind(format!("{}:0", to.host)).is_ok() {
-        return Err(exit::error(
-            exit::USAGE,
+        return Err(CommandError::usage(
             "the recorder could connect to itself; choose a --port other than that of --to",
         ));
     }
-    let stop = interrupts(false).map_err(|error| exit::error(exit::FAILURE, error))?;
+    let stop = interrupts(false)?;
     let listener = bind(args.host, args.port)?;
     let mut file = args.out.as_deref().map(create).transpose()?;
     // The channel is unbuffered, so Ctrl-C cannot lose the record of a line that was already forwarded.
@@ -121,7 +120,7 @@ fn record(args: &ListenArgs, to: Address) -> Result<Vec<TrafficRecord>, u8> {
     {
         let line = serde_json::to_string(&record).expect("all keys are strings") + "\n";
         let written = file.as_mut().map_or(Ok(()), |file| file.write_all(line.as_bytes()));
-        written.map_err(|error| exit::error(exit::FAILURE, format!("the recording is incomplete: {error}")))?;
+        written.map_err(|error| format!("the recording is incomplete: {error}"))?;
         let _ = writeln!(io::stderr(), "{}", record.line());
         size = size.saturating_add(line.len());
         kept.extend((size <= MAX_KEPT_BYTES).then_some(record));

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mutirao_classroom::recording::read;
 use mutirao_classroom::recording::replay::{ReplayOptions, ReplaySide, script};
 use mutirao_cli_support::option_types::{DurationArg, parse_port};
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_wire::Address;
 
 use super::record;
@@ -54,10 +55,10 @@ pub(crate) struct ReplayArgs {
 }
 
 /// Runs the replay. On failure, prints the error and returns the exit code.
-pub(crate) fn run(args: ReplayArgs) -> Result<(), u8> {
+pub(crate) fn run(args: ReplayArgs) -> CliResult {
     let names = [args.client.as_deref(), args.server.as_deref()];
     let chosen = read(&args.file).and_then(|records| script(&records, names, &args.conn));
-    let (pair, steps) = chosen.map_err(|error| exit::error(exit::USAGE, error))?;
+    let (pair, steps) = chosen.map_err(CommandError::usage)?;
     let side = match args.to {
         Some(to) => ReplaySide::Client(to),
         None => {
@@ -69,8 +70,7 @@ pub(crate) fn run(args: ReplayArgs) -> Result<(), u8> {
     };
     let print_line = |line: &str| drop(writeln!(io::stdout(), "{line}"));
     let replay = ReplayOptions { side, timeout: args.timeout.0, keeps_timing: args.pace, strict: args.strict };
-    let differences =
-        replay.play(&steps, print_line).map_err(|error| exit::error(exit::FAILURE, format!("{pair}: {error}")))?;
+    let differences = replay.play(&steps, print_line).map_err(|error| format!("{pair}: {error}"))?;
     print_line(&format!("{pair}: played to the end; differences: {differences}"));
-    if differences == 0 { Ok(()) } else { Err(exit::FAILURE) }
+    Ok(if differences == 0 { exit::OK } else { exit::FAILURE })
 }

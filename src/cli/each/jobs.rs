@@ -2,6 +2,7 @@
 //! is affected.
 
 use mutirao_batch::inputs::EachInput;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft};
@@ -14,7 +15,7 @@ use super::EachArgs;
 use super::files::{BatchPaths, EachJobFiles};
 use super::outputs::InputInfo;
 use super::resume::values_of;
-use crate::cli::submit::progress::SubmitCommandError;
+use crate::cli::submit::progress::unsent;
 
 /// The settings shared by all jobs of the batch.
 pub(super) struct JobTemplate<'a> {
@@ -26,23 +27,15 @@ pub(super) struct JobTemplate<'a> {
 }
 
 impl<'a> JobTemplate<'a> {
-    pub(super) fn new(
-        args: &'a EachArgs,
-        paths: BatchPaths,
-        plan: &BatchPlan,
-    ) -> Result<JobTemplate<'a>, SubmitCommandError> {
-        let dir = args.directory(&paths).map_err(|what| SubmitCommandError::Other(what.to_owned()))?;
+    pub(super) fn new(args: &'a EachArgs, paths: BatchPaths, plan: &BatchPlan) -> CliResult<JobTemplate<'a>> {
+        let dir = args.directory(&paths)?;
         Ok(JobTemplate { args, dir, paths, options: plan.options.clone(), written_twice: WrittenTwice::default() })
     }
 
     /// Checks the first input for errors that every job would have. If the jobs use an option that older masters lack,
     /// records it in the plan so that the master's support can be checked.
-    pub(super) fn check_first(
-        &mut self,
-        input: &EachInput,
-        plan: &mut BatchPlan,
-    ) -> Result<Submit, SubmitCommandError> {
-        let input_error = |what: String| SubmitCommandError::unsent(format!("input {}: {what}", input.number));
+    pub(super) fn check_first(&mut self, input: &EachInput, plan: &mut BatchPlan) -> CliResult<Submit> {
+        let input_error = |what: String| unsent(format!("input {}: {what}", input.number));
         let mut submit = self.submit(input).map_err(input_error)?;
         let mut options = self.options.clone();
         let setup = self.setup().map_err(input_error)?;
@@ -50,19 +43,19 @@ impl<'a> JobTemplate<'a> {
         command.apply(&mut submit, &mut options).map_err(|error| input_error(error.into()))?;
         self.written_twice = WrittenTwice::find(&self.args.request.to.open(), &self.options, &self.args.files.input);
         self.written_twice.check(&submit.params)?;
-        let datasets = self.paths.datasets_of(input).map_err(SubmitCommandError::unsent)?;
+        let datasets = self.paths.datasets_of(input).map_err(unsent)?;
         let command = CommandOptions { datasets: Some(&datasets), ..CommandOptions::default() };
-        command.apply(&mut submit, &mut options).map_err(SubmitCommandError::unsent)?;
+        command.apply(&mut submit, &mut options).map_err(unsent)?;
         plan.newer_option = options.newer_option(&submit);
         Ok(submit)
     }
 
     /// Determines the batch name. Without `--batch`, it is derived from the run id, so that resuming the run uses the
     /// same batch.
-    pub(super) fn name_batch(&mut self, plan: &mut BatchPlan) -> Result<BatchName, SubmitCommandError> {
+    pub(super) fn name_batch(&mut self, plan: &mut BatchPlan) -> CliResult<BatchName> {
         let batch = plan.options.batch.take().or(BatchName::new(format!("each-{}", plan.record.short_id())));
         let batch = batch.ok_or_else(|| {
-            SubmitCommandError::Other("the saved progress of this run is damaged; add --again to start over".to_owned())
+            CommandError::from("the saved progress of this run is damaged").with_hint("add --again to start over")
         })?;
         plan.batches = vec![batch.clone()];
         plan.options.batch = Some(batch.clone());

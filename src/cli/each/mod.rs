@@ -22,6 +22,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_batch::inputs::{EachInput, Shell};
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::engine::spill_map::SpillMap;
 use mutirao_client::engine::{BatchPlan, BatchRun};
 use mutirao_os::PROGRAM;
@@ -31,7 +32,7 @@ use mutirao_wire::{BatchName, Json};
 use serde_json::json;
 
 use super::submit::job_args::JobSettings;
-use super::submit::progress::{SubmitCommandError, SubmitMonitor, preview};
+use super::submit::progress::{SubmitMonitor, empty_update, preview, unsent};
 use crate::cli::batch::collect::BatchCollector;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
@@ -137,25 +138,25 @@ jobs and prints all outputs. To stop the jobs, use `node batch cancel`.";
 type InputIter = Box<dyn Iterator<Item = Result<EachInput, String>> + Send>;
 
 /// Submits the jobs and collects their outputs. Returns the exit code.
-pub(crate) fn run(mut args: EachArgs) -> Result<u8, SubmitCommandError> {
+pub(crate) fn run(mut args: EachArgs) -> CliResult {
     parallel::translate(&mut args);
     if !args.dry_run {
-        args.job.target_dependency_master(&mut args.request.to).map_err(SubmitCommandError::Other)?;
+        args.job.target_dependency_master(&mut args.request.to)?;
     }
-    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(SubmitCommandError::Usage)?;
-    let (mut inputs, total, mut paths) = args.open().map_err(SubmitCommandError::unsent)?;
+    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
+    let (mut inputs, total, mut paths) = args.open().map_err(unsent)?;
     if args.dry_run && !args.job.update {
-        return Ok(print_commands(inputs, &args));
+        return print_commands(inputs, &args);
     }
-    args.job.prepare_software(args.inputs.command.as_slice()).map_err(SubmitCommandError::Other)?;
+    args.job.prepare_software(args.inputs.command.as_slice())?;
     let mut plan = args.plan(total, &mut paths)?;
     let mut template = JobTemplate::new(&args, paths, &plan)?;
-    let Some(first) = inputs.next().transpose().map_err(SubmitCommandError::unsent)? else {
+    let Some(first) = inputs.next().transpose().map_err(unsent)? else {
         return args.end_without_inputs();
     };
     if args.dry_run {
         let jobs = [Ok(first)].into_iter().chain(inputs).map(|input| template.job(input?));
-        return preview(plan, jobs.map(|job| Ok(job.map_err(SubmitCommandError::unsent)?.0)), args.request.json);
+        return preview(plan, jobs.map(|job| Ok(job.map_err(unsent)?.0)), args.request.json);
     }
     let first_job = template.check_first(&first, &mut plan)?;
     let mut inputs = InputStream::start(first, inputs)?;
@@ -175,11 +176,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, SubmitCommandError> {
 
 /// Tells the user if this run resumes an interrupted one, and starts the monitor that explains delays in submitting the
 /// jobs.
-fn watch(
-    run: &BatchRun,
-    batch: &BatchName,
-    collector: &BatchCollector<'_>,
-) -> Result<SubmitMonitor, SubmitCommandError> {
+fn watch(run: &BatchRun, batch: &BatchName, collector: &BatchCollector<'_>) -> CliResult<SubmitMonitor> {
     if run.plan.is_resumed() {
         let age = age_text(run.plan.record.age);
         eprintln!(
@@ -200,13 +197,13 @@ fn watch(
 }
 
 impl EachArgs {
-    fn plan(&self, total: Option<usize>, paths: &mut BatchPaths) -> Result<BatchPlan, SubmitCommandError> {
+    fn plan(&self, total: Option<usize>, paths: &mut BatchPaths) -> CliResult<BatchPlan> {
         let mut plan =
             self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
         plan.wait = if self.detach { None } else { Some(None) };
         if paths.transfers_files || self.job.bundle.is_some() {
-            let mut inputs = paths.shared_inputs().map_err(SubmitCommandError::Other)?;
+            let mut inputs = paths.shared_inputs()?;
             if let Some(bundle) = &self.job.bundle {
                 bundle.send_with(&mut inputs)?;
             }
@@ -223,9 +220,9 @@ impl EachArgs {
         digest([json!([self.inputs.command, self.job.env, setup]).to_string()])
     }
 
-    fn end_without_inputs(&self) -> Result<u8, SubmitCommandError> {
+    fn end_without_inputs(&self) -> CliResult {
         if self.job.update {
-            return Err(SubmitCommandError::EmptyUpdate);
+            return Err(empty_update());
         }
         eprintln!("note: there is no input, so nothing was run");
         Ok(exit::OK)
@@ -308,15 +305,15 @@ impl EachArgs {
 }
 
 /// Prints each command on a line, and returns the exit code.
-fn print_commands(inputs: InputIter, args: &EachArgs) -> u8 {
+fn print_commands(inputs: InputIter, args: &EachArgs) -> CliResult {
     let line =
         |input: EachInput| if args.request.json { json!({"COMMAND": input.line}).to_string() } else { input.line };
     for input in inputs {
         match input.map(|input| writeln!(TaggedWriter::new(&args.tag(&input), &mut io::stdout()), "{}", line(input))) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return command_output::report_write_error(&error, exit::OK),
-            Err(what) => return exit::error(exit::USAGE, what),
+            Ok(Err(error)) => return Ok(command_output::report_write_error(&error, exit::OK)),
+            Err(what) => return Err(CommandError::usage(what)),
         }
     }
-    exit::OK
+    Ok(exit::OK)
 }

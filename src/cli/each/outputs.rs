@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use indicatif::ProgressBar;
+use mutirao_cli_support::CliResult;
 use mutirao_client::command_result::exit_code;
 use mutirao_client::engine::BatchPlan;
 use mutirao_client::engine::exchange::PipelinedRequests;
@@ -22,7 +23,7 @@ use super::halt::HaltMode;
 use crate::cli::batch::collect::BatchCollector;
 use crate::cli::exit;
 use crate::cli::job::change::change_many;
-use crate::cli::submit::progress::{SubmitCommandError, print_over_bar, progress_bar, show};
+use crate::cli::submit::progress::{print_over_bar, progress_bar, show};
 
 /// An input's 1-based number, command, output paths and `--tag` prefix.
 pub(super) type InputInfo = (u64, String, Vec<Vec<u8>>, Vec<u8>);
@@ -93,14 +94,13 @@ impl<'a> EachCollector<'a> {
         plan: &BatchPlan,
         paths: &BatchPaths,
         is_shared: bool,
-    ) -> Result<(Self, Receiver<CollectorFeedback>), SubmitCommandError> {
+    ) -> CliResult<(Self, Receiver<CollectorFeedback>)> {
         let total = plan.total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
         // Register the run first, so that the undo log attributes the directories created below to this run.
         paths.saved.files.start_run(batch, &plan.record.run, is_shared);
         let mut collector =
-            BatchCollector::new(&args.request, batch, args.results.as_deref(), paths.saved.clone(), bar)
-                .map_err(SubmitCommandError::Other)?;
+            BatchCollector::new(&args.request, batch, args.results.as_deref(), paths.saved.clone(), bar)?;
         if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
             merge.start(&plan.record.run, shared, &plan.content);
             collector.merges.push(Arc::clone(merge));

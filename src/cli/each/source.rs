@@ -7,6 +7,7 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, Select, TryRecvError};
 use indicatif::ProgressBar;
 use mutirao_cli_support::interrupts::is_interrupted;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::advisor::JobAdvisor;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::record::SubmissionRecord;
@@ -26,7 +27,7 @@ use super::resume::InputStream;
 use crate::cli::exit;
 use crate::cli::job::change::change_many;
 use crate::cli::submit::job_args::note_time_limit;
-use crate::cli::submit::progress::{InputProblems, SubmitCommandError, SubmitMonitor, print_over_bar};
+use crate::cli::submit::progress::{InputProblems, SubmitMonitor, print_over_bar};
 
 pub(super) struct EachJobSource<'a> {
     template: JobTemplate<'a>,
@@ -74,16 +75,16 @@ impl<'a> EachJobSource<'a> {
         sent: SubmitSummary<InputInfo>,
         collected: CollectOutcome,
         watch: &SubmitMonitor,
-    ) -> Result<u8, SubmitCommandError> {
+    ) -> CliResult {
         drop(self.progress.advisor);
         let CollectOutcome { code, is_finished, is_complete } = collected;
         let code = if sent.is_mixed { code.max(exit::FAILURE) } else { code };
         self.progress.refused.print("input");
         sent.outcome.map_err(|error| watch.failure(error))?;
         if let Some(what) = self.progress.input_error {
-            return Err(SubmitCommandError::Usage(format!("{what}\nerror: {}", watch.unfinished())));
+            return Err(CommandError::usage(format!("{what}\nerror: {}", watch.unfinished())));
         } else if self.progress.refused.count > 0 {
-            return Err(SubmitCommandError::Other(watch.unfinished()));
+            return Err(watch.unfinished().into());
         } else if is_finished {
             sent.submitter.record.finish();
             if let Some(merge) = &self.template.paths.merge {

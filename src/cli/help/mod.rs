@@ -9,7 +9,7 @@ use std::mem;
 
 use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
-use mutirao_cli_support::ProgramName;
+use mutirao_cli_support::{CliResult, CommandError, ProgramName};
 use mutirao_sorted::SliceOrder;
 
 use super::node::options::RunArgs;
@@ -45,17 +45,18 @@ pub(super) enum HelpCommand {
 }
 
 /// Prints the completions, man page or Python module. The program is named `invoked_as` unless `--as` overrides that.
-pub(super) fn run(command: HelpCommand, invoked_as: ProgramName) -> u8 {
+pub(super) fn run(command: HelpCommand, invoked_as: ProgramName) -> CliResult {
     match command {
         HelpCommand::Completions { shell, name } => {
             let name = name.unwrap_or(invoked_as);
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut super::command(name), name.as_str(), &mut script);
-            print(&script, exit::OK)
+            Ok(print(&script, exit::OK))
         }
         HelpCommand::Man { subcommand, name } => man_page(&subcommand, super::command(name.unwrap_or(invoked_as)))
-            .map_or_else(|unknown| exit::error(exit::USAGE, unknown), |page| print(&page, exit::OK)),
-        HelpCommand::Python => print(mutirao_service::PYTHON_MODULE.as_bytes(), exit::OK),
+            .map(|page| print(&page, exit::OK))
+            .map_err(CommandError::usage),
+        HelpCommand::Python => Ok(print(mutirao_service::PYTHON_MODULE.as_bytes(), exit::OK)),
     }
 }
 

@@ -8,6 +8,7 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use mutirao_batch::table::csv_field;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, question};
@@ -114,14 +115,14 @@ fn parse_days(text: &str) -> Result<Days, &'static str> {
 }
 
 /// Prints the report. It fails if a master is missing from it.
-pub(super) fn run(args: &UsageArgs, to: &ToArgs, style: OutputStyle) -> u8 {
+pub(super) fn run(args: &UsageArgs, to: &ToArgs, style: OutputStyle) -> CliResult {
     let today = day_before_now(Duration::ZERO);
     let default_first = if args.until.is_some() { 0 } else { today.saturating_sub(DEFAULT_DAYS - 1) };
     let period =
         Days { first: args.since.map_or(default_first, |it| it.first), last: args.until.map_or(today, |it| it.last) };
     if period.first > period.last {
         let [first, last] = [period.first, period.last].map(date_text);
-        return exit::error(exit::USAGE, format!("the period would begin on {first}, after its last day, {last}"));
+        return Err(CommandError::usage(format!("the period would begin on {first}, after its last day, {last}")));
     }
     // Without --until, leave the end open, in case a master's clock is ahead.
     let query = AccountingQuery {
@@ -142,7 +143,7 @@ pub(super) fn run(args: &UsageArgs, to: &ToArgs, style: OutputStyle) -> u8 {
         let errors = missing.map(|why| format!("the totals lack a master: {why}"));
         Ok(report(args, period, &gathered.found, style).with_errors(errors))
     };
-    to.join().and_then(ask_all).unwrap_or_else(|error| CommandOutput::error(explain(&error))).print()
+    Ok(to.join().and_then(ask_all).map_err(|error| explain(&error))?.print())
 }
 
 /// Names the absent members if the group has more than the `asked` masters. Discovery misses a master that has been

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_batch::inputs::readable;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::{ask_about, is_standby};
@@ -20,7 +21,6 @@ use mutirao_wire::{
 
 use super::inspect::{InspectArgs, show_provenance};
 use super::job_output::OutputWriter;
-use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
 use crate::cli::submit::files::OutputSaver;
@@ -71,18 +71,17 @@ pub(crate) struct ResultArgs {
 }
 
 /// Prints the result of the job, or its status.
-pub(crate) fn run(args: &ResultArgs) -> u8 {
+pub(crate) fn run(args: &ResultArgs) -> CliResult {
     if args.as_before && args.output && args.wait.is_none() {
-        return exit::error(exit::USAGE, "--output needs --wait");
+        return Err(CommandError::usage("--output needs --wait"));
     }
-    if (!args.save.is_empty() || args.save_dir.is_some())
-        && let Err(error) = warn_on_interrupt("repeat this command".to_owned())
-    {
-        return exit::error(exit::FAILURE, error);
+    if !args.save.is_empty() || args.save_dir.is_some() {
+        warn_on_interrupt("repeat this command".to_owned())?;
     }
     if args.inspect.is_given() {
         let dir = args.save_dir.as_deref();
-        return args.inspect.run(args.to.open(), &args.job.job(), args.output, dir, OutputStyle::for_stdout(args.json));
+        let style = OutputStyle::for_stdout(args.json);
+        return Ok(args.inspect.run(args.to.open(), &args.job.job(), args.output, dir, style));
     }
     let printed = Arc::new(Mutex::new(OutputWriter::for_existing_job()));
     let mut master = args.to.open();
@@ -112,7 +111,7 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
         edits: None,
     };
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
-    saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print()
+    Ok(saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print())
 }
 
 /// Prints a job's software packages, if any, to standard error, because standard output is reserved for its result.
@@ -262,6 +261,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::cli::exit;
     use crate::cli::output::command_output::tests::job;
 
     #[derive(Parser, Debug)]
@@ -295,7 +295,7 @@ mod tests {
         assert!(matches!(sent(&["--key", "k 1"]), JobRef::Key(key) if key == "k 1"));
         assert!(parsed(&[]).is_err() && parsed(&["a-1-1", "--key", "k"]).is_err() && parsed(&["a b"]).is_err());
         let old = parsed(&["a-1-1", "--output", "--as-before"]).unwrap();
-        assert_eq!(super::run(&old), exit::USAGE, "output is of waiting");
+        assert_eq!(super::run(&old).unwrap_err().exit_code(), exit::USAGE, "output is of waiting");
     }
 
     #[test]

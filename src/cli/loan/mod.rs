@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use comfy_table::Color;
-use mutirao_cli_support::credentials;
+use mutirao_cli_support::{CliResult, credentials};
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::event_stream::{EventStream, StreamEvent};
@@ -22,7 +22,7 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
-use crate::cli::all_masters::{Gathered, MasterAnswer, MasterScopeArgs};
+use crate::cli::all_masters::{MasterAnswer, MasterScopeArgs};
 use crate::cli::exit;
 use crate::cli::node::view::{event_text, json, unix_now};
 use crate::cli::node_args::{NodeArgs, ToArgs};
@@ -90,7 +90,7 @@ struct LoanWorkerCounts {
 }
 
 /// Requests the loans and prints them.
-pub(crate) fn run(args: &LoansArgs) -> u8 {
+pub(crate) fn run(args: &LoansArgs) -> CliResult {
     let to = args.node.to();
     let style = OutputStyle::for_stdout(args.json || args.output == LoanOutputFormat::Json);
     if args.follow {
@@ -106,9 +106,8 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
             Err(AskError::Refused(connection.address().clone(), ErrorAnswer::new("", ErrorCode::NotFound, why)))
         }
     };
-    args.scope
-        .sections(&to, style, |connection| if args.totals { account(connection) } else { current(connection) })
-        .print()
+    let section = |connection: &mut Connection| if args.totals { account(connection) } else { current(connection) };
+    Ok(args.scope.sections(&to, style, section).print())
 }
 
 /// The text below the loan table: neighbours' jobs, and the workers that are not lent, each with the reason.
@@ -125,14 +124,10 @@ fn footer(connection: &mut dyn RequestChannel, style: OutputStyle) -> String {
 
 /// Follows the events of every reachable master, each on its own thread. Returns the exit code of the first thread to
 /// finish.
-fn follow_all(to: &ToArgs, scope: MasterScopeArgs, format: LoanOutputFormat) -> u8 {
+fn follow_all(to: &ToArgs, scope: MasterScopeArgs, format: LoanOutputFormat) -> CliResult {
     let masters = match scope.local {
-        true => Ok(vec![MasterAnswer { address: to.first_reachable(), name: String::new(), answer: () }]),
-        false => scope.gather(to, |connection| fetch_all(connection).map(drop)).map(Gathered::report_unreachable),
-    };
-    let masters = match masters {
-        Ok(masters) => masters,
-        Err(error) => return exit::error(exit::FAILURE, error),
+        true => vec![MasterAnswer { address: to.first_reachable(), name: String::new(), answer: () }],
+        false => scope.gather(to, |connection| fetch_all(connection).map(drop))?.report_unreachable(),
     };
     let (ended, codes) = crossbeam_channel::unbounded();
     for master in masters {
@@ -141,7 +136,7 @@ fn follow_all(to: &ToArgs, scope: MasterScopeArgs, format: LoanOutputFormat) -> 
         thread::spawn(move || ended.send(follow(format, &master, &mut node)));
     }
     drop(ended);
-    codes.recv().unwrap_or(exit::FAILURE)
+    codes.recv().unwrap_or(Ok(exit::FAILURE))
 }
 
 /// Requests all pages. Returns all loans, with the counts of the last page.
@@ -218,7 +213,7 @@ fn row(loan: &LoanView) -> [String; 10] {
 }
 
 /// Prints events until standard output is closed or the credentials are refused. Returns the exit code.
-fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connection) -> u8 {
+fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connection) -> CliResult {
     let address = &master.address;
     let mut following = EventStream::new(address.clone(), credentials::current());
     loop {
@@ -226,7 +221,7 @@ fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connec
             (StreamEvent::Nothing, _) => continue,
             (StreamEvent::Event(event), _) if !event.kind.is_about_farm() => continue,
             (StreamEvent::Event(event), _) => event_line(&event, fetch_counts(node), format),
-            (StreamEvent::Lost(error), _) if error.is_denied() => return exit::error(exit::FAILURE, error),
+            (StreamEvent::Lost(error), _) if error.is_denied() => return Err(error.into()),
             // With JSON output, only events go to standard output.
             (StreamEvent::Connected, LoanOutputFormat::Json) => {
                 eprintln!("following {address}");
@@ -250,7 +245,7 @@ fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connec
             LoanOutputFormat::Text => line.replacen(' ', &format!(" {} ", one_line(&master.name)), 1),
         };
         if let Err(error) = writeln!(io::stdout(), "{line}") {
-            return report_write_error(&error, exit::OK);
+            return Ok(report_write_error(&error, exit::OK));
         }
     }
 }

@@ -12,6 +12,7 @@ use std::{env, thread};
 use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_os::{state_directory, wall_clock};
 use mutirao_sorted::SliceOrder;
 use mutirao_store::pause::{PauseAck, PauseDir, PauseRequest};
@@ -47,34 +48,23 @@ fn parse_end(text: &str) -> Result<Timestamp, String> {
 }
 
 /// Pauses lending, and waits for guest jobs to stop. The exit code is 1 if a worker does not confirm.
-pub(crate) fn pause(args: &PauseArgs) -> u8 {
+pub(crate) fn pause(args: &PauseArgs) -> CliResult {
     let end = args.end.map(|end| end.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M").to_string());
     let reason = format!("the owner has paused lending until {}", end.as_deref().unwrap_or("`mutirao loan resume`"));
     notify_workers(args.end.map(|end| end.as_second().cast_unsigned()), reason, true)
 }
 
 /// Resumes lending. The exit code is 1 if a worker does not confirm.
-pub(crate) fn resume() -> u8 {
+pub(crate) fn resume() -> CliResult {
     notify_workers(Some(0), String::new(), false)
 }
 
-fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
-    let dir = match state_directory() {
-        Ok(base) => PauseDir::under(&base),
-        Err(name) => {
-            return exit::error(
-                exit::FAILURE,
-                format!("the environment variable {name} is not set; nothing has changed"),
-            );
-        }
-    };
+fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> CliResult {
+    let unchanged = |cause: String| CommandError::from(cause).with_hint("nothing has changed");
+    let base = state_directory().map_err(|name| unchanged(format!("the environment variable {name} is not set")))?;
+    let dir = PauseDir::under(&base);
     let request = PauseRequest { id: wall_clock().as_micros() as u64, until, reason };
-    if let Err(error) = dir.request(&request) {
-        return exit::error(
-            exit::FAILURE,
-            format!("cannot write to {}: {error}; nothing has changed", dir.0.display()),
-        );
-    }
+    dir.request(&request).map_err(|error| unchanged(format!("cannot write to {}: {error}", dir.0.display())))?;
     let started_at = Instant::now();
     let (mut answers, silent) = loop {
         thread::sleep(Duration::from_millis(200));
@@ -95,7 +85,7 @@ fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
     // Ignore errors: answer files that remain are harmless, because each one names the request that it answers.
     let _ = dir.stop_listening();
     answers.order_by(|one, other| one.name.cmp(&other.name));
-    report(&answers, &silent, is_pause.then_some(&request.reason)).print()
+    Ok(report(&answers, &silent, is_pause.then_some(&request.reason)).print())
 }
 
 fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) -> CommandOutput {

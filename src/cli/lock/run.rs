@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::{DurationArg, NameArg};
 use mutirao_locks::{LockOptions, MissedRunPolicy};
 use mutirao_wire::LEASE_TTL;
@@ -152,7 +153,7 @@ fn parse_every(text: &str) -> Result<DurationArg, String> {
 }
 
 /// Runs the command whenever this process holds the lease.
-pub(crate) fn run(args: HolderArgs) -> u8 {
+pub(crate) fn run(args: HolderArgs) -> CliResult {
     let subcommand = match args.every.is_some() || !args.at.is_empty() || !args.cron.is_empty() {
         _ if args.as_before => "elect",
         true => "schedule run",

@@ -1,10 +1,10 @@
 //! `node member drain`, `member resume` and `loan end`: commands that control one worker or master.
 
-use std::error::Error;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use mutirao_cli_support::CliResult;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{WithLines, list_workers, question};
@@ -71,17 +71,14 @@ until `node member resume`, even across restarts. If --wait times out, the exit
 code is 6 and the drain continues.";
 
 /// Sends the control request, and prints its outcome.
-pub(crate) fn run(command: ControlCommand) -> u8 {
+pub(crate) fn run(command: ControlCommand) -> CliResult {
     let (action, ControlArgs { mut worker, request, scope }, wait) = match command {
         ControlCommand::Drain { args, wait } => (ControlAction::Drain, args, wait),
         ControlCommand::Resume(args) => (ControlAction::Resume, args, None),
         ControlCommand::Release(args) => (ControlAction::Release, args, None),
     };
     let mut to = request.to;
-    let located = match (!scope.local).then(|| locate(&to, action, &worker)).transpose() {
-        Ok(located) => located.flatten(),
-        Err(error) => return exit::error(exit::FAILURE, error),
-    };
+    let located = if scope.local { None } else { locate(&to, action, &worker)? };
     let retried = (action == ControlAction::Resume && !scope.local).then(|| resume_failing(&to, &worker)).flatten();
     if let Some((master, id)) = located {
         to = ToArgs::new(AddressList(vec![master]), to.timeout);
@@ -94,7 +91,7 @@ pub(crate) fn run(command: ControlCommand) -> u8 {
     let timed_out = wait.is_some() && outcome.as_ref().is_ok_and(|(_, answer)| !answer.safe);
     let shown =
         CommandOutput::answer(outcome, OutputStyle::for_stdout(request.json), |answer| printable(&answer.detail));
-    CommandOutput { code: if timed_out { exit::UNFINISHED } else { shown.code }, ..shown }.print()
+    Ok(CommandOutput { code: if timed_out { exit::UNFINISHED } else { shown.code }, ..shown }.print())
 }
 
 /// Resumes a worker on every master that lists it as failing, because each master tracks failures separately. Returns
@@ -112,7 +109,7 @@ fn resume_failing(to: &ToArgs, word: &ServerId) -> Option<WithLines<ControlAnswe
 /// Resolves `word`, a name or id, to a worker and the master responsible for it. Returns `None` if no reachable master
 /// has such a worker. The node that gets the request then resolves `word` itself, since it may name a master, or a
 /// drained worker that has disconnected.
-fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<(Address, ServerId)>, Box<dyn Error>> {
+fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> CliResult<Option<(Address, ServerId)>> {
     let names = |id: &ServerId| [id.as_str(), id.tag()].contains(&word.as_str());
     let is_release = action == ControlAction::Release;
     let matching = |connection: &mut Connection| {

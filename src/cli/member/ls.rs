@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use comfy_table::Color;
+use mutirao_cli_support::CliResult;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, elect, list_workers, question};
@@ -121,11 +122,11 @@ struct MemberRow {
 }
 
 /// Prints the members, and returns the exit code.
-pub(crate) fn run(args: &MemberListArgs) -> u8 {
+pub(crate) fn run(args: &MemberListArgs) -> CliResult {
     let to = args.node.to();
     match args.follow {
         true => follow(&to, args.scope, args.service.as_ref()),
-        false => list(&to, args.scope, args.service.as_ref(), OutputStyle::for_stdout(args.json)).print(),
+        false => Ok(list(&to, args.scope, args.service.as_ref(), OutputStyle::for_stdout(args.json)).print()),
     }
 }
 
@@ -152,7 +153,7 @@ fn list(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>, styl
 }
 
 /// Prints each member, and then each change of its status. Switching between idle and busy does not count as a change.
-fn follow(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>) -> u8 {
+fn follow(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>) -> CliResult {
     let line = |member: MemberRow| {
         let status = if matches!(member.status, "IDLE" | "BUSY") { "ALIVE" } else { member.status };
         ((member.farm.or(member.address).unwrap_or_default(), member.name), status)
@@ -165,10 +166,8 @@ fn follow(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>) ->
         }
         Ok(members.into_iter().map(line).collect::<SortedMap<_, _>>())
     };
-    match poll() {
-        Ok(_) => report_write_error(&masters::watch(WATCH_INTERVAL, poll), exit::OK),
-        Err(error) => exit::error(exit::FAILURE, error),
-    }
+    poll()?;
+    Ok(report_write_error(&masters::watch(WATCH_INTERVAL, poll), exit::OK))
 }
 
 fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> Result<MasterListing, AskError> {

@@ -7,6 +7,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use clap::Args;
+use mutirao_cli_support::CliResult;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{WithLines, all_pages, question};
@@ -76,19 +77,13 @@ pub(crate) fn list(args: &NodesArgs) -> u8 {
     }
 }
 
-pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> u8 {
+pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> CliResult {
     let to = &request.to;
-    let output = match addresses(&mut to.open(), name) {
-        Ok(found) if found.is_empty() => {
-            CommandOutput::error(format!("{} knows no healthy service or master named `{}`", to.to, one_line(name)))
-        }
-        Ok(found) => {
-            let found = Vec::from_iter(found);
-            request.style().text_or_json(found.join("\n"), &json!({"NAME": name, "ADDRESSES": found}))
-        }
-        Err(error) => CommandOutput::error(error),
-    };
-    output.print()
+    let found = Vec::from_iter(addresses(&mut to.open(), name)?);
+    if found.is_empty() {
+        return Err(format!("{} knows no healthy service or master named `{}`", to.to, one_line(name)).into());
+    }
+    Ok(request.style().text_or_json(found.join("\n"), &json!({"NAME": name, "ADDRESSES": found})).print())
 }
 
 fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, AskError> {

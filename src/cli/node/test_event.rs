@@ -5,7 +5,7 @@ use std::process::Command;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use mutirao_lab::LabResult;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_lab::home::{LabHome, host_name};
 use mutirao_os::PROGRAM;
 use mutirao_supervisor::machine::MachineConfig;
@@ -21,26 +21,23 @@ pub(crate) struct TestEventArgs {
     command: Option<String>,
 }
 
-pub(crate) fn run(args: &TestEventArgs) -> u8 {
+pub(crate) fn run(args: &TestEventArgs) -> CliResult {
     let Some(command) = &args.command else {
-        return run_stored().unwrap_or_else(|error| exit::error(exit::FAILURE, error.to_string()));
+        return run_stored();
     };
-    match mutirao_runtime::hook::run_test(command, &host_name()) {
-        Ok(output) => {
-            output.lines().for_each(|line| println!("{line}"));
-            eprintln!("the command got a TEST event, and succeeded");
-            exit::OK
-        }
-        Err(failure) => exit::error(exit::FAILURE, format!("the command {failure}")),
-    }
+    let output =
+        mutirao_runtime::hook::run_test(command, &host_name()).map_err(|failure| format!("the command {failure}"))?;
+    output.lines().for_each(|line| println!("{line}"));
+    eprintln!("the command got a TEST event, and succeeded");
+    Ok(exit::OK)
 }
 
 /// Tries the stored command with the variables and the directory of the lab's master, which differ from this terminal's.
-fn run_stored() -> LabResult<u8> {
+fn run_stored() -> CliResult {
     let machine: MachineConfig = LabHome::find()?.load()?;
     let Some(stored) = machine.master.get("on-event").and_then(|values| values.last()) else {
         let text = format!("this machine has no --on-event; set one with `{PROGRAM} up`, or name a command to try");
-        return Ok(exit::error(exit::USAGE, text));
+        return Err(CommandError::usage(text));
     };
     let mut command = Command::new(env::current_exe()?);
     variables::apply(&mut command, &machine, false);

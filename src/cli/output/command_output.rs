@@ -2,11 +2,12 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use mutirao_cli_support::CommandError;
 use mutirao_client::ask::{AskError, job_line};
 use mutirao_client::command_result::{CommandResult, truncation_note};
 use mutirao_client::question::WithLines;
 use mutirao_wire::cause::CauseCodes;
-use mutirao_wire::text::{printable, printable_with_tabs};
+use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
 
 use super::pretty::pretty;
@@ -105,16 +106,16 @@ impl CommandOutput {
         }
     }
 
-    /// An output that reports `error` and exits with a failure code.
-    pub(crate) fn error(error: impl std::fmt::Display) -> CommandOutput {
-        CommandOutput::default().with_errors([error.to_string()])
+    /// An output that reports only `error`.
+    pub(crate) fn error(error: impl Into<CommandError>) -> CommandOutput {
+        CommandOutput::default().with_errors([error])
     }
 
     /// Adds errors about incomplete output. They turn success into failure.
-    pub(crate) fn with_errors(mut self, errors: impl IntoIterator<Item = String>) -> CommandOutput {
-        for error in errors {
-            self.err += &format!("error: {}\n", printable_with_tabs(&error));
-            self.code = if self.code == exit::OK { exit::FAILURE } else { self.code };
+    pub(crate) fn with_errors(mut self, errors: impl IntoIterator<Item: Into<CommandError>>) -> CommandOutput {
+        for error in errors.into_iter().map(Into::into) {
+            self.err += &error.line();
+            self.code = if self.code == exit::OK { error.exit_code() } else { self.code };
         }
         self
     }
@@ -141,9 +142,7 @@ pub(crate) fn report_write_error(error: &io::Error, code: u8) -> u8 {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return code;
     }
-    // If standard error cannot be written either, the exit code still reports the failure.
-    let _: io::Result<()> = writeln!(io::stderr(), "error: standard output: {error}");
-    exit::FAILURE
+    CommandError::from(format!("standard output: {error}")).report()
 }
 
 impl From<String> for CommandOutput {

@@ -4,8 +4,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, credentials};
 use mutirao_client::ask::AskError;
 use mutirao_os::PROGRAM;
 use mutirao_wire::Address;
@@ -116,14 +116,14 @@ fn explain(error: AskError) -> String {
     }
 }
 
-pub(crate) fn run(command: BackendCommand) -> u8 {
+pub(crate) fn run(command: BackendCommand) -> CliResult {
     let outcome = match command {
         BackendCommand::Ls(proxy) => proxy.status().map(|status| proxy.output(&status, table(&status))),
         BackendCommand::Add { backend, weight, route } => add(&backend, weight, route.as_deref()),
         BackendCommand::Drain { backend, timeout } => drain(&backend, timeout),
         BackendCommand::Remove(backend) => remove(&backend),
     };
-    outcome.map_or_else(CommandOutput::error, CommandOutput::from).print()
+    Ok(CommandOutput::from(outcome?).print())
 }
 
 fn add(args: &BackendArgs, weight: Option<u32>, route: Option<&str>) -> BackendCommandResult<String> {

@@ -13,6 +13,7 @@ use std::{fs, io};
 use clap::{Args, ValueEnum};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_proxy::discovery::{ServiceInstance, instances};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{Address, ServiceName};
@@ -67,9 +68,9 @@ fn parse_service(text: &str) -> Result<ServiceName, &'static str> {
     ServiceName::new(text).ok_or("expected 1 to 64 letters, digits, - or _")
 }
 
-pub(crate) fn run(args: &ExportArgs) -> u8 {
+pub(crate) fn run(args: &ExportArgs) -> CliResult {
     if args.interval.0.is_zero() {
-        return exit::error(exit::USAGE, "--interval is 0; expected a time above 0");
+        return Err(CommandError::usage("--interval is 0; expected a time above 0"));
     }
     let mut export = Exporter { args, instances: Vec::new(), sockets: SortedMap::new() };
     let outcome = match &args.output {
@@ -82,7 +83,7 @@ pub(crate) fn run(args: &ExportArgs) -> u8 {
         Some(file) if args.watch => export.watch(file).map(|()| exit::OK),
         Some(file) => export.update(file).map(|()| exit::OK),
     };
-    outcome.unwrap_or_else(|error| exit::error(exit::FAILURE, error))
+    Ok(outcome?)
 }
 
 /// The state of the export command, with the servers that it last found.

@@ -13,6 +13,7 @@ use indicatif::ProgressBar;
 use mutirao_batch::inputs::Shell;
 use mutirao_batch::job_file::{CheckedJob, JobFileDefaults, JobFileReader, JobPosition, SpoolingReader};
 use mutirao_batch::result_lines::{FileJobInfo, row, rows};
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::advisor::JobAdvisor;
 use mutirao_client::command_result::is_truncated;
 use mutirao_client::connection::Connection;
@@ -38,7 +39,7 @@ use tempfile::SpooledTempFile;
 
 use super::SubmitArgs;
 use super::job_args::note_time_limit;
-use super::progress::{InputProblems, SubmitCommandError, SubmitMonitor, preview, progress_bar, show};
+use super::progress::{InputProblems, SubmitMonitor, empty_update, preview, progress_bar, show, unsent};
 use super::work::WaitLimit;
 use crate::cli::batch::collect::{exit_code_for, report};
 use crate::cli::exit;
@@ -54,7 +55,7 @@ const RESUME_AND_WAIT_HINT: &str =
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Submits the jobs of a file and returns the exit code.
-pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> Result<u8, SubmitCommandError> {
+pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> CliResult {
     let mut plan = args.plan();
     let file = JobFile::new(args, path, &plan)?;
     let mut inputs = file.find_inputs()?;
@@ -128,31 +129,26 @@ impl JobFileStats {
 }
 
 impl<'a> JobFile<'a> {
-    fn new(args: &'a SubmitArgs, path: &'a Path, plan: &BatchPlan) -> Result<JobFile<'a>, SubmitCommandError> {
-        let setup = args.job.setup(Shell::Sh).map_err(SubmitCommandError::Other)?;
+    fn new(args: &'a SubmitArgs, path: &'a Path, plan: &BatchPlan) -> CliResult<JobFile<'a>> {
+        let setup = args.job.setup(Shell::Sh)?;
         let written_twice = WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths());
-        let datasets = args.files.datasets().map_err(SubmitCommandError::Other)?;
+        let datasets = args.files.datasets()?;
         Ok(JobFile { args, path, options: plan.options.clone(), setup, written_twice, datasets })
     }
 
-    fn find_inputs(&self) -> Result<InputFiles, SubmitCommandError> {
-        let exclusions =
-            self.args.files.exclude.exclusions(self.args.to.open(), None).map_err(SubmitCommandError::Other)?;
+    fn find_inputs(&self) -> CliResult<InputFiles> {
+        let exclusions = self.args.files.exclude.exclusions(self.args.to.open(), None)?;
         InputFiles::find_for_batch(&self.args.files.input, &self.args.files.dataset, InputNaming::LastPart, &exclusions)
-            .map_err(|error| SubmitCommandError::Other(error.into()))
+            .map_err(CommandError::from)
     }
 
-    fn read_error(&self, error: io::Error) -> SubmitCommandError {
+    fn read_error(&self, error: io::Error) -> CommandError {
         let what = format!("--file {}: {error}", self.path.display());
-        if error.kind() == io::ErrorKind::InvalidData {
-            SubmitCommandError::unsent(what)
-        } else {
-            SubmitCommandError::Other(what)
-        }
+        if error.kind() == io::ErrorKind::InvalidData { unsent(what) } else { CommandError::from(what) }
     }
 
     /// Reads and validates the next job.
-    fn read(&self, reader: &mut JobFileReader<impl Read>) -> Result<Option<CheckedJob>, SubmitCommandError> {
+    fn read(&self, reader: &mut JobFileReader<impl Read>) -> CliResult<Option<CheckedJob>> {
         let job = &self.args.job;
         let defaults = &|target: &_| job.defaults(target);
         let files = &self.args.files;
@@ -177,11 +173,7 @@ impl<'a> JobFile<'a> {
     }
 
     /// Checks every line, and completes the plan and the inputs. Returns the jobs, and the digest of the file.
-    fn check(
-        &self,
-        plan: &mut BatchPlan,
-        inputs: &mut InputFiles,
-    ) -> Result<(FileJobSource<'_>, Vec<u8>), SubmitCommandError> {
+    fn check(&self, plan: &mut BatchPlan, inputs: &mut InputFiles) -> CliResult<(FileJobSource<'_>, Vec<u8>)> {
         let JobFile { args, path, .. } = self;
         let read_error = |error| self.read_error(error);
         let source: Box<dyn Read> = if path.as_os_str() == "-" {
@@ -211,13 +203,13 @@ impl<'a> JobFile<'a> {
         stats.bad.print("line");
         if stats.bad.count > 0 && !args.skip_bad {
             let advice = "so nothing was sent; correct them, or add --skip-bad to skip them";
-            return Err(SubmitCommandError::Usage(format!(
+            return Err(CommandError::usage(format!(
                 "{} invalid lines in {}, {advice}",
                 stats.bad.count,
                 path.display()
             )));
         } else if stats.total == 0 && args.job.update {
-            return Err(SubmitCommandError::EmptyUpdate);
+            return Err(empty_update());
         } else if stats.total + stats.bad.count == 0 {
             eprintln!("note: there are no jobs in {}", path.display());
         }
@@ -298,7 +290,7 @@ struct FileJobSource<'a> {
 }
 
 impl FileJobSource<'_> {
-    fn next_valid(&mut self) -> Result<Option<(JobPosition, JobDraft)>, SubmitCommandError> {
+    fn next_valid(&mut self) -> CliResult<Option<(JobPosition, JobDraft)>> {
         while let Some((position, draft)) = self.file.read(&mut self.reader)? {
             let Ok(mut draft) = draft else { continue };
             self.supplied += 1;
@@ -316,7 +308,7 @@ impl FileJobSource<'_> {
         sent: SubmitSummary<FileJobInfo>,
         results: Option<CollectResult>,
         watch: &SubmitMonitor,
-    ) -> Result<u8, SubmitCommandError> {
+    ) -> CliResult {
         let SubmitSummary { outcome, elapsed, submitter, is_mixed } = sent;
         self.bar.finish_and_clear();
         self.refused.print("line");
@@ -345,7 +337,8 @@ impl JobSource for FileJobSource<'_> {
     type JobInfo = FileJobInfo;
 
     fn next(&mut self) -> io::Result<NextJob<FileJobInfo>> {
-        let Some((position, draft)) = self.next_valid().map_err(io::Error::other)? else { return Ok(NextJob::End) };
+        let next = self.next_valid().map_err(|error| io::Error::other(error.message()))?;
+        let Some((position, draft)) = next else { return Ok(NextJob::End) };
         let about = FileJobInfo { place: position, key: draft.submit.key.clone() };
         Ok(NextJob::Job(Box::new(draft), position.to_string(), about))
     }

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use mutirao_batch::fields::parse_key;
 use mutirao_batch::inputs::{Shell, bash_warning};
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::advisor::JobAdvisor;
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
 use mutirao_client::connection::Connection;
@@ -43,7 +44,7 @@ use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
 use crate::cli::{exit, make};
 use files::SubmitFileArgs;
 use job_args::{JobSettings, check_patterns, note_time_limit};
-use progress::{SubmitCommandError, preview};
+use progress::preview;
 use work::{ServiceMethod, WaitLimit, parse_json};
 
 /// Options of `node submit`.
@@ -163,27 +164,26 @@ machine sleeps, the command continues; its last 32 MiB are kept. If output is
 missing, standard error says so and the exit code is not 0.";
 
 /// Submits the job or the file, and returns the exit code.
-pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, SubmitCommandError> {
+pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
     let target = args.for_make.then(|| make::MakeTarget::target_or_exec(&mut args.command)).transpose();
-    let target =
-        target.map_err(|error| SubmitCommandError::Other(format!("cannot run the Makefile recipe: {error}")))?;
+    let target = target.map_err(|error| format!("cannot run the Makefile recipe: {error}"))?;
     if args.for_make {
         args.job.env.extend(make::makefile_exports());
     }
     if !args.dry_run {
-        args.job.target_dependency_master(&mut args.to).map_err(SubmitCommandError::Other)?;
+        args.job.target_dependency_master(&mut args.to)?;
     }
-    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(SubmitCommandError::Usage)?;
-    check_patterns(&args.job.take).map_err(SubmitCommandError::Usage)?;
-    args.job.prepare_software(&args.command).map_err(SubmitCommandError::Other)?;
+    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
+    check_patterns(&args.job.take).map_err(CommandError::usage)?;
+    args.job.prepare_software(&args.command)?;
     match &args.file {
         Some(file) => job_file::submit(&args, file),
         None => submit_one(&args, target.as_ref()),
     }
 }
 
-fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8, SubmitCommandError> {
-    let submit = args.submit().map_err(SubmitCommandError::Usage)?;
+fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult {
+    let submit = args.submit().map_err(CommandError::usage)?;
     if !args.for_make {
         warn_of_mistakes(args, &submit);
     }
@@ -231,9 +231,7 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Result<u8
             draft.submit.key.clone().unwrap_or_default(),
             target.cloned(),
         );
-        watched.map_err(|error| {
-            SubmitCommandError::Other(format!("cannot handle signals, so nothing was submitted: {error}"))
-        })?;
+        watched.map_err(|error| format!("cannot handle signals, so nothing was submitted: {error}"))?;
     } else if args.files.has_outputs() {
         let remedy = format!(
             "{PROGRAM} job show --key {} --wait{}",
@@ -297,16 +295,11 @@ fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
 }
 
 /// Builds the job draft, checking its paths and collecting its inputs.
-fn draft(
-    args: &SubmitArgs,
-    submit: Submit,
-    plan: &BatchPlan,
-    saved: &SavedOutputs,
-) -> Result<JobDraft, SubmitCommandError> {
+fn draft(args: &SubmitArgs, submit: Submit, plan: &BatchPlan, saved: &SavedOutputs) -> CliResult<JobDraft> {
     if !args.dry_run {
         WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths()).check(&submit.params)?;
     }
-    let datasets = args.files.datasets().map_err(SubmitCommandError::Other)?;
+    let datasets = args.files.datasets()?;
     let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
     args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
     // `--update` pairs each job with its earlier version by its `input` label. Use an empty label, so that this single
@@ -320,7 +313,7 @@ fn draft(
         has_files: args.files.transfers_files(&inputs),
         ..CommandOptions::default()
     };
-    command.apply(&mut draft.submit, &mut draft.options).map_err(|error| SubmitCommandError::Usage(error.into()))?;
+    command.apply(&mut draft.submit, &mut draft.options).map_err(CommandError::usage)?;
     if let Some(bundle) = &args.job.bundle {
         bundle.send_with(&mut inputs)?;
     }

@@ -12,8 +12,9 @@ use crossbeam_channel::RecvTimeoutError;
 use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use mutirao_cli_support::interrupts::interrupts;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::engine::submitter::SubmitProgress;
-use mutirao_client::engine::{self, BatchPlan, BatchRun, EngineEvent, JobDraft, SUBMIT_TIMEOUT};
+use mutirao_client::engine::{BatchPlan, BatchRun, EngineEvent, JobDraft, SUBMIT_TIMEOUT};
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::{printable, printable_with_tabs};
 use serde_json::json;
@@ -36,40 +37,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the run record is touched, so that it does not expire while the command is running.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// An error from a command that submits jobs.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SubmitCommandError {
-    /// The command or its inputs are wrong.
-    #[error("{0}")]
-    Usage(String),
-    /// `--update` was given no inputs, which is more likely a mistake than a request to empty the batch.
-    #[error("--update received no inputs, so the batch is unchanged; `{PROGRAM} batch rm` removes a batch")]
-    EmptyUpdate,
-    #[error(transparent)]
-    Engine(#[from] engine::Error),
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    #[error("{0}")]
-    Other(String),
+/// A usage error detected before any job was sent.
+pub(crate) fn unsent(what: impl fmt::Display) -> CommandError {
+    CommandError::usage(what).with_hint("nothing was sent")
 }
 
-impl SubmitCommandError {
-    /// A usage error detected before any job was sent.
-    pub(crate) fn unsent(what: impl fmt::Display) -> SubmitCommandError {
-        SubmitCommandError::Usage(format!("{what}; nothing was sent"))
-    }
-
-    /// Prints the error and returns the exit code.
-    pub(crate) fn report(self) -> u8 {
-        exit::error(
-            if matches!(self, SubmitCommandError::Usage(_) | SubmitCommandError::EmptyUpdate) {
-                exit::USAGE
-            } else {
-                exit::FAILURE
-            },
-            self,
-        )
-    }
+/// The error for `--update` without inputs, which is more likely a mistake than a request to empty the batch.
+pub(crate) fn empty_update() -> CommandError {
+    CommandError::usage("--update received no inputs, so the batch is unchanged")
+        .with_hint(format!("`{PROGRAM} batch rm` removes a batch"))
 }
 
 /// Prints an event of the engine.
@@ -82,11 +58,7 @@ pub(crate) fn show(event: EngineEvent<'_>) {
 }
 
 /// Prints what `--update` would do with these jobs, without submitting them. Returns the exit code.
-pub(crate) fn preview(
-    plan: BatchPlan,
-    drafts: impl IntoIterator<Item = Result<JobDraft, SubmitCommandError>>,
-    json: bool,
-) -> Result<u8, SubmitCommandError> {
+pub(crate) fn preview(plan: BatchPlan, drafts: impl IntoIterator<Item = CliResult<JobDraft>>, json: bool) -> CliResult {
     let batch = plan.options.batch.as_ref().map(ToString::to_string).unwrap_or_default();
     let report = plan.preview(drafts)?;
     let fields = json!({"BATCH": batch, "KEPT": report.kept, "RESTORED": report.restored, "RUN": report.run, "REMOVED": report.removed});
@@ -161,17 +133,13 @@ pub(crate) struct SubmitMonitor(Arc<Mutex<MonitorState>>);
 
 impl SubmitMonitor {
     /// Starts monitoring until the process exits. `resume_hint` says how to continue after an interruption.
-    pub(crate) fn start(
-        run: &BatchRun,
-        resume_hint: String,
-        bar: &ProgressBar,
-    ) -> Result<SubmitMonitor, SubmitCommandError> {
+    pub(crate) fn start(run: &BatchRun, resume_hint: String, bar: &ProgressBar) -> CliResult<SubmitMonitor> {
         let watch = SubmitMonitor(Arc::new(Mutex::new(MonitorState {
             total: run.plan.total,
             resume_hint,
             ..MonitorState::default()
         })));
-        let spawn_error = |error| SubmitCommandError::Other(format!("cannot start a thread: {error}"));
+        let spawn_error = |error| CommandError::from(format!("cannot start a thread: {error}"));
         let marks = run.marks.share();
         let interrupts = interrupts(false).map_err(spawn_error)?;
         let path = run.plan.record.path().map(ToOwned::to_owned);
@@ -214,13 +182,9 @@ impl SubmitMonitor {
     }
 
     /// Builds the error for a failed run. If some jobs were accepted, it also explains how to resume.
-    pub(crate) fn failure(&self, error: impl fmt::Display) -> SubmitCommandError {
+    pub(crate) fn failure(&self, error: impl fmt::Display) -> CommandError {
         let has_begun = self.lock().progress.accepted > 0;
-        SubmitCommandError::Other(if has_begun {
-            format!("{error}\nerror: {}", self.unfinished())
-        } else {
-            error.to_string()
-        })
+        CommandError::from(if has_begun { format!("{error}\nerror: {}", self.unfinished()) } else { error.to_string() })
     }
 
     /// A message such as `412 of 1000 jobs were accepted; ...`, with the hint on how to resume.

@@ -4,13 +4,13 @@
 //! credentials, TLS, file transfers, retries and failover. `docs/protocol/setup.md` specifies the messages. When
 //! standard input closes, outstanding jobs are cancelled unless `--keep-jobs` is given.
 
-use std::error::Error;
 use std::io::{self, BufRead, Write};
 use std::thread;
 
 use clap::Args;
 use crossbeam_channel::bounded;
 use mutirao_batch::fields::parse_batch;
+use mutirao_cli_support::CliResult;
 use mutirao_client::connection::ConnectionError;
 use mutirao_client::engine::relay::JobRelay;
 use mutirao_os::PROGRAM;
@@ -49,7 +49,7 @@ A program starts this as its child process, and writes requests with an ID. When
 standard input ends, the jobs that the program still waits for are cancelled.";
 
 /// Runs the bridge until its input ends. Returns the exit code.
-pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
+pub(crate) fn run(args: &BridgeArgs) -> CliResult {
     let mut master = args.request.to.open();
     if let Err(error) = master.require(Some(OPTIONS)) {
         let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_fallback();

@@ -7,8 +7,8 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use mutirao_classroom::load;
 use mutirao_classroom::load::{LoadTestPlan, LoadTestReport, LoadTestRequest, TargetUrl};
-use mutirao_cli_support::interrupts;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, CommandError, interrupts};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::{InvalidInput, text};
 
@@ -81,15 +81,15 @@ fn parse_time(text: &str) -> Result<DurationArg, InvalidInput> {
     DurationArg::within(Duration::from_millis(1), Duration::MAX, "at least 1ms")(text)
 }
 
-pub(crate) fn run(args: &LoadArgs) -> u8 {
-    let done = match &args.compare[..] {
-        [before, after] => compare(before, after).map(|text| (exit::OK, text)).map_err(|error| (exit::USAGE, error)),
-        _ => measure(args),
+pub(crate) fn run(args: &LoadArgs) -> CliResult {
+    let (code, text) = match &args.compare[..] {
+        [before, after] => {
+            (exit::OK, compare(before, after).map_err(|error| CommandError::usage(text::printable(&error)))?)
+        }
+        _ => measure(args).map_err(|(code, error)| CommandError::new(code, text::printable(&error)))?,
     };
-    match done.map(|(code, text)| writeln!(io::stdout(), "{}", text::printable(text.trim_end())).map(|()| code)) {
-        Ok(printed) => printed.unwrap_or_else(|error| exit::error(exit::FAILURE, error)),
-        Err((code, error)) => exit::error(code, text::printable(&error)),
-    }
+    writeln!(io::stdout(), "{}", text::printable(text.trim_end()))?;
+    Ok(code)
 }
 
 /// Runs the load test. Returns the exit code together with either the report or the error message.

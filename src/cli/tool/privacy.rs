@@ -5,11 +5,11 @@
 //! JSON array of the reasons, the gravest first, as pairs of a name and a text. An empty array means that the file may
 //! leave.
 
-use std::error::Error;
 use std::io::{self, BufRead};
 use std::path::PathBuf;
 
 use clap::Args;
+use mutirao_cli_support::CliResult;
 use mutirao_files::local::path_from_bytes;
 use mutirao_files::scan::Privacy;
 use serde_json::json;
@@ -30,7 +30,7 @@ pub(crate) struct PrivacyArgs {
 }
 
 /// Answers once its input has ended. Returns the exit code.
-pub(crate) fn run(args: &PrivacyArgs) -> Result<u8, Box<dyn Error>> {
+pub(crate) fn run(args: &PrivacyArgs) -> CliResult {
     let privacy = Privacy::new(&args.base);
     let mut lines = String::new();
     for path in io::stdin().lock().split(0) {

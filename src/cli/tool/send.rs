@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, BufReader, Write};
 
 use clap::Args;
-use mutirao_cli_support::credentials;
+use mutirao_cli_support::{CliResult, CommandError, credentials};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_wire::text::{TextDecoder, printable};
 use serde_json::Value;
@@ -55,15 +55,12 @@ impl AnswerStyle {
 }
 
 /// Sends the lines and prints the answers. Fails if an answer is an error or missing.
-pub(crate) fn run(args: &SendArgs) -> u8 {
+pub(crate) fn run(args: &SendArgs) -> CliResult {
     let OutputStyle { terminal, colour, .. } = OutputStyle::for_stdout(false);
     let style = AnswerStyle { pretty: args.pretty || (terminal && !args.json), terminal, colour };
     let mut out = io::stdout().lock();
     let mut lines = &args.lines[..];
-    let to = match args.to.or_leading_address(&mut lines, false) {
-        Ok(to) => to,
-        Err(why) => return exit::error(exit::USAGE, why),
-    };
+    let to = args.to.or_leading_address(&mut lines, false).map_err(CommandError::usage)?;
     let client = Connection::new(to.first_reachable(), to.timeout.0).with_credentials(credentials::current());
     let mut session = SendSession { client, style, out: &mut out };
     let outcome = if lines.is_empty() {
@@ -72,11 +69,11 @@ pub(crate) fn run(args: &SendArgs) -> u8 {
         session.lines(lines.iter().map(|line| Ok(line.clone())), args.follow)
     };
     match outcome {
-        Ok(true) => exit::OK,
-        Ok(false) => exit::FAILURE,
-        Err(SendError::Output(error)) => report_write_error(&error, exit::OK),
-        Err(error @ SendError::NotJson(..)) => exit::error(exit::USAGE, error),
-        Err(error) => exit::error(exit::FAILURE, error),
+        Ok(true) => Ok(exit::OK),
+        Ok(false) => Ok(exit::FAILURE),
+        Err(SendError::Output(error)) => Ok(report_write_error(&error, exit::OK)),
+        Err(error @ SendError::NotJson(..)) => Err(CommandError::usage(error)),
+        Err(error) => Err(error.into()),
     }
 }
 

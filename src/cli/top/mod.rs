@@ -8,13 +8,13 @@ mod rows;
 mod tests;
 mod view;
 
-use std::error::Error;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use clap::Args;
 use crossbeam_channel::{Receiver, bounded, never, select};
+use mutirao_cli_support::CliResult;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
@@ -42,30 +42,29 @@ pub(crate) struct TopArgs {
 }
 
 /// Shows the cluster until the user quits. Without a terminal, prints it once.
-pub(crate) fn run(args: &TopArgs) -> u8 {
+pub(crate) fn run(args: &TopArgs) -> CliResult {
     let to = &args.node.to();
     if args.json {
-        return open(to).get(STATE).map_or_else(CommandOutput::error, |state: Value| state.to_string().into()).print();
+        return Ok(CommandOutput::from(open(to).get::<Value>(STATE)?.to_string()).print());
     }
     let style = OutputStyle::for_stdout(false);
     let locale = ["LC_ALL", "LC_CTYPE", "LANG"].iter().find_map(|key| env::var(key).ok().filter(|it| !it.is_empty()));
     let unicode = locale.map_or(cfg!(windows), |name| name.to_lowercase().contains("utf"));
     let mut view = TopView::new(to.to.to_string(), style.colour, unicode);
     if !style.terminal || env::var("TERM").is_ok_and(|name| name == "dumb") {
-        return open(to).get(STATE).map_or_else(CommandOutput::error, |state| view.text(state).into()).print();
+        return Ok(CommandOutput::from(view.text(open(to).get(STATE)?)).print());
     }
-    let outcome = interrupts(true).map_err(Box::from).and_then(|signals| {
-        // This also installs a panic hook that restores the terminal.
-        let mut terminal = ratatui::try_init()?;
-        let outcome = watch(&mut terminal, &mut view, to, &signals);
-        if ratatui::try_restore().and_then(|()| terminal.show_cursor()).is_err() {
-            // The terminal is gone. Skip the destructor, which would panic trying to report that.
-            std::mem::forget(terminal);
-            return Ok(());
-        }
-        outcome
-    });
-    outcome.map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+    let signals = interrupts(true)?;
+    // This also installs a panic hook that restores the terminal.
+    let mut terminal = ratatui::try_init()?;
+    let outcome = watch(&mut terminal, &mut view, to, &signals);
+    if ratatui::try_restore().and_then(|()| terminal.show_cursor()).is_err() {
+        // The terminal is gone. Skip the destructor, which would panic trying to report that.
+        std::mem::forget(terminal);
+        return Ok(exit::OK);
+    }
+    outcome?;
+    Ok(exit::OK)
 }
 
 /// A connection that prints nothing while it waits.
@@ -84,12 +83,7 @@ fn repeat<T: Send + 'static>(interval: Duration, mut next: impl FnMut() -> T + S
     receiver
 }
 
-fn watch(
-    terminal: &mut DefaultTerminal,
-    view: &mut TopView,
-    to: &ToArgs,
-    signals: &Receiver<()>,
-) -> Result<(), Box<dyn Error>> {
+fn watch(terminal: &mut DefaultTerminal, view: &mut TopView, to: &ToArgs, signals: &Receiver<()>) -> CliResult<()> {
     let mut node = open(to);
     let first = to.clone();
     let states = repeat(REFRESH_INTERVAL, move || {

@@ -108,7 +108,7 @@ fn assert_verdicts(start: &str, seed: u64, expected: [&str; 5]) -> Value {
 
 /// `MUTIRAO_SEEDS=50` runs more seeds, three at a time. The first three have 4, 3 and 5 nodes.
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_lesson_and_our_node_pass() {
     let count = std::env::var("MUTIRAO_SEEDS").map_or(3, |count| count.parse().unwrap());
     let node = format!("'{PROGRAM}' --port {{port}} --peer={{peer}} --interval 2 --timeout 6");
@@ -128,7 +128,7 @@ fn the_lesson_and_our_node_pass() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "extended suite: .ci/run ignored"]
 fn planted_bugs_are_caught_and_explained() {
     let catch = |(property, sentence, edits): PlantedBug| {
         let directory = lesson_with(edits);

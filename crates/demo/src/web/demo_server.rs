@@ -8,8 +8,8 @@ use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 use std::{env, process, thread};
 
-use mutirao_cli_support::exit;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, CommandError, exit};
 use mutirao_client::connection::Connection;
 use mutirao_http::{Response, ResponseOptions};
 use mutirao_http_framing::{Head, Reader};
@@ -26,22 +26,17 @@ static RUN_ID: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_strin
 
 /// Serves HTTP on `address` forever, identifying itself as `id` in every response. On failure, prints the error and
 /// returns the exit code.
-pub fn demo_server(address: SocketAddr, id: Option<String>) -> u8 {
+pub fn demo_server(address: SocketAddr, id: Option<String>) -> CliResult {
     let id = id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string()[..8].to_owned());
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return exit::error(exit::USAGE, format!("--server-id {id:?}: expected ASCII without spaces"));
+        return Err(CommandError::usage(format!("--server-id {id:?}: expected ASCII without spaces")));
     }
-    let listener = match super::listen("--port", address) {
-        Ok(listener) => listener,
-        Err(code) => return code,
-    };
+    let listener = super::listen("--port", address)?;
     let url = format!("http://{}", listener.local_addr());
     println!("listening on {url}");
     let id = &id;
     let url = &url;
-    if let Err(error) = listener.socket.set_nonblocking(false) {
-        return exit::error(exit::FAILURE, error);
-    }
+    listener.socket.set_nonblocking(false)?;
     thread::scope(|scope| {
         for stream in listener.socket.incoming() {
             let work = |stream| move || with_gauge(&THREADS, || serve(stream, id, url));
@@ -50,7 +45,7 @@ pub fn demo_server(address: SocketAddr, id: Option<String>) -> u8 {
             }
         }
     });
-    exit::OK
+    Ok(exit::OK)
 }
 
 fn with_gauge<T>(gauge: &AtomicU64, work: impl FnOnce() -> T) -> T {

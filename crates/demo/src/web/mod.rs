@@ -12,8 +12,8 @@ use std::process::Command;
 use std::{env, io};
 
 pub use demo_server::demo_server;
-use mutirao_cli_support::exit;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, CommandError, exit};
 use mutirao_runtime::{BindError, Listener};
 use {member::WebMember, output::MergedOutput, supervision::WebClusterError};
 
@@ -52,41 +52,37 @@ fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// Binds the address given by `option`. On failure, prints the error and returns the exit code.
-fn listen(option: &str, address: SocketAddr) -> Result<Listener, u8> {
+/// Binds the address given by `option`.
+fn listen(option: &str, address: SocketAddr) -> CliResult<Listener> {
     Listener::bind(address).map_err(|error: BindError| match error {
         _ if error.is_port_taken() => {
-            exit::error(exit::PORT_TAKEN, format!("{address} is in use; choose another {option}"))
+            CommandError::new(exit::PORT_TAKEN, format!("{address} is in use; choose another {option}"))
         }
-        error => exit::error(exit::FAILURE, format!("{option}: {error}")),
+        error => format!("{option}: {error}").into(),
     })
 }
 
 impl WebOptions {
     /// Runs the cluster, and prints any errors. Both `Ok` and `Err` contain the exit code.
-    pub fn run(&self) -> Result<u8, u8> {
+    pub fn run(&self) -> CliResult {
         let WebOptions { nodes, base_port, proxy_port, .. } = self;
         if base_port.checked_add(nodes - 1).is_none() {
-            return Err(exit::error(
-                exit::USAGE,
-                format!("--base-port {base_port}: too high for {nodes} servers, whose ports would exceed 65535"),
-            ));
+            return Err(CommandError::usage(format!(
+                "--base-port {base_port}: too high for {nodes} servers, whose ports would exceed 65535"
+            )));
         } else if self.ports().contains(proxy_port) {
-            return Err(exit::error(
-                exit::USAGE,
-                format!(
-                    "--proxy-port {proxy_port}: a server needs this port; choose another --proxy-port or --base-port"
-                ),
-            ));
+            return Err(CommandError::usage(format!(
+                "--proxy-port {proxy_port}: a server needs this port; choose another --proxy-port or --base-port"
+            )));
         }
         listen("--proxy-port", (self.host(), *proxy_port).into())?;
         self.ports().try_for_each(|port| listen("--base-port", (Ipv4Addr::LOCALHOST, port).into()).map(drop))?;
-        let output = MergedOutput::start().map_err(|error| exit::error(exit::FAILURE, error))?;
+        let output = MergedOutput::start()?;
         let ended = supervision::run(self, &output);
         output.finish();
-        ended.map_err(|halt| match halt {
-            WebClusterError::Interrupted => exit::INTERRUPTED,
-            WebClusterError::Failed(why) => exit::error(exit::FAILURE, format!("{why}; nothing is left running")),
+        ended.or_else(|halt| match halt {
+            WebClusterError::Interrupted => Ok(exit::INTERRUPTED),
+            WebClusterError::Failed(why) => Err(CommandError::from(why).with_hint("nothing is left running")),
         })
     }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_cli_support::{ProgramName, credentials, exit};
+use mutirao_cli_support::{CliResult, CommandError, ProgramName, credentials, exit};
 use mutirao_client::ask::{encode_line, refusal};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_process::tree::{self, KillSchedule, ProcessTree, TreeOptions};
@@ -38,26 +38,25 @@ const HOST_BYTES: usize = 64;
 static MESSAGE_FORMAT: OnceLock<(&str, bool)> = OnceLock::new();
 
 /// Runs the command whenever the lease is held, until the command ends.
-pub(crate) fn run(options: &LockOptions, grace: Duration) -> u8 {
+pub(crate) fn run(options: &LockOptions, grace: Duration) -> CliResult {
     MESSAGE_FORMAT.get_or_init(|| (options.subcommand, options.json));
     let started = process_start();
     let schedule = if options.at.is_empty() && options.cron.is_empty() {
         options.every.map(|every| TickSchedule::Every(every.as_secs()))
     } else {
-        match TickSchedule::calendar(&options.at, &options.cron, options.zone.as_deref(), started.unix.as_secs()) {
-            Ok(schedule) => Some(schedule),
-            Err(error) => return exit::error(exit::USAGE, error),
-        }
+        let calendar =
+            TickSchedule::calendar(&options.at, &options.cron, options.zone.as_deref(), started.unix.as_secs());
+        Some(calendar.map_err(CommandError::usage)?)
     };
     for warning in options.cron.iter().filter_map(|text| vixie_warning(text, started.unix.as_secs())) {
         print_message(&warning);
     }
-    let Some(command) = options.command.first() else { return exit::USAGE };
+    let Some(command) = options.command.first() else { return Ok(exit::USAGE) };
     let program = match program::check(command) {
         Ok(program) => program,
         Err((code, why)) => {
             print_message(&why);
-            return code;
+            return Ok(code);
         }
     };
     if let Some(word) = program::changes_user(&options.command) {
@@ -86,10 +85,10 @@ pub(crate) fn run(options: &LockOptions, grace: Duration) -> u8 {
         wait: options.wait,
     };
     match CandidateRunner::start(options, program, config, nodes, started) {
-        Ok((runner, events)) => runner.run(&events),
+        Ok((runner, events)) => Ok(runner.run(&events)),
         Err(error) => {
             print_message(&format!("error: {error}"));
-            exit::FAILURE
+            Ok(exit::FAILURE)
         }
     }
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use mutirao_classroom::manifest::TeamManifest;
+use mutirao_cli_support::CliResult;
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SliceOrder;
@@ -120,6 +121,7 @@ fn print_line(line: String) {
 }
 
 /// Prints the error of a command, if any, and returns its exit code.
-pub(crate) fn finish(outcome: Result<(), impl ToString>) -> u8 {
-    outcome.map_or_else(|error| exit::error(exit::FAILURE, printable(&error.to_string())), |()| exit::OK)
+pub(crate) fn finish(outcome: Result<(), impl ToString>) -> CliResult {
+    outcome.map_err(|error| printable(&error.to_string()))?;
+    Ok(exit::OK)
 }

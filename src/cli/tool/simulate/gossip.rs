@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::user_files::UserFiles;
 use mutirao_sim::gossip;
 
@@ -29,14 +30,14 @@ pub(super) struct GossipArgs {
 }
 
 /// Runs the gossip experiments. `seeds` is the number of repetitions of the short ones.
-pub(super) fn run(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> u8 {
+pub(super) fn run(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> CliResult {
     if args.partition.0 < Duration::from_secs(60) {
-        return exit::error(
-            exit::USAGE,
+        return Err(CommandError::usage(
             "--partition is too short for the nodes to detect; expected at least 60 seconds",
-        );
+        ));
     }
-    report(args, plot, seed, seeds).map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+    report(args, plot, seed, seeds)?;
+    Ok(exit::OK)
 }
 
 fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Result<(), String> {

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use clap::Args;
+use mutirao_cli_support::CliResult;
 use mutirao_client::user_files::UserFiles;
 use mutirao_sim::scale::{self, ArrivalPattern, ClusterSize, LendingMeasurement};
 
@@ -24,8 +25,9 @@ pub(super) struct LendingArgs {
     masters: u16,
 }
 
-pub(super) fn run(args: &LendingArgs, plot: Option<&Path>, seed: u64) -> u8 {
-    report(args.masters.into(), plot, seed).map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+pub(super) fn run(args: &LendingArgs, plot: Option<&Path>, seed: u64) -> CliResult {
+    report(args.masters.into(), plot, seed)?;
+    Ok(exit::OK)
 }
 
 fn report(max_masters: usize, plot: Option<&Path>, seed: u64) -> Result<(), String> {

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_sim as sim;
 
@@ -88,7 +89,7 @@ pub(crate) struct SimulateArgs {
 
 /// Runs the simulations and prints statistics. Stops at the first violated invariant and prints the seed that
 /// reproduces it.
-pub(crate) fn run(args: &SimulateArgs) -> u8 {
+pub(crate) fn run(args: &SimulateArgs) -> CliResult {
     if args.gossip.gossip {
         return gossip::run(&args.gossip, args.plot.as_deref(), args.seed, args.seeds);
     }
@@ -109,9 +110,8 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
             Scenario::Partition => sim::scenario::partition(args.seed),
             Scenario::LostRelease => sim::scenario::lost_release(args.seed),
         };
-        return transcript
-            .map(|lines| println!("{}", lines.join("\n")))
-            .map_or_else(|why| exit::error(exit::FAILURE, why), |()| exit::OK);
+        println!("{}", transcript?.join("\n"));
+        return Ok(exit::OK);
     }
     let within = args.within.map(|within| within.0);
     let kinds: &[sim::Kind] = match args.world {
@@ -132,10 +132,8 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
         if rest == Some(Duration::ZERO) {
             break;
         }
-        let part = match sim::run_many(kinds, next, PROGRESS_EVERY.min(end - next), rest) {
-            Ok(part) => part,
-            Err(failure) => return exit::error(exit::FAILURE, format!("invariant violated: {failure}")),
-        };
+        let part = sim::run_many(kinds, next, PROGRESS_EVERY.min(end - next), rest)
+            .map_err(|failure| format!("invariant violated: {failure}"))?;
         // A seed that was interrupted by the time limit still counts, because some of its simulations ran.
         next += part.runs.div_ceil(kinds.len() as u64);
         total += part;
@@ -173,5 +171,5 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
         next.saturating_sub(1),
         started_at.elapsed().as_secs_f64()
     );
-    exit::OK
+    Ok(exit::OK)
 }
