@@ -55,6 +55,7 @@ mod processes;
 mod protocol;
 mod proxy;
 mod slurm;
+mod snapshots;
 mod submit;
 #[path = "../support/mod.rs"]
 mod support;

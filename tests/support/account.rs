@@ -13,7 +13,7 @@ use super::process::{PROGRAM, TestProcess, with_default_signals};
 use super::wait::{GUEST_DEADLINE, wait_ok, wait_within};
 
 /// How long a shell script may take. Scripts often contain several commands, each of which starts or stops nodes.
-const SCRIPT_DEADLINE: Duration = Duration::from_secs(90);
+pub(crate) const SCRIPT_DEADLINE: Duration = Duration::from_secs(90);
 
 const STUBS: [(&str, &str); 3] = [
     ("systemctl", r#"[ "$*" = "is-enabled cron" ] && echo enabled"#),
