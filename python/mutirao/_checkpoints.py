@@ -35,8 +35,7 @@ def options_for(bridge: Bridge, paths: list[str], stop_within: float | None) -> 
     first, *others = [_WORK + path for path in paths] or [""]
     members = {"CHECKPOINT": first, "STOP_WITHIN_MS": stop_within and round(stop_within * 1000)}
     options = {name: value for name, value in members.items() if value}
-    if options:
-        bridge.require("CHECKPOINTS", "checkpoint= and stop_within=")
+    bridge.require_options(options)
     return options, {"checkpoints": others} if others else {}
 
 

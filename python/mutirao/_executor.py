@@ -241,8 +241,7 @@ class Executor(concurrent.futures.Executor):
         self._may_leave_lab = not (local or inherit_env or self._calls.is_local)
         weakref.finalize(self, self._calls.close).atexit = False
         try:
-            if gpu_bytes or preemptible:
-                self._calls.bridge.require("PREEMPTION", "gpu_memory= and preemptible=")
+            self._calls.bridge.require_options(self._job)
             self._calls.set_limit(max_workers)
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import re
 
-_FLAGS = "inherit-env|local|preemptible|solve-again"
-_WITH_VALUE = (
-    "attempts|batch|checkpoint|conda|dataset|env|gpu-memory|input|job-timeout|memory|needs|output-dir|setup|slots|"
-    "software|stop-within|to"
-)
+from ._options import SWITCHES, WITH_VALUE
+
+# The options that are not in the table describe the jobs' files and software, or the cluster.
+_FLAGS = "|".join(["inherit-env|solve-again", *SWITCHES])
+_WITH_VALUE = "|".join(["conda|dataset|env|input|output-dir|setup|software|to", *WITH_VALUE])
 
 # Quoted text is a path or a whole command, and stays as it is.
 _OPTION = re.compile(
     rf"""`[^`]*`|"[^"]*"|\B'[^']*'|(?<![^\s(])--(?:({_FLAGS})|({_WITH_VALUE})(?: (\d+|[A-Z][\w:=.-]*))?)(?![\w=/-])"""
 )
 
-_OF_EXECUTOR = {"job-timeout": "timeout", "setup": "packages"}
+_OF_EXECUTOR = {"setup": "packages", **SWITCHES, **WITH_VALUE}
 
 
 def with_keywords(message: str, is_for_client: bool = False) -> str:
@@ -23,9 +23,10 @@ def with_keywords(message: str, is_for_client: bool = False) -> str:
 
     def keyword(found: re.Match[str]) -> str:
         flag, name, value = found.groups("")
-        if not flag and not name:
+        name = flag or name
+        if not name:
             return found[0]
-        name = flag or (name if is_for_client else _OF_EXECUTOR.get(name, name))
+        name = name if is_for_client else _OF_EXECUTOR.get(name, name)
         return f"{name.replace('-', '_')}={'True' if flag else value if value.isdigit() or not value else repr(value)}"
 
     return _OPTION.sub(keyword, message)

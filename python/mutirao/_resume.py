@@ -34,6 +34,7 @@ from ._errors import JobError
 from ._freshness import Freshness, Verdict
 from ._identity import Identity, digest_of, has_state
 from ._lasting import LastingCluster
+from ._options import APPENDED
 from ._project import Project
 
 # After so many seconds without a call, the program is taken to have submitted all that it wants for now.
@@ -41,7 +42,7 @@ _QUIET_AFTER = 2
 
 _LIMITS = ("SLOTS", "MEMORY", "NEEDS", "TIMEOUT_MS", "ATTEMPTS", "LOCAL")
 # These count only if they are given, so that the identities of stored calls keep their values.
-_OPTIONAL_LIMITS = ("GPU_MEMORY", "PREEMPTIBLE")
+_OPTIONAL_LIMITS = ("GPU_MEMORY", "PREEMPTIBLE", *APPENDED)
 _UNFINISHED = ("QUEUED", "DELAYED", "RUNNING")
 
 _NEW = "no stored call has the same code, arguments and inputs"

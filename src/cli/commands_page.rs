@@ -290,7 +290,7 @@ fn the_launcher_knows_all_first_words() {
 }
 
 /// Asserts that a generated file is up to date, after rewriting it if `MUTIRAO_WRITE_COMMANDS` is set.
-fn compare(file: &str, page: &str) {
+pub(super) fn compare(file: &str, page: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
     if std::env::var_os(WRITE_VARIABLE).is_some() {
         fs::write(&path, page).unwrap();

@@ -9,19 +9,16 @@ use memchr::{memchr, memchr_iter};
 use mutirao_client::engine::JobDraft;
 use mutirao_client::engine::command::CommandOptions;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::ServiceMethod;
+use mutirao_wire::option_table::{JOB_OPTIONS, JobOption, OptionKind};
 use mutirao_wire::text::not_utf8;
-use mutirao_wire::{
-    After, InvalidInput, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit,
-    destructure, quote,
-};
+use mutirao_wire::{After, InvalidInput, JobOptions, Json, MAX_JSON_BYTES, ServiceMethod, Submit, SubmitWith, quote};
 use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
-use crate::fields::{describe_json_error, parse_batch, parse_key, parse_name};
+use crate::fields::{describe_json_error, parse_batch, parse_checkpoint, parse_key, parse_memory, parse_name};
 
 /// The maximum size of one job in a file, including whitespace. A line may be longer only if it contains an array.
 const MAX_JOB_BYTES: usize = 1 << 20;
@@ -139,9 +136,7 @@ impl<R: Read> JobFileReader<R> {
     pub fn next_job(&mut self, settings: &JobFileDefaults<'_>) -> io::Result<Option<CheckedJob>> {
         let Some((position, entries)) = self.next_object()? else { return Ok(None) };
         let checked = entries.and_then(|entries| {
-            let fields = JobFields::new(entries)?;
-            let mut submit = job(&fields, settings.defaults)?;
-            let mut options = job_options(&fields, settings.options)?;
+            let SubmitWith { mut submit, mut options } = job(&JobFields::new(entries)?, settings)?;
             let mut command = settings.command;
             if options.checkpoint != settings.options.checkpoint {
                 // The job sets its own checkpoint, which replaces those from the command line.
@@ -347,7 +342,7 @@ impl<'de> Deserialize<'de> for OrderedFields {
 }
 
 /// Builds a job from the fields of a JSON object.
-fn job(fields: &JobFields, defaults: &dyn Fn(&ServiceMethod) -> Submit) -> Result<Submit, String> {
+fn job(fields: &JobFields, settings: &JobFileDefaults<'_>) -> Result<SubmitWith, String> {
     if fields.text("TASK")?.is_some_and(|task| task != "SUBMIT") {
         return Err("unexpected `TASK`; expected \"SUBMIT\", or no `TASK`".to_owned());
     }
@@ -356,14 +351,11 @@ fn job(fields: &JobFields, defaults: &dyn Fn(&ServiceMethod) -> Submit) -> Resul
         // Accept `sleep.run`, as on the command line.
         None => service.parse::<ServiceMethod>().map_err(|error| format!("`SERVICE`: {error}"))?,
         Some(method) => {
-            let name = |text: &str, field: &str| {
-                ServiceName::new(text)
-                    .ok_or_else(|| format!("`{field}` is \"{text}\"; expected 1 to 64 letters, digits, _ and -"))
-            };
+            let name = |text, key| parse_name(text).map_err(|expected| format!("`{key}` is \"{text}\"; {expected}"));
             ServiceMethod { service: name(&service, "SERVICE")?, method: name(&method, "METHOD")? }
         }
     };
-    let mut submit = defaults(&target);
+    let mut submit = (settings.defaults)(&target);
     if let Some(params) = fields.0.get("PARAMS") {
         let length = params.get().len();
         if length > MAX_JSON_BYTES {
@@ -371,54 +363,36 @@ fn job(fields: &JobFields, defaults: &dyn Fn(&ServiceMethod) -> Submit) -> Resul
         }
         submit.params = Json::new(params.get()).ok_or("`PARAMS` is not JSON")?;
     }
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    submit.priority = fields.number("PRIORITY", 0, MAX_PRIORITY.into())?.unwrap_or(submit.priority);
-    submit.delay = fields.number("DELAY_MS", 0, millis(MAX_DELAY))?.map_or(submit.delay, Duration::from_millis);
-    let timeout = fields.number("TIMEOUT_MS", 1, millis(mutirao_wire::MAX_JOB_TIME))?;
-    submit.timeout = timeout.map(Duration::from_millis).or(submit.timeout);
-    submit.attempts = fields.number("ATTEMPTS", 1, MAX_ATTEMPTS.into())?.or(submit.attempts);
     if let Some(key) = fields.text("KEY")? {
         submit.key = Some(parse_key(&key).map_err(|expected| format!("`KEY`: {expected}"))?);
     }
-    Ok(submit)
+    with_options(fields, SubmitWith { submit, options: settings.options.clone() })
 }
 
-/// Builds a job's options from the fields of a JSON object.
-fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, String> {
-    let name = |field: &str, parse: fn(&str) -> Result<ServiceName, InvalidInput>| {
-        fields.text(field)?.map(|text| parse(&text).map_err(|expected| format!("`{field}`: {expected}"))).transpose()
-    };
-    let mut options = defaults.clone();
-    destructure! {
-        let JobOptions { batch, queue, retry_on_exit, copies, local, checkpoint, stop_within, needs, after, preemptible } =
-            &mut options;
-        // The client's batch engine or the master sets the ignored fields. Every other field needs its key in `FIELDS`.
-        ignore batch_owner, files, tree, row, owner, identity, variables
-    }
-    *batch = name("BATCH", parse_batch)?.or(batch.take());
-    *queue = name("QUEUE", parse_name)?.or(queue.take());
-    *retry_on_exit = fields.read("RETRY_ON_EXIT", "true or false")?.unwrap_or(*retry_on_exit);
-    *copies = fields.number("COPIES", 1, 2)?.or(*copies);
-    *local = fields.read("LOCAL", "true or false")?.unwrap_or(*local);
-    *preemptible = fields.read("PREEMPTIBLE", "true or false")?.unwrap_or(*preemptible);
-    if let Some(path) = fields.text("CHECKPOINT")? {
-        *checkpoint = Some(crate::fields::parse_checkpoint(&path).map_err(|why| format!("`CHECKPOINT`: {why}"))?);
-    }
-    let millis = fields.number("STOP_WITHIN_MS", 100, 3_600_000)?;
-    *stop_within = millis.map(Duration::from_millis).or(*stop_within);
-    if let Some(slots) = fields.number("SLOTS", 1, mutirao_wire::MAX_SLOTS.into())? {
-        *needs = needs.clone().with_slots(slots);
-    }
-    if let Some(size) = fields.0.get("MEMORY") {
-        let bytes = crate::fields::parse_memory(size.get().trim_matches('"'));
-        *needs = needs.clone().with_memory(bytes.map_err(|expected| format!("`MEMORY`: {expected}"))?);
-    }
-    if let Some(size) = fields.0.get("GPU_MEMORY") {
-        let bytes = crate::fields::parse_memory(size.get().trim_matches('"'));
-        *needs = needs.clone().with_gpu_memory(bytes.map_err(|expected| format!("`GPU_MEMORY`: {expected}"))?);
-    }
-    if let Some(named) = fields.read::<Vec<String>>("NEEDS", "a list such as [\"gpu=1\"]")? {
-        *needs = needs.clone().with_named(named).map_err(|why| format!("`NEEDS`: {why}"))?;
+/// Overrides a job's options with those among the fields of a JSON object.
+fn with_options(fields: &JobFields, mut job: SubmitWith) -> Result<SubmitWith, String> {
+    for &JobOption { key, kind, .. } in JOB_OPTIONS {
+        let Some(value) = fields.0.get(key) else { continue };
+        let invalid = |why: InvalidInput| format!("`{key}`: {why}");
+        let text = || read::<String>(key, value, "a string");
+        let number = |min: u64, max: u64| match read(key, value, "a whole number")? {
+            number if (min..=max).contains(&number) => Ok::<u64, String>(number),
+            number => Err(format!("`{key}` is {number}; expected {min} to {max}")),
+        };
+        let millis = |min: u64, max: Duration| number(min, max.as_millis() as u64).map(Duration::from_millis);
+        match kind {
+            OptionKind::Switch(set) => set(&mut job, read(key, value, "true or false")?),
+            OptionKind::Count(min, max, set) => set(&mut job, number(min.into(), max.into())? as u32),
+            OptionKind::Time(min, max, _, set) => set(&mut job, millis(min, max)?),
+            OptionKind::Size(set) => set(&mut job, parse_memory(value.get().trim_matches('"')).map_err(invalid)?),
+            OptionKind::Name(set) => set(&mut job, parse_name(&text()?).map_err(invalid)?),
+            OptionKind::Batch(set) => set(&mut job, parse_batch(&text()?).map_err(invalid)?),
+            OptionKind::Paths(set) => set(&mut job, parse_checkpoint(&text()?).map_err(invalid)?),
+            OptionKind::List(example, set) => {
+                set(&mut job, read(key, value, &format!("a list such as [\"{example}\"]"))?).map_err(invalid)?;
+            }
+            OptionKind::Dependency => {}
+        }
     }
     let names = |field: &str| {
         let Some(value) = fields.0.get(field) else { return Ok(Vec::new()) };
@@ -426,39 +400,16 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
             .ok_or_else(|| format!("`{field}` is {}; expected {}", quote(value.get(), 40), After::FORM))
     };
     if fields.0.contains_key("AFTER") || fields.0.contains_key("AFTER_ANY") {
-        let take = after.take().map(|after| after.take).unwrap_or_default();
-        *after = After::with_any(names("AFTER")?, names("AFTER_ANY")?);
-        after.iter_mut().for_each(|after| after.take.clone_from(&take));
+        let take = job.options.after.take().map(|after| after.take).unwrap_or_default();
+        job.options.after = After::with_any(names("AFTER")?, names("AFTER_ANY")?);
+        job.options.after.iter_mut().for_each(|after| after.take.clone_from(&take));
     }
-    Ok(options)
+    Ok(job)
 }
 
-/// The fields that a job may have. Unknown ones are refused, because a misspelt `PARAMS` would start the wrong work.
-const FIELDS: [&str; 23] = [
-    "SERVICE",
-    "METHOD",
-    "PARAMS",
-    "PRIORITY",
-    "DELAY_MS",
-    "TIMEOUT_MS",
-    "ATTEMPTS",
-    "BATCH",
-    "QUEUE",
-    "RETRY_ON_EXIT",
-    "COPIES",
-    "LOCAL",
-    "SLOTS",
-    "MEMORY",
-    "NEEDS",
-    "AFTER",
-    "AFTER_ANY",
-    "CHECKPOINT",
-    "STOP_WITHIN_MS",
-    "GPU_MEMORY",
-    "PREEMPTIBLE",
-    "KEY",
-    "TASK",
-];
+fn read<T: DeserializeOwned>(key: &str, value: &RawValue, expected: &str) -> Result<T, String> {
+    serde_json::from_str(value.get()).map_err(|_| format!("`{key}` is {}; expected {expected}", quote(value.get(), 40)))
+}
 
 /// The fields of a job by name. In the file, names may have any letter case.
 struct JobFields(SortedMap<String, Box<RawValue>>);
@@ -468,8 +419,10 @@ impl JobFields {
         let mut fields = SortedMap::new();
         for (key, value) in entries {
             let name = key.to_ascii_uppercase();
-            if !FIELDS.contains(&name.as_str()) {
-                let expected = FIELDS[..FIELDS.len() - 2].join(", ");
+            // Unknown fields are refused, because a misspelt `PARAMS` would start the wrong work.
+            let listed = || ["SERVICE", "METHOD", "PARAMS"].into_iter().chain(JOB_OPTIONS.iter().map(|it| it.key));
+            if listed().chain(["KEY", "TASK"]).all(|known| known != name) {
+                let expected = Vec::from_iter(listed()).join(", ");
                 return Err(format!("`{key}` is not a field of a job; expected {expected} and KEY"));
             }
             if fields.insert(name, value).is_some() {
@@ -481,21 +434,8 @@ impl JobFields {
         Ok(JobFields(fields))
     }
 
-    fn read<T: DeserializeOwned>(&self, name: &str, expected: &str) -> Result<Option<T>, String> {
-        let Some(value) = self.0.get(name) else { return Ok(None) };
-        let wrong = |_| format!("`{name}` is {}; expected {expected}", quote(value.get(), 40));
-        serde_json::from_str(value.get()).map(Some).map_err(wrong)
-    }
-
-    fn text(&self, name: &str) -> Result<Option<String>, String> {
-        self.read(name, "a string")
-    }
-
-    /// Reads an integer field, which must be from `min` to `max` and fit in `T`.
-    fn number<T: TryFrom<u64>>(&self, name: &str, min: u64, max: u64) -> Result<Option<T>, String> {
-        let Some(number) = self.read::<u64>(name, "a whole number")? else { return Ok(None) };
-        let fitting = Some(number).filter(|number| (min..=max).contains(number)).and_then(|it| T::try_from(it).ok());
-        fitting.map(Some).ok_or_else(|| format!("`{name}` is {number}; expected {min} to {max}"))
+    fn text(&self, key: &str) -> Result<Option<String>, String> {
+        self.0.get(key).map(|value| read(key, value, "a string")).transpose()
     }
 }
 
@@ -515,7 +455,9 @@ mod tests {
 
     fn job(text: &str) -> Result<Submit, String> {
         let entries = serde_json::from_str(text).map_err(|error| describe_json_error(text, &error))?;
-        super::job(&JobFields::new(entries)?, &defaults)
+        let options = &JobOptions::default();
+        let settings = JobFileDefaults { defaults: &defaults, options, command: CommandOptions::default() };
+        Ok(super::job(&JobFields::new(entries)?, &settings)?.submit)
     }
 
     fn good(text: &str) -> Submit {

@@ -287,7 +287,7 @@ impl RequestChannel for Connection {
 
     fn send(&mut self, message: &Message) -> Result<(), AskError> {
         if message.body.as_submit().is_some() {
-            self.require(message.body.newer_option())?;
+            self.require(message.body.required_capability())?;
         }
         Ok(self.send_bytes(&encode_line(message)?)?)
     }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use mutirao_transport::Certificates;
 use mutirao_wire::files::{RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{
-    Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
-    JobView, JobsQuery, Json, ServiceMethod, Submit, Token, Watch,
+    Address, Body, Call, CallAnswer, Capability, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef,
+    JobStatus, JobView, JobsQuery, Json, ServiceMethod, Submit, Token, Watch,
 };
 use serde_json::Value;
 use uuid::Uuid;
@@ -138,7 +138,7 @@ impl Client {
             Some(master) => self.node.switch_to(master),
             None => _ = self.node.allow_failover(),
         }
-        self.with_required_option(options.newer_option(&job), |client| client.send_job(job, options))
+        self.requiring(Capability::required_by(job.timeout, Some(options)), |client| client.send_job(job, options))
     }
 
     /// Uploads files and directories once and records them in `options`, which any number of jobs can then use. Set the
@@ -154,7 +154,7 @@ impl Client {
             .map_err(Error::Files)?;
         let content = inputs.digest();
         self.node.allow_failover();
-        let hold = self.with_required_option(options.newer_option(&Submit::to("any", &Value::Null)?), |client| {
+        let hold = self.requiring(Capability::required_by(None, Some(options)), |client| {
             client.node.connect()?;
             let hold = match inputs.is_empty() {
                 true => inputs.send(&mut client.node, options).map(|()| None),
@@ -183,15 +183,14 @@ impl Client {
         Ok(job)
     }
 
-    /// Runs `requests` only on masters that are recent enough to support the job option named by `newer_option`. The
-    /// restriction is lifted afterwards.
-    pub(super) fn with_required_option<T>(
+    /// Runs `requests` only on masters that have the `required` capability. The restriction is lifted afterwards.
+    pub(super) fn requiring<T>(
         &mut self,
-        newer_option: Option<&'static str>,
+        required: Option<Capability>,
         requests: impl FnOnce(&mut Client) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let outcome = self.node.require(newer_option).map_err(Error::from).and_then(|()| requests(self));
-        self.node.newer_option = None;
+        let outcome = self.node.require(required).map_err(Error::from).and_then(|()| requests(self));
+        self.node.required = None;
         outcome
     }
 
@@ -291,9 +290,9 @@ impl Client {
         // own.
         self.node.disconnect();
         let request = request.to_string();
-        let newer_option = mutirao_wire::decode(request.as_bytes()).ok().and_then(|it| it.body.newer_option());
+        let required = mutirao_wire::decode(request.as_bytes()).ok().and_then(|it| it.body.required_capability());
         self.node.allow_failover();
-        let line = self.with_required_option(newer_option, |client| Ok(client.node.ask(&request)?))?;
+        let line = self.requiring(required, |client| Ok(client.node.ask(&request)?))?;
         let reply = ask::check_reply(self.node.address(), ask::decode(self.node.address(), line)?)?;
         Ok(Json::new(reply.line.as_str()).unwrap_or_else(Json::null).value())
     }

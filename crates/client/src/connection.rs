@@ -15,7 +15,7 @@ use crossbeam_channel::bounded;
 use mutirao_os::PROGRAM;
 use mutirao_transport::blocking::{BlockingStream, MIN_TIMEOUT, is_timeout};
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host};
+use mutirao_wire::{Address, Body, Capability, ErrorAnswer, ErrorCode, Host};
 use serde::de::IgnoredAny;
 use socket2::{SockRef, TcpKeepalive};
 
@@ -121,8 +121,8 @@ pub struct Connection {
     may_fail_over: bool,
     /// Whether the peer has only a replica of the job that was last looked up.
     pub(super) is_at_replica: bool,
-    /// A job option that the peer must support. See [`Connection::require`].
-    pub(super) newer_option: Option<&'static str>,
+    /// What the peer must be capable of. See [`Connection::require`].
+    pub(super) required: Option<Capability>,
     link: Option<OpenStream>,
 }
 
@@ -134,13 +134,8 @@ struct OpenStream {
     start: usize,
     answers: u64,
     opened: Instant,
-    /// Whether the peer announced the `NEWER_JOBS` capability, which covers job options that the oldest masters lack.
-    has_newer_options: bool,
-    /// Whether the peer supports checkpoints. They have their own capability flag, because they are more recent than
-    /// `NEWER_JOBS`.
-    has_checkpoints: bool,
-    has_batch_records: bool,
-    has_preemption: bool,
+    /// The dialects and capability flags that the peer announced. Empty unless it was greeted.
+    announced: Vec<String>,
     /// Whether the answer to a probe is still to come.
     is_probe_pending: bool,
     closed_mid_line: bool,
@@ -160,7 +155,7 @@ impl Connection {
             resets_on_close: false,
             reports_waits: false,
             credentials: Credentials::default(),
-            newer_option: None,
+            required: None,
             link: None,
         }
     }
@@ -186,10 +181,10 @@ impl Connection {
         Connection { masters: masters.clone(), ..self }
     }
 
-    /// Creates a second connection to the same peer, with the same credentials, masters and required option. It reports
-    /// no waits, and does not connect yet.
+    /// Creates a second connection to the same peer, with the same credentials, masters and required capability. It
+    /// reports no waits, and does not connect yet.
     pub fn duplicate(&self) -> Connection {
-        let new = Connection { newer_option: self.newer_option, ..Connection::new(self.address.clone(), self.timeout) };
+        let new = Connection { required: self.required, ..Connection::new(self.address.clone(), self.timeout) };
         new.with_credentials(self.credentials.clone()).with_masters(&self.masters)
     }
 
@@ -436,10 +431,7 @@ impl Connection {
             start: 0,
             answers: 0,
             opened: Instant::now(),
-            has_newer_options: false,
-            has_checkpoints: false,
-            has_batch_records: false,
-            has_preemption: false,
+            announced: Vec::new(),
             is_probe_pending: false,
             closed_mid_line: false,
             stalled_since: None,

@@ -9,8 +9,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mutirao_wire::{
-    Address, AddressError, Body, HelloAnswer, JobRef, NodeEntry, NodesAnswer, NodesQuery, Presence, Role, ServerId,
-    Status,
+    Address, AddressError, Body, Capability, HelloAnswer, JobRef, NodeEntry, NodesAnswer, NodesQuery, Presence, Role,
+    ServerId, Status,
 };
 
 use super::ask::AskError;
@@ -234,10 +234,10 @@ impl KnownMasters {
 }
 
 impl Connection {
-    /// Connects to the first reachable master, and discovers the others through it. If `newer_option` names a job
-    /// option that older releases lack, the master must support it.
-    pub fn join(mut self, newer_option: Option<&'static str>) -> Result<Connection, AskError> {
-        self.require(newer_option)?;
+    /// Connects to the first reachable master, and discovers the others through it. The master must have the
+    /// `required` capability.
+    pub fn join(mut self, required: Option<Capability>) -> Result<Connection, AskError> {
+        self.require(required)?;
         self.connect()?;
         self.disconnect();
         self.refresh_masters();
@@ -304,7 +304,7 @@ impl Connection {
 
     pub(crate) fn short_timeout_to(&self, address: &Address) -> Connection {
         let mut connection = self.pinned_to(address);
-        connection.newer_option = None;
+        connection.required = None;
         connection.timeout = self.timeout.min(DISCOVERY_TIMEOUT);
         connection
     }

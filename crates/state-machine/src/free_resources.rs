@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_checkpointing_job_takes_one_slot_of_a_supporting_worker() {
-        let needs = Needs::default().with_checkpoints().unwrap();
+        let needs = Needs::default().with_name(mutirao_wire::checkpoint::NEED).unwrap();
         let older = worker_resources(1, &["gpu=1"]);
         let newer = WorkerResources { checkpoints: true, ..older.clone() };
         assert!(

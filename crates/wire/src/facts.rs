@@ -102,9 +102,7 @@ impl Facts {
 
     /// The encoded size in a JSON list, including the comma.
     pub fn size(&self) -> usize {
-        let mut json = Vec::new();
-        self.write_json(&mut json);
-        json.len() + 1
+        self.json_bytes().len() + 1
     }
 
     /// Collects the `FACTS` from all pages of an answer, given one line per page. An invalid list is ignored.

@@ -71,6 +71,7 @@ pub use error::{ErrorAnswer, ErrorCode};
 pub use framing::datagram::{DISCOVERY_PORT, Undecodable, decode_datagram, encode_datagram};
 pub use framing::session::{MAX_WAITING, Session, Turn};
 pub use jobs::after::*;
+pub use jobs::capability::Capability;
 pub use jobs::history::*;
 pub use jobs::job::*;
 pub use jobs::job_options::*;
@@ -81,8 +82,8 @@ pub use jobs::retry::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{
-    accounting, batch, batch_names, checkpoint, command, conda, datasets, files, gpus, needs, output_cursor,
-    preemption, schedule, setup, software, status_words, terminal, time_left, timeline, traffic, usage,
+    accounting, batch, batch_names, checkpoint, command, conda, datasets, files, gpus, needs, option_table,
+    output_cursor, preemption, schedule, setup, software, status_words, terminal, time_left, timeline, traffic, usage,
 };
 pub use json::Json;
 pub use message::*;

@@ -8,7 +8,7 @@ use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::SetupSpec;
-use mutirao_wire::{BatchName, JobOptions, MAX_JSON_BYTES, Submit};
+use mutirao_wire::{BatchName, Capability, JobOptions, MAX_JSON_BYTES, Submit};
 use uuid::Uuid;
 
 use super::EachArgs;
@@ -46,7 +46,7 @@ impl<'a> JobTemplate<'a> {
         let datasets = self.paths.datasets_of(input).map_err(unsent)?;
         let command = CommandOptions { datasets: Some(&datasets), ..CommandOptions::default() };
         command.apply(&mut submit, &mut options).map_err(unsent)?;
-        plan.newer_option = options.newer_option(&submit);
+        plan.required = Capability::required_by(submit.timeout, Some(&options));
         Ok(submit)
     }
 

@@ -258,7 +258,7 @@ impl EachArgs {
             inputs.quote_in_place();
         }
         let mut paths = self.files.paths(self, &inputs)?;
-        paths.checkpoints = self.job.checkpoint.iter().map(|path| inputs.path(path.as_bytes())).collect();
+        paths.checkpoints = self.job.table.checkpoints.iter().map(|path| inputs.path(path.as_bytes())).collect();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         let mut inputs = inputs.peekable();
         // If a dataset path has a placeholder, only an actual input shows whether the path is relative.
@@ -291,7 +291,7 @@ impl EachArgs {
     /// current directory if it exists there, and otherwise against the worker's.
     fn directory(&self, paths: &BatchPaths) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
-            None if !self.job.checkpoint.is_empty() => return Ok(None),
+            None if !self.job.table.checkpoints.is_empty() => return Ok(None),
             Some(_) if paths.transfers_files => {
                 return Err("with --workdir, the --dataset path must be absolute");
             }

@@ -129,11 +129,12 @@ pub(super) fn results_warning(word: &str) -> Option<String> {
 /// Translates GNU parallel options into their native equivalents, and warns where the behaviour differs.
 pub(super) fn translate(args: &mut EachArgs) {
     args.jobs = args.jobs.or(args.parallel.max_procs);
-    args.job.attempts = args.job.attempts.or(args.parallel.retries);
-    args.job.retry_on_exit |= args.parallel.retries.is_some();
+    let job = &mut args.job.table.job;
+    job.submit.attempts = job.submit.attempts.or(args.parallel.retries);
+    job.options.retry_on_exit |= args.parallel.retries.is_some();
     // Warn only about delays of up to 60 s. A longer one is unlikely to be meant in GNU parallel's sense, as a gap
     // between job starts.
-    if !args.detach && args.job.delay.is_some_and(|delay| !delay.0.is_zero() && delay.0 <= Duration::from_secs(60)) {
+    if !args.detach && (Duration::from_nanos(1)..=Duration::from_secs(60)).contains(&job.submit.delay) {
         eprintln!(
             "warning: --delay postpones all jobs by the same time, whereas GNU parallel staggers them; -j \
              limits how many start at once"

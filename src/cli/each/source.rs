@@ -132,7 +132,7 @@ impl<'a> EachJobSource<'a> {
                 !bar.is_finished()
             });
         }
-        if args.job.timeout.is_none() {
+        if args.job.table.job.submit.timeout.is_none() {
             note_time_limit(&mut master.duplicate(), job);
         }
         if args.detach { args.request.style().text_or_json(batch, &json!({"BATCH": batch})).print() } else { exit::OK }

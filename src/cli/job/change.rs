@@ -57,7 +57,7 @@ pub(crate) enum ChangeCommand {
         key: Option<String>,
 
         /// Retry all buried jobs
-        #[arg(long, conflicts_with_all = ["job_id", "key"], conflicts_with_all = RetryArgs::ALL)]
+        #[arg(long, conflicts_with_all = ["job_id", "key"], conflicts_with_all = RetryArgs::ids())]
         all: bool,
 
         #[command(flatten)]

@@ -4,8 +4,6 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use mutirao_batch::fields::parse_memory;
-use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::job_line;
 use mutirao_client::failover::ask_about;
 use mutirao_client::files::amend::amend;
@@ -13,16 +11,14 @@ use mutirao_client::files::is_dash;
 use mutirao_client::retry::{RetriedJob, request, retry};
 use mutirao_client::waiting::status_query;
 use mutirao_wire::command::CommandSummary;
-use mutirao_wire::{
-    Address, Body, ErrorCode, JobRecord, JobRef, JobStatus, MAX_SLOTS, RetryOptions, RetryRequest, literal,
-};
+use mutirao_wire::{Address, Body, ErrorCode, JobRecord, JobRef, JobStatus, RetryOptions, RetryRequest, literal};
 
 use super::change::{BulkChange, change_at};
 use crate::cli::batch::retried::note_unsaved;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::submit::files::ExcludeArgs;
-use crate::cli::submit::job_args::parse_timeout;
+use crate::cli::submit::table_args::TableArgs;
 use crate::cli::submit::work::runs_command;
 
 /// How jobs are changed before they run again.
@@ -32,17 +28,8 @@ pub(crate) struct RetryArgs {
     #[arg(long)]
     cancelled: bool,
 
-    /// New number of slots per job
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SLOTS)))]
-    slots: Option<u32>,
-
-    /// New memory reservation, such as 512M or 8G
-    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
-    memory: Option<u64>,
-
-    /// New time limit per attempt, or none
-    #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
-    job_timeout: Option<DurationArg>,
+    #[command(flatten)]
+    table: TableArgs<true>,
 
     /// Replace this input file or directory; other inputs are unchanged; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser())]
@@ -54,11 +41,13 @@ pub(crate) struct RetryArgs {
 
 impl RetryArgs {
     /// The clap ids of the retry options.
-    pub(super) const ALL: [&str; 5] = ["cancelled", "slots", "memory", "job_timeout", "input"];
+    pub(super) fn ids() -> impl Iterator<Item = &'static str> {
+        ["cancelled"].into_iter().chain(RetryOptions::rows().map(|option| option.flag)).chain(["input"])
+    }
 
     fn options(&self, cancelled: bool) -> RetryOptions {
-        let timeout = self.job_timeout.map(|duration| duration.0);
-        literal!(RetryOptions { cancelled, slots: self.slots, memory: self.memory, timeout })
+        let changes = RetryOptions::towards(&self.table.job).expect("the parser has checked the ranges");
+        literal!(RetryOptions { cancelled, ..changes })
     }
 
     /// Retries one job, and formats its new status.

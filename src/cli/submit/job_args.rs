@@ -8,9 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_env, parse_name};
+use mutirao_batch::fields::parse_env;
 use mutirao_batch::inputs::Shell;
-use mutirao_cli_support::option_types::{DurationArg, JobTimeout};
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::batches::KeepPolicy;
 use mutirao_client::engine::command::needs_with_setup;
@@ -20,63 +19,22 @@ use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
+use mutirao_wire::option_table::{JOB_OPTIONS, appended_identity};
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::shell;
 use mutirao_wire::stable_text::{StableText, format_stable};
 use mutirao_wire::time::exact_duration_text;
-use mutirao_wire::{
-    After, BatchName, DEFAULT_PRIORITY, HasTwin, InvalidInput, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY,
-    MAX_JOB_TIME, MAX_PRIORITY, QueueName, RecordsQuery, ServiceName, Submit, destructure, literal,
-};
+use mutirao_wire::{After, JobId, JobOptions, MAX_JOB_TIME, RecordsQuery, ServiceName, Submit, literal};
 
+use super::table_args::{TableArgs, is_status, values};
 use super::work::ServiceMethod;
 use crate::cli::node_args::ToArgs;
 use crate::cli::{confirmation, software};
 
-/// How jobs are scheduled, grouped and stored.
+/// How jobs are scheduled, grouped and stored. The options that a `SUBMIT` has a key for are in `table`.
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("predecessors").multiple(true))]
 pub(crate) struct JobSettings {
-    /// Priority from 0 to 9, highest first; each step is worth ten seconds of waiting [default: 4]
-    #[arg(long, value_name = "0-9", value_parser = clap::value_parser!(u8).range(..=i64::from(MAX_PRIORITY)))]
-    priority: Option<u8>,
-
-    /// Delay the job's start by at least this long
-    #[arg(long, value_name = "SECONDS", value_parser = DurationArg::within(Duration::ZERO, MAX_DELAY, "0 to 30 days"))]
-    pub(crate) delay: Option<DurationArg>,
-
-    /// Time limit per attempt, or none [default: the master's --job-timeout]
-    #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
-    pub(crate) timeout: Option<DurationArg>,
-
-    /// Maximum number of attempts [default: the master's --attempts]
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
-    pub(crate) attempts: Option<u32>,
-
-    /// Also retry when the job itself fails; for example on a non-zero exit code
-    #[arg(long)]
-    pub(crate) retry_on_exit: bool,
-
-    /// File or directory to checkpoint; saved when an attempt is stopped and at least every ten minutes, and restored
-    /// for the next attempt. The command then runs in its own directory. `mutirao each` fills in placeholders; can be
-    /// repeated
-    #[arg(long, value_name = "PATH", value_parser = parse_checkpoint_template)]
-    pub(crate) checkpoint: Vec<String>,
-
-    /// Time a command has to exit after SIGTERM; capped by the worker's --max-stop-within, normally 60 [default: 2, or
-    /// 10 with --checkpoint]
-    #[arg(long, value_name = "SECONDS", value_parser = DurationArg::within(Duration::from_millis(100), Duration::from_secs(3600), "100 ms to 1 h"))]
-    stop_within: Option<DurationArg>,
-
-    /// Let waiting jobs preempt this one; it gives way to a user who is below their fair share, or to your own job with
-    /// a higher priority, and later runs again or resumes from its --checkpoint
-    #[arg(long)]
-    preemptible: bool,
-
-    /// Add the jobs to this batch; you can then follow, retry and collect them with `mutirao batch`
-    #[arg(long, value_name = "NAME", value_parser = parse_batch)]
-    batch: Option<BatchName>,
-
     /// Run only the batch's new, changed and failed jobs; other jobs are kept, or removed if this command no longer
     /// includes them
     #[arg(long, requires = "batch")]
@@ -127,37 +85,12 @@ pub(crate) struct JobSettings {
     #[arg(skip)]
     in_place: Vec<PathBuf>,
 
-    /// Queue to submit to; queues share the workers [default: the batch, or else default]
-    #[arg(long, value_name = "NAME", value_parser = parse_name)]
-    queue: Option<QueueName>,
-
-    /// Number of replicas, 1 or 2; a job is accepted once this many masters have stored it [default: the master's
-    /// --copies]
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=2))]
-    copies: Option<u32>,
-
-    /// Never run on borrowed workers; use only those of the master that accepts the job
-    #[arg(long)]
-    local: bool,
-
-    /// Start only after this job or batch has succeeded; its outputs become inputs of the new jobs; can be repeated
-    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_dependency, group = "predecessors")]
-    after: Vec<ServiceName>,
-
-    /// Like --after, but the dependencies may fail; after/NAME.failed lists those that did not succeed
-    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_dependency, group = "predecessors")]
-    after_any: Vec<ServiceName>,
-
     /// Use only these outputs of the --after jobs; a path, or a pattern with * and **; can be repeated
     #[arg(long, value_name = "PATTERN", requires = "predecessors")]
     pub(crate) take: Vec<String>,
 
     #[command(flatten)]
-    needs: super::needs_args::ParsedNeeds,
-}
-
-impl HasTwin for JobSettings {
-    type Twin = JobSettings;
+    pub(crate) table: TableArgs<false>,
 }
 
 impl JobSettings {
@@ -182,7 +115,7 @@ impl JobSettings {
             self.inherited = Some(inherited.map_err(|error| format!("--inherit-env cannot store its key: {error}"))?);
         }
         self.in_place = datasets.iter().filter(|path| path.is_absolute()).cloned().collect();
-        if self.stop_within.is_some_and(|duration| duration.0 > Duration::from_secs(60)) {
+        if self.table.job.options.stop_within > Some(Duration::from_secs(60)) {
             eprintln!(
                 "note: a worker limits --stop-within to 60 s, unless it was started with a longer --max-stop-within"
             );
@@ -225,10 +158,10 @@ impl JobSettings {
     /// The text that `--setup-input` and multiple `--checkpoint` paths add to the key under which a submission is
     /// recorded for resuming. It is empty if neither is used, so that keys from earlier releases still match.
     pub(crate) fn run_key_paths(&self) -> StableText {
-        let is_newer = self.checkpoint.len() > 1 || !self.setup_input.is_empty();
+        let is_newer = self.table.checkpoints.len() > 1 || !self.setup_input.is_empty();
         format_stable(
             if is_newer { ", checkpoints: %, setup_input: %" } else { "" },
-            &[&self.checkpoint, &self.setup_input],
+            &[&self.table.checkpoints, &self.setup_input],
         )
     }
 
@@ -256,32 +189,30 @@ impl JobSettings {
         plan
     }
 
-    /// These settings as text, for the key under which a submission is recorded for resuming. A new option must not
-    /// change the text unless that option is given, so that existing records still match.
+    /// These settings as text, for the key under which a submission is recorded for resuming. The text is frozen, so
+    /// that existing records still match. A new option may only append to it, and only if it is given.
     pub(crate) fn run_key_text(&self) -> StableText {
-        destructure! {
-            let JobSettings {
-                priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within, batch, update, env, setup,
-                queue, copies, local, after, after_any, take, needs, preemptible,
-            } = self;
-            // `setup_input` enters the key through `run_key_paths`. The other ignored fields are part of each job's
-            // identity, which is compared when resuming.
-            ignore setup_input, inherit_env, inherited, software, conda, solve_again, bundle, in_place
-        }
-        let checkpoint = &format_stable("%%", &[&checkpoint.first().cloned(), &self.run_key_paths()]);
-        let durations = [delay, timeout, stop_within];
-        let [delay, timeout, stop_within] =
-            &durations.map(|duration| duration.map(|duration| format_stable("Span(%)", &[&duration.0])));
+        // `setup_input` enters the key through `run_key_paths`. The other fields that are left out are part of each
+        // job's identity, which is compared when resuming.
+        let JobSettings { update, env, setup, take, table: TableArgs { job, matches, .. }, .. } = self;
+        let JobOptions { retry_on_exit, checkpoint, preemptible, batch, queue, copies, local, needs, .. } =
+            &job.options;
+        let priority = &values::<u32>(matches, "priority").pop();
+        let [after, after_any] = &["after", "after-any"].map(|flag| values::<ServiceName>(matches, flag));
+        let checkpoint = &format_stable("%%", &[checkpoint, &self.run_key_paths()]);
+        let [delay, timeout, stop_within] = &["delay", "job-timeout", "stop-within"]
+            .map(|flag| values::<Duration>(matches, flag).pop().map(|time| format_stable("Span(%)", &[&time])));
+        let appended = &StableText(appended_identity(JOB_OPTIONS, &job.options));
         let setup = &format_stable(if setup.is_some() { ", setup: %" } else { "" }, &[setup]);
         let preemptible = &format_stable(if *preemptible { ", preemptible: true" } else { "" }, &[]);
         let limits = &format_stable(
             "priority: %, delay: %, timeout: %, attempts: %, retry_on_exit: %, checkpoint: %, stop_within: %%",
-            &[priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within, preemptible],
+            &[priority, delay, timeout, &job.submit.attempts, retry_on_exit, checkpoint, stop_within, preemptible],
         );
         format_stable(
             "JobSettings { %, batch: %, update: %, env: %%, queue: %, copies: %, local: %, after: %, after_any: %, \
-             take: %, needs: JobNeeds(%) }",
-            &[limits, batch, update, env, setup, queue, copies, local, after, after_any, take, &needs.0],
+             take: %, needs: JobNeeds(%) }%",
+            &[limits, batch, update, env, setup, queue, copies, local, after, after_any, take, needs, appended],
         )
     }
 
@@ -290,7 +221,7 @@ impl JobSettings {
     pub(crate) fn setup(&self, shell: Shell) -> Result<Option<SetupSpec>, String> {
         let Some(line) = &self.setup else { return Ok(None) };
         let once = !self.setup_input.is_empty();
-        needs_with_setup(&self.needs.0, once)?;
+        needs_with_setup(&self.table.job.options.needs, once)?;
         let paths = Vec::from_iter(
             self.setup_input
                 .iter()
@@ -307,49 +238,20 @@ impl JobSettings {
 
     /// Builds a job for `target` with the settings from these options and no parameters.
     pub(crate) fn defaults(&self, target: &ServiceMethod) -> Submit {
-        Submit {
-            priority: self.priority.unwrap_or(DEFAULT_PRIORITY),
-            delay: self.delay.map_or(Duration::ZERO, |duration| duration.0),
-            timeout: self.timeout.map(|duration| duration.0),
-            attempts: self.attempts,
-            ..Submit::new(target.service.clone(), target.method.clone(), Json::null())
-        }
+        Submit { service: target.service.clone(), method: target.method.clone(), ..self.table.job.submit.clone() }
     }
 
     /// The settings that [`Submit`] has no fields for.
     pub(crate) fn options(&self) -> JobOptions {
-        let batch = self.batch.clone();
-        let queue = self.queue.clone();
-        let any = self.after_any.iter().filter(|name| !self.after.contains(name));
-        let mut after = After::with_any(self.after.iter().cloned(), any.cloned());
-        after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
-        let needs =
-            self.setup.as_ref().and_then(|_| needs_with_setup(&self.needs.0, !self.setup_input.is_empty()).ok());
-        literal!(JobOptions {
-            batch,
-            queue,
-            retry_on_exit: self.retry_on_exit,
-            copies: self.copies,
-            local: self.local,
-            preemptible: self.preemptible,
-            checkpoint: self.checkpoint.first().cloned(),
-            stop_within: self.stop_within.map(|duration| duration.0),
-            after,
-            needs: needs.unwrap_or_else(|| self.needs.0.clone()),
-            ..JobOptions::default()
-        })
+        let mut options = self.table.job.options.clone();
+        let [after, any] = ["after", "after-any"].map(|flag| values::<ServiceName>(&self.table.matches, flag));
+        options.after = After::with_any(after.clone(), any.into_iter().filter(|name| !after.contains(name)));
+        options.after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
+        if self.setup.is_some() {
+            options.needs = needs_with_setup(&options.needs, !self.setup_input.is_empty()).unwrap_or(options.needs);
+        }
+        options
     }
-}
-
-/// Parses a `--checkpoint` path. A path with placeholders is not normalised, so that `{//}` keeps its slashes.
-fn parse_checkpoint_template(text: &str) -> Result<String, InvalidInput> {
-    parse_checkpoint(text).map(|path| if text.contains('{') { text.to_owned() } else { path })
-}
-
-pub(crate) fn parse_timeout(text: &str) -> Result<DurationArg, String> {
-    let JobTimeout(duration) = text.parse()?;
-    let is_valid = (Duration::from_millis(1)..=MAX_JOB_TIME).contains(&duration.0);
-    if is_valid { Ok(duration) } else { Err(format!("{duration}: expected 1 ms to 365 days, or none")) }
 }
 
 /// Prints the default time limit that the master applied to a command submitted without one.
@@ -361,17 +263,6 @@ pub(crate) fn note_time_limit(master: &mut dyn RequestChannel, job: &JobId) {
         None => "the master's default, normally 10 min".to_owned(),
     };
     eprintln!("note: the time limit of a command is {limit}; change it with --job-timeout TIME, or --job-timeout none");
-}
-
-/// Whether `word` is a job status, which `node submit` prints after the job id.
-fn is_status(word: &str) -> bool {
-    mutirao_wire::JobStatus::ALL.iter().any(|status| status.as_str() == word.trim_end_matches([':', ',']))
-}
-
-/// Parses a dependency: a name, or the line that `node submit` printed for a job.
-fn parse_dependency(text: &str) -> Result<ServiceName, InvalidInput> {
-    let mut words = text.split_whitespace();
-    parse_name(words.next().filter(|_| words.next().is_some_and(is_status)).unwrap_or(text))
 }
 
 /// Removes the status words that an unquoted `--after $(node submit ...)` leaves after the job id.

@@ -34,7 +34,7 @@ use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::text::{TextDecoder, printable};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName};
+use mutirao_wire::{Capability, JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName};
 use tempfile::SpooledTempFile;
 
 use super::SubmitArgs;
@@ -114,7 +114,7 @@ impl JobFileStats {
         let copy = JobDraft::new(submit.clone(), options.clone());
         EncodedJob::new(&plan.record.run, position.to_string(), copy, ()).map_err(|error| error.to_string())?;
         self.total += 1;
-        plan.newer_option = JobOptions::newest_option(options.newer_option(&submit), plan.newer_option);
+        plan.required = plan.required.max(Capability::required_by(submit.timeout, Some(&options)));
         if plan.batches.len() < MAX_AFTER {
             plan.batches.extend(options.batch.filter(|batch| !plan.batches.contains(batch)));
         }
@@ -156,7 +156,7 @@ impl<'a> JobFile<'a> {
             inherited: job.inherited.as_ref(),
             env: &job.env,
             setup: self.setup.as_ref(),
-            checkpoints: &job.checkpoint,
+            checkpoints: &job.table.checkpoints,
             datasets: Some(&self.datasets),
             conda: job.bundle.as_deref(),
             has_files: !files.input.is_empty() || files.dataset.iter().any(|path| path.is_relative()),

@@ -6,10 +6,10 @@ pub(super) mod hints;
 pub(super) mod interruption;
 pub(super) mod job_args;
 pub(super) mod job_file;
-pub(super) mod needs_args;
 mod outputs;
 pub(super) mod paths;
 pub(super) mod progress;
+pub(super) mod table_args;
 pub(super) mod work;
 
 use std::path::PathBuf;
@@ -76,10 +76,7 @@ pub(crate) struct SubmitArgs {
     #[command(flatten)]
     pub(crate) to: ToArgs,
 
-    /// Submit one job for each line of this file; - for standard input. Format: {"SERVICE":..,"METHOD":..,"PARAMS":..},
-    /// and PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS, MEMORY,
-    /// NEEDS, AFTER, AFTER_ANY, CHECKPOINT, STOP_WITHIN_MS, GPU_MEMORY and PREEMPTIBLE to override the options. All
-    /// lines are checked before the first job is sent
+    #[arg(help = table_args::job_file_help())]
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "command", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,
 
@@ -307,7 +304,7 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &BatchPlan, saved: &SavedOutpu
     let mut draft = JobDraft { input: Some(String::new()), ..JobDraft::new(submit, plan.options.clone()) };
     let command = CommandOptions {
         inherited: args.job.inherited.as_ref(),
-        checkpoints: &args.job.checkpoint,
+        checkpoints: &args.job.table.checkpoints,
         datasets: Some(&datasets),
         conda: args.job.bundle.as_deref(),
         has_files: args.files.transfers_files(&inputs),

@@ -14,8 +14,7 @@ use mutirao_cli_support::CliResult;
 use mutirao_client::connection::ConnectionError;
 use mutirao_client::engine::relay::JobRelay;
 use mutirao_os::PROGRAM;
-use mutirao_wire::BatchName;
-use mutirao_wire::batch::OPTIONS;
+use mutirao_wire::{BatchName, Capability};
 use serde_json::json;
 
 use crate::cli::exit;
@@ -51,7 +50,7 @@ standard input ends, the jobs that the program still waits for are cancelled.";
 /// Runs the bridge until its input ends. Returns the exit code.
 pub(crate) fn run(args: &BridgeArgs) -> CliResult {
     let mut master = args.request.to.open();
-    if let Err(error) = master.require(Some(OPTIONS)) {
+    if let Err(error) = master.require(Some(Capability::BatchRecords)) {
         let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_fallback();
         if is_absent && crate::cli::lab::login_node::is_login_node() {
             let detail = format!(

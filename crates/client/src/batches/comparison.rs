@@ -8,8 +8,9 @@ use std::fmt;
 
 use mutirao_wire::batch::{BatchJob, NewPosition, digest};
 use mutirao_wire::command::{CommandSpec, may_have_datasets};
+use mutirao_wire::option_table::{JOB_OPTIONS, appended_identity};
 use mutirao_wire::stable_text::format_stable;
-use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit, destructure};
+use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
 
 /// Digests of everything that determines a job's result, except the outputs of its dependencies, which the master
 /// compares.
@@ -29,22 +30,16 @@ pub(crate) struct JobIdentity {
     pub conda: Option<u16>,
 }
 
-/// The value of [`JobIdentity::settings`].
+/// The value of [`JobIdentity::settings`]. The text is frozen; the table of options appends the later ones.
 pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
-    destructure! {
-        let Submit { priority, delay, timeout, attempts } = submit;
-        ignore service, method, params, key, wait, output, follow, hops, ignored
-    }
-    destructure! {
-        let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, preemptible } = options;
-        // These options are covered by the other parts of the identity, or do not affect how the job runs.
-        ignore batch, batch_owner, files, tree, row, after, owner, identity, variables
-    }
+    let Submit { priority, delay, timeout, attempts, .. } = submit;
+    let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, preemptible, .. } = options;
     let settings = format_stable(
         "(%, %, %, %, %, %, %, %, %, %, %)",
         &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
     );
-    digest([settings.0 + if *preemptible { " preemptible" } else { "" }]) as u32
+    let preemptible = if *preemptible { " preemptible" } else { "" };
+    digest([settings.0 + preemptible + &appended_identity(JOB_OPTIONS, options)]) as u32
 }
 
 impl JobIdentity {

@@ -11,8 +11,8 @@ mod warnings;
 
 pub(crate) use comparison::{BatchComparison, JobIdentity};
 pub use comparison::{KeepPolicy, UpdateReport};
-use mutirao_wire::batch::{BatchChange, BatchQuery, OPTIONS, sort_by_position};
-use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
+use mutirao_wire::batch::{BatchChange, BatchQuery, sort_by_position};
+use mutirao_wire::{Capability, ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
 pub use open_marks::OpenBatches;
 pub use owners::current_user;
 pub use summary::{BatchSummary, MasterBatches, supports_batch};
@@ -72,7 +72,7 @@ impl Client {
             BatchMode::Update(KeepPolicy::UnlessFailed),
             |event| log::debug!("{event}"),
         );
-        plan.newer_option = Some(OPTIONS);
+        plan.required = Some(Capability::BatchRecords);
         let run = plan.start().map_err(engine::Error::into_public)?;
         self.node.switch_to(run.master());
         let uploads = self.uploads.clone();

@@ -8,10 +8,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SliceOrder;
-use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, HELLO_FLAG, Part};
+use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, Part};
 use mutirao_wire::{
-    Address, BatchName, BatchView, BatchesAnswer, Body, ErrorAnswer, ErrorCode, HelloAnswer, JobCounts, JobStatus,
-    NamesQuery, ServerId,
+    Address, BatchName, BatchView, BatchesAnswer, Body, Capability, ErrorAnswer, ErrorCode, HelloAnswer, JobCounts,
+    JobStatus, NamesQuery, ServerId,
 };
 
 use crate::ask::AskError;
@@ -97,7 +97,7 @@ impl BatchSummary {
             }
             let (lines, pages) = listing;
             let batches = pages.into_iter().flat_map(|page| page.batches).collect();
-            let supports_batch = hello.dialects.iter().any(|word| word == HELLO_FLAG);
+            let supports_batch = Capability::BatchRecords.is_in(&hello.dialects);
             Ok(MasterBatches {
                 address: other.address().clone(),
                 id: hello.presence.server_id,
@@ -280,5 +280,5 @@ impl BatchSummary {
 /// Whether the connected master responds and supports the BATCH request.
 pub fn supports_batch(connection: &mut Connection) -> bool {
     let hello = question::<HelloAnswer>(connection, Body::Hello, Duration::ZERO);
-    hello.is_ok_and(|(_, hello)| hello.dialects.iter().any(|word| word == HELLO_FLAG))
+    hello.is_ok_and(|(_, hello)| Capability::BatchRecords.is_in(&hello.dialects))
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use mutirao_auth::{Challenge, ProofSide, marked_nonce, unauthorized, unsigned};
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token, batch, checkpoint, preemption};
+use mutirao_wire::{Address, Auth, Body, Capability, ErrorAnswer, Message, Token};
 
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
@@ -20,17 +20,6 @@ const OTHER_SECRET: &str = "the token was made with a secret that the node does 
 #[derive(Debug, thiserror::Error)]
 #[error("{OTHER_SECRET}")]
 struct OtherSecret;
-
-impl super::OpenStream {
-    fn supports(&self, option: &str) -> bool {
-        match option {
-            preemption::OPTIONS => self.has_preemption,
-            batch::OPTIONS => self.has_batch_records,
-            checkpoint::OPTIONS => self.has_checkpoints,
-            _ => self.has_newer_options,
-        }
-    }
-}
 
 impl Connection {
     /// Connects unless there is an open connection. Afterwards [`Connection::address`] is the master that was chosen.
@@ -43,20 +32,20 @@ impl Connection {
         if self.may_fail_over && self.connect_to_next() { Ok(()) } else { Err(error) }
     }
 
-    /// Restricts this connection to masters that support the job option `newer_option`, and connects immediately unless
-    /// that is `None`. Every reconnection is checked, because a master may be replaced by an older version.
+    /// Restricts this connection to masters that have the `required` capability, and connects immediately unless that
+    /// is `None`. Every reconnection is checked, because a master may be replaced by an older version.
     ///
     /// An open connection that has not been checked is closed, so do not call this while an answer is outstanding.
-    pub fn require(&mut self, newer_option: Option<&'static str>) -> Result<(), ConnectionError> {
-        self.newer_option = newer_option;
-        let Some(option) = newer_option else { return Ok(()) };
-        self.link.take_if(|link| !link.supports(option));
+    pub fn require(&mut self, required: Option<Capability>) -> Result<(), ConnectionError> {
+        self.required = required;
+        let Some(capability) = required else { return Ok(()) };
+        self.link.take_if(|link| !capability.is_in(&link.announced));
         self.connect()
     }
 
-    /// Whether the connection is open, and its master has not announced this job option.
-    pub(crate) fn lacks_option(&self, option: &str) -> bool {
-        self.link.as_ref().is_some_and(|link| !link.supports(option))
+    /// Whether the connection is open, and its master has not announced this capability.
+    pub(crate) fn lacks(&self, capability: Capability) -> bool {
+        self.link.as_ref().is_some_and(|link| !capability.is_in(&link.announced))
     }
 
     /// Connects to the next reachable master. If there is none, returns false and keeps the current address.
@@ -75,9 +64,9 @@ impl Connection {
     fn open(&mut self) -> Result<(), ConnectionError> {
         let opened = self.log_in(true).inspect_err(|_| self.disconnect());
         self.masters.set_reachable(&self.address, opened.is_ok());
-        let opened = opened.and_then(|()| match self.newer_option {
-            Some(option) if self.link.take_if(|link| !link.supports(option)).is_some() => {
-                Err(ConnectionError::OlderMaster(self.address.clone(), option))
+        let opened = opened.and_then(|()| match self.required {
+            Some(capability) if self.link.take_if(|link| !capability.is_in(&link.announced)).is_some() => {
+                Err(ConnectionError::OlderMaster(self.address.clone(), capability.flag_and_options().1))
             }
             _ => Ok(()),
         });
@@ -125,16 +114,12 @@ impl Connection {
         }
         // Greet the node even without a token if its version must be checked. Also do so if there are several masters,
         // to detect an unresponsive one before a job is sent to it.
-        let must_ask = are_several || self.newer_option.is_some();
+        let must_ask = are_several || self.required.is_some();
         let Some(greeting) = token.map(Body::Login).or(must_ask.then_some(Body::Hello)) else { return Ok(()) };
         let is_known = match self.exchange(greeting)? {
             Some(Body::HelloAnswer(hello)) => {
-                let is_newer = hello.dialects.iter().any(|word| word == NEWER_JOBS);
                 if let Some(link) = &mut self.link {
-                    link.has_newer_options = is_newer;
-                    link.has_checkpoints = hello.dialects.iter().any(|word| word == checkpoint::HELLO_FLAG);
-                    link.has_batch_records = hello.dialects.iter().any(|word| word == batch::HELLO_FLAG);
-                    link.has_preemption = hello.dialects.iter().any(|word| word == preemption::HELLO_FLAG);
+                    link.announced.clone_from(&hello.dialects);
                 }
                 self.masters.on_hello(&self.address, &hello)
             }
@@ -259,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_master_that_is_replaced_by_an_older_one_gets_no_further_job_with_a_newer_option() {
-        let (address, requests) = master(vec![NEWER_JOBS, "native"]);
+        let (address, requests) = master(vec!["NEWER_JOBS", "native"]);
         let mut connection = Connection::new(address, Duration::from_secs(20));
         assert!(submit_for_a_week(&mut connection).contains("closed the connection"));
         let error = submit_for_a_week(&mut connection);
@@ -270,7 +255,7 @@ mod tests {
     #[test]
     fn of_several_masters_a_newer_one_gets_the_job_with_a_newer_option() {
         let (older, at_older) = master(vec!["native"]);
-        let (newer, at_newer) = master(vec![NEWER_JOBS]);
+        let (newer, at_newer) = master(vec!["NEWER_JOBS"]);
         let masters = KnownMasters::new(older.clone(), [newer]);
         submit_for_a_week(&mut masters.connection(Duration::from_secs(20), Credentials::default()));
         assert_eq!((at_older.len(), at_newer.len()), (0, 1));

@@ -87,10 +87,7 @@ struct CommandBuilder<'a> {
 
 impl CommandBuilder<'_> {
     fn add_env(&mut self, variables: &[(String, String)]) -> Result<(), String> {
-        if !self.is_shell() {
-            let Submit { service, method, .. } = &self.submit;
-            return Err(format!("--env is only for shell.run, not for {service}.{method}; pass the values in PARAMS"));
-        }
+        self.expect_shell("--env", "; pass the values in PARAMS")?;
         self.expect_object("--env")?;
         if !self.spec.can_add_env() {
             return Err("--env cannot be added, because `env` in PARAMS is not an object".to_owned());
@@ -102,9 +99,7 @@ impl CommandBuilder<'_> {
     }
 
     fn add_inherited(&mut self, inherited: &InheritedEnv) -> Result<(), String> {
-        if !self.is_shell() || !self.spec.is_object() {
-            return Err("--inherit-env is only for the commands of shell.run".to_owned());
-        }
+        self.expect_command("--inherit-env is only for the commands of shell.run")?;
         self.spec.inherited = Some(inherited.digest.clone());
         self.options.local = true;
         self.add_need(terminal::NEED, "too many --needs for a job with --inherit-env")?;
@@ -112,10 +107,7 @@ impl CommandBuilder<'_> {
     }
 
     fn add_setup(&mut self, setup: &SetupSpec) -> Result<(), String> {
-        if !self.is_shell() {
-            let Submit { service, method, .. } = &self.submit;
-            return Err(format!("--setup is only for shell.run, not for {service}.{method}"));
-        }
+        self.expect_shell("--setup", "")?;
         self.expect_object("--setup")?;
         self.spec.set_setup(setup.clone());
         self.write_params("--setup")?;
@@ -134,9 +126,7 @@ impl CommandBuilder<'_> {
     }
 
     fn add_datasets(&mut self, datasets: &JobDatasets) -> Result<(), String> {
-        if !self.is_shell() || !self.spec.is_object() {
-            return Err("--dataset is only for the commands of shell.run; other jobs take --input".to_owned());
-        }
+        self.expect_command("--dataset is only for the commands of shell.run; other jobs take --input")?;
         datasets.add_to_spec(&mut self.spec);
         self.add_need(datasets::NEED, "too many --needs for a job with --dataset")?;
         self.write_params("--dataset")
@@ -145,9 +135,7 @@ impl CommandBuilder<'_> {
     /// Adds the conda environment. Call it last, because it depends on whether other options give the job a private
     /// directory.
     fn add_conda(&mut self, bundle: &SoftwareBundle, has_files: bool) -> Result<(), String> {
-        if !self.is_shell() || !self.spec.is_object() {
-            return Err("--software and --conda are only for the commands of shell.run".to_owned());
-        }
+        self.expect_command("--software and --conda are only for the commands of shell.run")?;
         let CommandBuilder { spec, options, .. } = self;
         let has_own_directory =
             has_files || options.after.is_some() || options.checkpoint.is_some() || spec.setup.is_some();
@@ -161,17 +149,23 @@ impl CommandBuilder<'_> {
 
         // A job may list only a few named needs, so drop those that every worker with conda support meets anyway.
         let implied = [setup::NEED, setup::NEED_ONCE, datasets::NEED];
-        let named = options.needs.named().iter().filter(|(name, _)| !implied.contains(&name.as_str()));
-        let named = named.map(|(name, count)| count.map_or(name.to_string(), |count| format!("{name}={count}")));
-        options.needs = options.needs.clone().with_named(named)?;
+        options.needs = implied.iter().fold(options.needs.clone(), |needs, name| needs.without_name(name));
         for name in &bundle.needs {
             self.add_need(name, "too many --needs for a job with --software or --conda")?;
         }
         self.write_params("--software or --conda")
     }
 
-    fn is_shell(&self) -> bool {
-        is_shell(&self.submit.service, &self.submit.method)
+    fn expect_shell(&self, option: &str, advice: &str) -> Result<(), String> {
+        let Submit { service, method, .. } = &self.submit;
+        let refusal = || format!("{option} is only for shell.run, not for {service}.{method}{advice}");
+        is_shell(service, method).then_some(()).ok_or_else(refusal)
+    }
+
+    /// Fails with `refusal` unless the job is a command whose `PARAMS` are an object.
+    fn expect_command(&self, refusal: &str) -> Result<(), String> {
+        let is_command = is_shell(&self.submit.service, &self.submit.method) && self.spec.is_object();
+        if is_command { Ok(()) } else { Err(refusal.to_owned()) }
     }
 
     fn expect_object(&self, option: &str) -> Result<(), String> {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mutirao_os::state_directory;
-use mutirao_wire::{BatchName, Body, ErrorCode, JobOptions, JobRef, JobStatus};
+use mutirao_wire::{BatchName, Body, Capability, ErrorCode, JobOptions, JobRef, JobStatus};
 
 use super::record::SubmissionRecord;
 use super::terminal::{InheritedEnv, TerminalSurvey};
@@ -43,9 +43,8 @@ pub struct BatchPlan {
     pub batches: Vec<BatchName>,
     /// The number of jobs, if it is known.
     pub total: Option<usize>,
-    /// The name of the most recently introduced job option that any job uses. Masters too old to support it are not
-    /// used.
-    pub newer_option: Option<&'static str>,
+    /// The greatest capability that any job requires. Masters that lack it are not used.
+    pub required: Option<Capability>,
     /// The inputs shared by all jobs. If this is set, each job runs in a private directory.
     pub shared: Option<InputFiles>,
     /// The digest of the shared inputs.
@@ -91,7 +90,7 @@ impl BatchPlan {
             batches: Vec::from_iter(options.batch.clone()),
             options,
             total: None,
-            newer_option: None,
+            required: None,
             shared: None,
             content: String::new(),
             flattened: Vec::new(),
@@ -226,7 +225,7 @@ impl BatchPlan {
         if self.is_submitted {
             return Ok(self.to.duplicate_interactive());
         }
-        let mut master = self.to.duplicate_interactive().join(self.newer_option)?;
+        let mut master = self.to.duplicate_interactive().join(self.required)?;
         for earlier in &self.record.masters {
             master.switch_to(earlier);
             master.connect().map_err(Error::EarlierMasterUnavailable)?;

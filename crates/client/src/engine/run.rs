@@ -7,11 +7,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mutirao_wire::batch::OPTIONS;
 use mutirao_wire::command::{CommandSpec, has_space_for_files, may_have_conda, may_have_datasets, with_terminal};
 use mutirao_wire::terminal::TerminalSnapshot;
 use mutirao_wire::text::printable;
-use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
+use mutirao_wire::{Address, BatchName, Capability, JobId, JobOptions, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
 use super::changes::InputChanges;
@@ -178,7 +177,7 @@ impl BatchRun {
         }
         let update = match (plan.mode, &plan.options.batch) {
             (BatchMode::Update(_), Some(batch)) => {
-                master.require(JobOptions::newest_option(plan.newer_option, Some(OPTIONS)))?;
+                master.require(plan.required.max(Some(Capability::BatchRecords)))?;
                 master.refresh_masters();
                 let update = BatchUpdate::new(&master, batch, None, plan.show)?;
                 update
@@ -245,14 +244,13 @@ impl BatchRun {
     }
 
     fn upload_shared_inputs(&mut self) -> Result<(), Error> {
-        let BatchPlan { shared, options, record, newer_option, is_submitted: false, .. } = &mut self.plan else {
+        let BatchPlan { shared, options, record, required, is_submitted: false, .. } = &mut self.plan else {
             return Ok(());
         };
         let Some(shared) = shared.take() else { return Ok(()) };
         self.sharing = Some(SharedInputs::begin(shared, &record.run, &mut self.master, options)?);
         // Check the master's version again, because an older master cannot take directories as inputs.
-        let any_job = Submit::new(ServiceName::run(), ServiceName::run(), Json::null());
-        Ok(self.master.require(JobOptions::newest_option(*newer_option, options.newer_option(&any_job)))?)
+        Ok(self.master.require(Capability::required_by(None, Some(options)).max(*required))?)
     }
 
     pub(super) fn mark_open(&mut self) -> Result<(), Error> {

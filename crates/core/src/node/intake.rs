@@ -7,7 +7,9 @@ use mutirao_state_machine::LinkId;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit};
+use mutirao_wire::{
+    Body, Capability, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit,
+};
 
 use super::subjects::JobIntake;
 
@@ -44,7 +46,7 @@ impl JobIntake<'_> {
         now: Time,
     ) -> Option<Body> {
         let mut error = options.and_then(|options| super::files::refusal(submit, options));
-        let is_newer = || options.unwrap_or(&JobOptions::default()).newer_option(submit).is_some();
+        let is_newer = || Capability::required_by(submit.timeout, options).is_some();
         if error.is_none() && options.is_some_and(|options| options.copies == Some(2)) {
             error = self.replication().replication_error(submit, is_newer(), now);
         }

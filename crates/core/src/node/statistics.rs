@@ -130,7 +130,7 @@ impl StatusReporter<'_> {
                 .iter()
                 .map(|it| it.as_str())
                 .chain(["2026-2"])
-                .chain(mutirao_wire::HELLO_FLAGS)
+                .chain(mutirao_wire::Capability::flags())
                 .map(str::to_owned)
                 .collect(),
             line_bytes: MAX_LINE_BYTES as u64,

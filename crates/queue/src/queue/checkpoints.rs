@@ -53,8 +53,7 @@ impl Queue {
         }
     }
 
-    /// Validates a new job's `CHECKPOINT` and `STOP_WITHIN_MS`, and adds the resource requirement and file set that
-    /// they imply.
+    /// Validates a new job's `CHECKPOINT` and `STOP_WITHIN_MS`, and adds the file set that they imply.
     pub(super) fn prepare_checkpoint(&self, submit: &Submit, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
         if options.stop_grace_period().is_none() {
             return Ok(());
@@ -73,8 +72,6 @@ impl Queue {
             let detail = "a job with `CHECKPOINT` runs in a directory of its own; remove `dir` from `PARAMS`";
             return Err(refusal(JobTask::Submit, ErrorCode::BadField, detail));
         }
-        options.needs =
-            options.needs.with_checkpoints().ok_or_else(|| invalid("may have at most 7 names in `NEEDS`"))?;
         options.files = options.files.take().or_else(|| ServiceName::new(format!("_{}", self.id(self.next_number))));
         Ok(())
     }

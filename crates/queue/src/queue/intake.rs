@@ -163,7 +163,8 @@ impl Queue {
         if let Some(extras) = extras.as_mut().filter(|extras| extras.stored.original.is_none()) {
             self.batches().prepare_dependencies(&submit, &mut extras.stored.options)?;
             self.prepare_checkpoint(&submit, &mut extras.stored.options)?;
-            super::preemption::add_implied_need(&mut extras.stored.options)?;
+            let too_many = |why| refusal(JobTask::Submit, ErrorCode::BadField, format!("{why}; nothing was accepted"));
+            extras.stored.options.add_implied_needs().map_err(too_many)?;
         }
         let options = extras.as_ref().map(|extras| &extras.stored.options);
         let has_after = options.is_some_and(|options| options.after.is_some());

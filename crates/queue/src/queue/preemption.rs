@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::needs::MAX_NEEDED;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobOptions, JobTask, JobView, ServerId, preemption};
+use mutirao_wire::{Attempt, ErrorAnswer, JobTask, JobView, ServerId};
 
 use super::QueueNotice;
 use super::job::{Job, JobState};
 use super::signed_time::SignedTime;
-use super::state_machine::{AttemptFailure, MAX_HANDED_BACK, Queue, refusal, wrong_state};
+use super::state_machine::{AttemptFailure, MAX_HANDED_BACK, Queue, wrong_state};
 
 /// A job with this many uncounted attempts is no longer preempted, because their count saturates at 255.
 const MAX_UNCOUNTED: u8 = 200;
@@ -73,20 +72,6 @@ impl Job {
     pub fn ready_for(&self, now: Time) -> Duration {
         SignedTime::at(now).since(self.since)
     }
-}
-
-/// Adds the need that a new job's `GPU_MEMORY` or `PREEMPTIBLE` implies.
-pub(super) fn add_implied_need(options: &mut JobOptions) -> Result<(), ErrorAnswer> {
-    if options.preemptible || options.needs.gpu_memory().is_some() {
-        options.needs = options.needs.with_name(preemption::NEED).ok_or_else(|| {
-            let detail = format!(
-                "a job with `GPU_MEMORY` or `PREEMPTIBLE` may have at most {} names in `NEEDS`; nothing was accepted",
-                MAX_NEEDED - 1
-            );
-            refusal(JobTask::Submit, ErrorCode::BadField, detail)
-        })?;
-    }
-    Ok(())
 }
 
 impl Queue {

@@ -17,7 +17,7 @@ use mutirao_wire::shared::Publish;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     BatchName, Body, ErrorAnswer, ErrorCode, JobOptions, MAX_ID_BYTES, OPEN_PREFIX, Permission, cluster_request,
-    destructure, job_listing, node_message, plain_answer, work_request,
+    job_listing, node_message, plain_answer, work_request,
 };
 
 /// How long a batch name stays reserved after its open-batch mark was published.
@@ -141,11 +141,7 @@ impl LabBatchNames {
 }
 
 fn resolve_job(resolver: &BatchNameResolver<'_>, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
-    destructure! {
-        let JobOptions { batch, batch_owner, queue, after } = options;
-        ignore retry_on_exit, copies, files, tree, local, needs, row, owner, checkpoint, stop_within, identity,
-            variables, preemptible
-    }
+    let JobOptions { batch, batch_owner, queue, after, .. } = options;
     if let Some(name) = batch.take() {
         let (stored, owner) = resolve_write_target(resolver, &name)?;
         // The job's queue defaults to the batch's name. If the stored name has an owner prefix, use the name without

@@ -182,6 +182,8 @@ fn authorise_job(
     options: &mut JobOptions,
     node: CoreView<'_>,
 ) -> Result<(), ErrorAnswer> {
+    // A new option that names something of a user needs a check here. If it names a batch, `batch_names::resolve_job`
+    // must resolve it too.
     destructure! {
         let JobOptions { batch, queue, files, variables, after } = options;
         ignore batch_owner, retry_on_exit, copies, tree, local, needs, row, owner, checkpoint, stop_within, identity,

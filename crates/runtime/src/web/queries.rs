@@ -12,7 +12,9 @@ use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{OutboundRequest, RequestFailure, RequestOutcome, RequestPolicy, RequestTracker};
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
+use mutirao_wire::{
+    Body, Capability, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal,
+};
 
 use super::peer_polls::PeerPolls;
 use crate::access::hide_results;
@@ -154,7 +156,7 @@ impl QueryRelay<'_> {
         let unknown =
             || ErrorAnswer::new("", ErrorCode::NotFound, format!("this node is not connected to a master `{master}`"));
         let link = self.core.view().link_to(master).ok_or_else(unknown)?;
-        if let Some(option) = request.newer_option() {
+        if let Some((_, option)) = request.required_capability().map(Capability::flag_and_options) {
             let detail = format!(
                 "a job with {option} is not forwarded, because an older master would ignore that option; \
                  submit it to that master directly"

@@ -118,8 +118,7 @@ impl Echo {
 
     /// Encodes the datagram, padded to at least `bytes` bytes.
     pub fn encode(&self, bytes: usize) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.write_json(&mut out);
+        let mut out = self.json_bytes();
         out.resize(out.len().max(bytes), b' ');
         out
     }

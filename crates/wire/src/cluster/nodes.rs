@@ -143,9 +143,9 @@ declare! {
         pub presence: Presence = "" as Flat,
         /// `VERSION` of the program, such as `0.1.0`.
         pub version: String = "VERSION",
-        /// `DIALECTS` that the node understands. The Rust list also holds the names of the flags `NEWER_JOBS`,
-        /// `CHECKPOINTS`, `BATCH_RECORDS` and `PREEMPTION` if they are true; on the wire these are separate fields.
-        pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" | "CHECKPOINTS" | "BATCH_RECORDS" | "PREEMPTION" as DialectList,
+        /// `DIALECTS` that the node understands. The Rust list also holds the names of the capability flags, such as
+        /// `NEWER_JOBS`, if they are true; on the wire these are separate fields.
+        pub dialects: Vec<String> = "DIALECTS" as DialectList,
         /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.
         pub line_bytes: u64 = "LINE_BYTES",
         /// `SECRET`: whether the node requires authentication.

@@ -448,23 +448,20 @@ codec! {
     DialectList for Vec<String> {
         schema(Schema::Flat(&[
             field("DIALECTS", <Vec<String>>::SCHEMA, "The dialects that the node understands."),
-            field(crate::NEWER_JOBS, Schema::OPTIONAL_FLAG, "The node obeys the options of a job that version 0.1 ignores."),
-            field(crate::checkpoint::HELLO_FLAG, Schema::OPTIONAL_FLAG, "The node obeys `CHECKPOINT` and `STOP_WITHIN_MS`."),
-            field(crate::batch::HELLO_FLAG, Schema::OPTIONAL_FLAG, "The node knows BATCH, `IDENTITY` and `AFTER_ANY`."),
-            field(crate::preemption::HELLO_FLAG, Schema::OPTIONAL_FLAG, "The node knows REQUEUE, `PREEMPTIBLE` and `GPU_MEMORY`."),
+            field("", Schema::Flat(crate::jobs::capability::HELLO_FLAGS), ""),
         ]))
         read(parts, key) {
             let mut words: Vec<String> = PlainCodec::read(parts, key)?;
-            for flag in crate::HELLO_FLAGS {
+            for flag in crate::Capability::flags() {
                 words.extend(parts.flag_or_false(flag)?.then(|| flag.to_owned()));
             }
             Ok(words)
         }
         write(words, key, object) {
-            let flags = crate::HELLO_FLAGS;
-            let dialects: Vec<String> = words.iter().filter(|word| !flags.contains(&word.as_str())).cloned().collect();
+            let flags = crate::Capability::flags;
+            let dialects: Vec<String> = words.iter().filter(|word| flags().all(|flag| flag != *word)).cloned().collect();
             let object = PlainCodec::write(&dialects, key, object);
-            flags.into_iter().fold(object, |object, flag| object.flag_if_set(flag, words.iter().any(|word| word == flag)))
+            flags().fold(object, |object, flag| object.flag_if_set(flag, words.iter().any(|word| word == flag)))
         }
     }
 

@@ -47,6 +47,18 @@ pub(crate) trait FieldValue: Sized {
 
     /// Appends the value as JSON.
     fn write_json(&self, out: &mut Vec<u8>);
+
+    /// The value as JSON.
+    fn json_bytes(&self) -> Vec<u8> {
+        let mut json = Vec::new();
+        self.write_json(&mut json);
+        json
+    }
+
+    /// [`FieldValue::json_bytes`] as text.
+    fn json_text(&self) -> String {
+        String::from_utf8_lossy(&self.json_bytes()).into_owned()
+    }
 }
 
 /// A struct or enum whose JSON fields can be read and written. Usually implemented by `declare!`.

@@ -5,7 +5,7 @@
 //! [`literal!`](crate::literal!) and [`destructure!`](crate::destructure!) do that.
 
 /// A struct that has a *twin*: a struct with the same fields but without `#[non_exhaustive]`. `declare!` implements
-/// this trait. An ordinary struct may be its own twin, in order to use [`destructure!`](crate::destructure!).
+/// this trait.
 pub trait HasTwin {
     /// The twin struct. Its `build` method converts it to `Self`.
     type Twin;

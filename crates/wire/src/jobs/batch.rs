@@ -12,12 +12,6 @@ use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, Paged
 use crate::declaration::schema::Schema;
 use crate::{BatchName, JobId, JobOptions, JobStatus, Json, OPEN_PREFIX, ServiceName, SetName, quote};
 
-/// The flag in the answer to `HELLO` with which a master announces support for BATCH, `IDENTITY` and `AFTER_ANY`.
-pub const HELLO_FLAG: &str = "BATCH_RECORDS";
-
-/// The option names that [`JobOptions::newer_option`] returns for a job whose master must announce `HELLO_FLAG`.
-pub const OPTIONS: &str = "--update or --after-any";
-
 /// The key prefix of the shared values `mutirao.part:BATCH:MASTER`, each of which holds a [`Part`].
 pub const PART_PREFIX: &str = "mutirao.part:";
 
@@ -335,7 +329,7 @@ impl OpenMark {
     /// Encodes the mark as the content of its shared value.
     #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
-        json_of(self)
+        self.json_bytes()
     }
 }
 
@@ -343,14 +337,8 @@ impl Part {
     /// Encodes the part as the content of its shared value.
     #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
-        json_of(self)
+        self.json_bytes()
     }
-}
-
-fn json_of(value: &impl FieldValue) -> Vec<u8> {
-    let mut json = Vec::new();
-    value.write_json(&mut json);
-    json
 }
 
 /// Extracts the batch name from the shared-value key of an [`OpenMark`] or a [`Part`].

@@ -62,12 +62,6 @@ impl UnsavedOutput {
     }
 }
 
-/// The flag in the answer to `HELLO` with which a master announces support for `CHECKPOINT` and `STOP_WITHIN_MS`.
-pub const HELLO_FLAG: &str = "CHECKPOINTS";
-
-/// The option names that [`JobOptions::newer_option`] returns for a job with `CHECKPOINT` or `STOP_WITHIN_MS`.
-pub const OPTIONS: &str = "--checkpoint or --stop-within";
-
 /// The default grace period after SIGTERM for a command with a checkpoint.
 const DEFAULT_STOP_WITHIN: Duration = Duration::from_secs(10);
 

@@ -13,10 +13,6 @@ use crate::{Address, BatchName, Body, JobId, Json, MAX_JSON_BYTES, QueueName, Se
 /// The queue for jobs that specify neither a queue nor a batch.
 pub const DEFAULT_QUEUE: &str = "default";
 
-/// The flags in the answer to `HELLO` with which a master announces the job options that it supports.
-pub const HELLO_FLAGS: [&str; 4] =
-    [crate::NEWER_JOBS, super::checkpoint::HELLO_FLAG, super::batch::HELLO_FLAG, super::preemption::HELLO_FLAG];
-
 declare! {
     /// The options that control how a job is grouped, retried and stored.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -152,9 +148,7 @@ impl StoredOptions {
     /// characters), a line break, and the options as JSON.
     #[doc(hidden)]
     pub fn join(&self, key: Option<&str>) -> Box<str> {
-        let mut json = Vec::new();
-        self.write_json(&mut json);
-        format!("{}\n{}", key.unwrap_or_default(), String::from_utf8_lossy(&json)).into()
+        format!("{}\n{}", key.unwrap_or_default(), self.json_text()).into()
     }
 
     /// The inverse of [`StoredOptions::join`]. A key without options is returned unchanged.
@@ -176,17 +170,6 @@ impl Body {
             Body::Submit(Box::new(submit))
         } else {
             Body::SubmitWith(Box::new(SubmitWith { submit, options }))
-        }
-    }
-
-    /// For a `SUBMIT`, names an option that older releases do not support; see [`JobOptions::newer_option`]. `None` for
-    /// other messages.
-    #[doc(hidden)]
-    pub fn newer_option(&self) -> Option<&'static str> {
-        match self {
-            Body::Submit(submit) => JobOptions::default().newer_option(submit),
-            Body::SubmitWith(with) => with.options.newer_option(&with.submit),
-            _ => None,
         }
     }
 

@@ -14,8 +14,8 @@ use crate::declaration::parts::{FieldError, JsonParts};
 use crate::declaration::schema::Schema;
 use crate::encode::ObjectWriter;
 use crate::{
-    Attempt, InvalidInput, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, NativeWorker, ServiceName, ServiceOffer, Submit,
-    quote,
+    Attempt, Capability, InvalidInput, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, NativeWorker, ServiceName,
+    ServiceOffer, Submit, quote,
 };
 
 /// The maximum number of named resources that one job can require.
@@ -265,7 +265,10 @@ impl Needs {
         Needs::from_fields(fields)
     }
 
-    fn without_name(&self, name: &str) -> Needs {
+    /// Returns a copy that does not require `name`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_name(&self, name: &str) -> Needs {
         let mut fields = self.fields();
         fields.named.remove(name);
         Needs::from_fields(fields)
@@ -279,12 +282,6 @@ impl Needs {
         let mut named = NamedAmounts::default();
         texts.into_iter().try_for_each(|text| named.add(text.as_ref()))?;
         Ok(Needs::from_fields(NeedsFields { named, ..self.fields() }))
-    }
-
-    /// Returns a copy that also requires [`checkpoint::NEED`]. `None` if that would be too many names.
-    #[doc(hidden)]
-    pub fn with_checkpoints(&self) -> Option<Needs> {
-        self.with_name(checkpoint::NEED)
     }
 
     /// Returns a copy that also requires `name`. `None` if that would be too many names.
@@ -356,23 +353,21 @@ impl Needs {
     #[doc(hidden)]
     #[inline]
     pub fn for_job(submit: &Submit, options: Option<&JobOptions>) -> Needs {
-        let is_newer = match options {
+        match options {
             Some(options) if options.preemptible && options.needs.gpu_memory().is_none() => {
                 let needs = options.needs.without_name(preemption::NEED);
-                return Needs::for_job(submit, Some(&JobOptions { needs, preemptible: false, ..options.clone() }));
+                Needs::for_job(submit, Some(&JobOptions { needs, preemptible: false, ..options.clone() }))
             }
             // An earlier release stored this job's replica without its checkpoint options. Return a need that no worker
             // meets, so that this master never runs the job.
             Some(options) if options.needs.has_checkpoints() && options.stop_grace_period().is_none() => {
-                return Needs::default().with_named(["a-master-that-knows-its-checkpoint"]).expect("it is a name");
+                Needs::default().with_named(["a-master-that-knows-its-checkpoint"]).expect("it is a name")
             }
             Some(options) if options.needs.is_large() || options.needs.has_checkpoints() => {
-                return options.needs.for_placement();
+                options.needs.for_placement()
             }
-            Some(options) => options.newer_option(submit).is_some(),
-            None => JobOptions::default().newer_option(submit).is_some(),
-        };
-        Needs(is_newer.then(Arc::default))
+            _ => Needs(Capability::required_by(submit.timeout, options).map(|_| Arc::default())),
+        }
     }
 }
 
@@ -502,10 +497,7 @@ impl WorkerResources {
     /// Encodes the resources as a dummy service entry. A worker appends it to the services of its [`NativeWorker`], and
     /// the codec sends it as `HAS`.
     pub fn as_offer(&self) -> ServiceOffer {
-        let mut json = Vec::new();
-        self.write_json(&mut json);
-        let name = ServiceName::unchecked(&String::from_utf8_lossy(&json));
-        ServiceOffer { name, methods: Vec::new(), idempotent: Vec::new() }
+        ServiceOffer { name: ServiceName::unchecked(&self.json_text()), methods: Vec::new(), idempotent: Vec::new() }
     }
 
     fn from_offer(offer: &ServiceOffer) -> Option<WorkerResources> {
@@ -563,7 +555,9 @@ mod tests {
         ] {
             let Body::SubmitWith(with) = submit(fields) else { panic!("{fields} is ignored") };
             assert_eq!(with.options.needs.to_string(), text);
-            assert!(with.submit.ignored.is_none() && with.options.newer_option(&with.submit).is_some());
+            assert!(
+                with.submit.ignored.is_none() && crate::Capability::required_by(None, Some(&with.options)).is_some()
+            );
         }
         assert!(matches!(submit(r#""NEEDS":[]"#), Body::Submit(_)));
         let Body::SubmitWith(one) = submit(r#""SLOTS":1"#) else { panic!("the slot is forgotten") };

@@ -6,10 +6,3 @@
 
 /// The need that is added to a job with `PREEMPTIBLE` or `GPU_MEMORY`. They share it, because a job has few names.
 pub const NEED: &str = "mutirao-sharing";
-
-/// The flag in the answer to `HELLO` with which a master announces `PREEMPTIBLE`, `REQUEUE` and `GPU_MEMORY`.
-pub const HELLO_FLAG: &str = "PREEMPTION";
-
-/// The option names that [`crate::JobOptions::newer_option`] returns for a job whose master must announce
-/// [`HELLO_FLAG`].
-pub const OPTIONS: &str = "--gpu-memory or --preemptible";

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::declaration::codecs::{AtMost, InRange, UnboundedJson};
 use crate::declaration::declare::{Codec, FieldValue, Flat, MessageText, PlainCodec, Sparse, codec, declare, maybe};
-use crate::{Address, JobId, JobOptions, JobStatus, Json, MAX_LINE_BYTES, ServerId, ServiceName, Submit};
+use crate::{Address, JobId, JobOptions, JobStatus, Json, MAX_LINE_BYTES, ServerId, ServiceName};
 
 /// The maximum size of the jobs in one `COPY`, in bytes. The rest of the line is enough for the other fields.
 pub const COPY_MAX_BYTES: usize = MAX_LINE_BYTES - 1200;
@@ -142,12 +142,10 @@ codec! {
 }
 
 impl CopiedSpec {
-    /// Whether the job has an option that version 0.1 does not support; see [`JobOptions::newer_option`].
+    /// Whether the job has an option that version 0.1 does not support; see [`crate::Capability`].
     #[doc(hidden)]
     pub fn has_newer_option(&self) -> bool {
-        let params = self.params.clone().unwrap_or_else(Json::null);
-        let job = Submit::new(self.service.clone(), self.method.clone(), params);
-        self.options.newer_option(&Submit { timeout: Some(self.timeout), ..job }).is_some()
+        crate::Capability::required_by(Some(self.timeout), Some(&self.options)).is_some()
     }
 }
 
@@ -155,9 +153,7 @@ impl JobCopy {
     /// The encoded size in a JSON list, including the comma.
     #[doc(hidden)]
     pub fn size(&self) -> usize {
-        let mut json = Vec::new();
-        self.write_json(&mut json);
-        json.len() + 1
+        self.json_bytes().len() + 1
     }
 
     /// Shrinks the entry to [`COPY_MAX_BYTES`]. Returns true if the job's status and result did not fit beside its

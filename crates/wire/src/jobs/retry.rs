@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::job_options::NameField;
 use super::needs::{MAX_MEMORY, SubmittedNeeds};
 use crate::declaration::codecs::{InRange, ms};
-use crate::declaration::declare::{Flat, Sparse, declare};
-use crate::{JobOptions, JobRef, MAX_JOB_TIME, MAX_SLOTS, Needs, ServiceName};
+use crate::declaration::declare::{Declared, FieldValue, Flat, Sparse, declare};
+use crate::option_table::{JOB_OPTIONS, JobOption};
+use crate::{JobOptions, JobRef, MAX_JOB_TIME, MAX_SLOTS, Needs, ServiceName, SubmitWith};
 
 declare! {
     /// The changes to make to a job before it runs again. Omitted fields keep their values.
@@ -52,6 +53,20 @@ declare! {
         pub files: Option<ServiceName> = "FILES" as NameField,
         /// `TREE`: whether the file set contains directories or executables.
         pub tree: bool = "TREE" as Sparse,
+    }
+}
+
+impl RetryOptions {
+    /// The job options that a retry can change.
+    #[doc(hidden)]
+    pub fn rows() -> impl Iterator<Item = &'static JobOption> {
+        RetryOptions::KEYS.iter().filter_map(|key| JOB_OPTIONS.iter().find(|option| option.key == *key))
+    }
+
+    /// The changes that give a job the options of `wanted`. `None` if one of them is out of range.
+    #[doc(hidden)]
+    pub fn towards(wanted: &SubmitWith) -> Option<RetryOptions> {
+        RetryOptions::read_json(&wanted.json_text())
     }
 }
 

@@ -35,12 +35,7 @@ declare! {
 impl TransferProgress {
     /// Builds the message in which a worker reports this progress for an attempt.
     pub fn report(&self, attempt: Attempt) -> AttemptProgress {
-        let mut json = Vec::new();
-        self.write_json(&mut json);
-        AttemptProgress {
-            attempt,
-            result: Json::trusted(format!("{REPORT_PREFIX}{}}}", String::from_utf8_lossy(&json))),
-        }
+        AttemptProgress { attempt, result: Json::trusted(format!("{REPORT_PREFIX}{}}}", self.json_text())) }
     }
 
     /// Reads a [`TransferProgress::report`]. `None` for any other message.

@@ -531,9 +531,7 @@ macro_rules! stored {
     ($($type:ty),+) => {$(
         impl JsonRecord for $type {
             fn to_json(&self) -> Json {
-                let mut out = Vec::new();
-                self.write_json(&mut out);
-                Json::trusted(String::from_utf8_lossy(&out))
+                Json::trusted(self.json_text())
             }
 
             fn from_json(json: &Json) -> Option<$type> {

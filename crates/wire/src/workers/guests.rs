@@ -115,16 +115,10 @@ impl GuestsQuery {
     pub const RUNNING: GuestsQuery = GuestsQuery { guests: true, ended: false, from: 0 };
 }
 
-fn json_of(value: &impl FieldValue) -> String {
-    let mut out = Vec::new();
-    value.write_json(&mut out);
-    String::from_utf8_lossy(&out).into_owned()
-}
-
 impl NeighbourView {
     /// Serialises the view as JSON.
     pub fn to_text(&self) -> String {
-        json_of(self)
+        self.json_text()
     }
 
     /// Describes the neighbour and its connection state in one sentence.
@@ -143,7 +137,7 @@ impl NeighbourView {
 impl GuestView {
     /// Serialises the view as JSON.
     pub fn to_text(&self) -> String {
-        json_of(self)
+        self.json_text()
     }
 
     /// The inverse of [`GuestView::to_text`].

@@ -183,9 +183,7 @@ words! {
 impl StoredGuest {
     /// Serialises the record as JSON.
     pub fn to_text(&self) -> String {
-        let mut out = Vec::new();
-        self.write_json(&mut out);
-        String::from_utf8_lossy(&out).into_owned()
+        self.json_text()
     }
 
     /// The inverse of [`StoredGuest::to_text`].

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use mutirao_wire::{ErrorCode, JobId, JobRef, MAX_LINE_BYTES, RequestId};
+use mutirao_wire::{Capability, ErrorCode, JobId, JobRef, MAX_LINE_BYTES, RequestId};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
@@ -37,8 +37,6 @@ pub(super) struct RelayHead {
     local: Option<bool>,
     after: Option<IgnoredAny>,
     after_any: Option<IgnoredAny>,
-    gpu_memory: Option<IgnoredAny>,
-    preemptible: Option<bool>,
     /// Whether the master may have received the request.
     #[serde(skip)]
     pub(super) is_sent: bool,
@@ -119,8 +117,8 @@ pub(super) struct RelayedRequests {
     /// When the master began refusing requests with retryable errors, and its reason. Any other answer to a `SUBMIT`
     /// clears this. The reason becomes `None` once it has been reported to the program.
     refusal: Option<(Instant, Option<String>)>,
-    /// Whether any job has had `GPU_MEMORY` or `PREEMPTIBLE`, which older masters would ignore.
-    pub(super) has_newer_options: bool,
+    /// The greatest capability that any job has required.
+    pub(super) required: Option<Capability>,
 }
 
 impl RelayedRequests {
@@ -158,7 +156,9 @@ impl RelayedRequests {
         {
             self.pending.remove(key);
         }
-        self.has_newer_options |= head.gpu_memory.is_some() || head.preemptible == Some(true);
+        if let Ok(message) = mutirao_wire::decode(line.trim_ascii_end()) {
+            self.required = self.required.max(message.body.required_capability());
+        }
         self.count += 1;
         self.unsent.push_back(head.id.clone());
         self.pending.insert(head.id.clone(), RelayedRequest { number: self.count, head, line });

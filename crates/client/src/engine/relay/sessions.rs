@@ -11,8 +11,8 @@ use std::time::Instant;
 use std::{io, thread};
 
 use mutirao_transport::blocking::is_timeout;
+use mutirao_wire::Capability;
 use mutirao_wire::cause::upgrade_legacy_answer;
-use mutirao_wire::preemption;
 use serde_json::Value;
 
 use super::requests::{RelayHead, RelayedRequests};
@@ -27,9 +27,10 @@ pub(super) struct RelaySession {
 }
 
 impl RelaySession {
-    /// Whether the master would ignore an option of this session's jobs. It is then sent nothing.
-    fn is_too_old(&self) -> bool {
-        self.requests.has_newer_options && self.master.lacks_option(preemption::OPTIONS)
+    /// A capability that this session's jobs require and its master lacks. That master is then sent nothing.
+    fn missing_capability(&self) -> Option<Capability> {
+        // The relay's connections already require `BatchRecords`, which includes the earlier capabilities.
+        self.requests.required.filter(|it| *it > Capability::BatchRecords && self.master.lacks(*it))
     }
 
     /// A new connection to this session's master, unless that is unavailable.
@@ -67,7 +68,9 @@ impl RelaySessions {
 
     /// Sends the requests that are due. If a write fails, the reader thread notices the closed connection.
     pub(super) fn send(&mut self) {
-        for session in self.all.iter_mut().filter(|session| session.is_connected && !session.is_too_old()) {
+        for session in
+            self.all.iter_mut().filter(|session| session.is_connected && session.missing_capability().is_none())
+        {
             let bytes = session.requests.take_due();
             session.is_connected = bytes.is_empty() || session.master.write(&bytes).is_ok();
         }
@@ -98,8 +101,8 @@ impl SharedRelay {
     fn run_session(self: &Arc<SharedRelay>, index: usize, template: &Connection) -> ConnectionError {
         loop {
             self.forward_answers(index, template);
-            if locked(&self.sessions).all[index].is_too_old() {
-                return ConnectionError::OlderMaster(template.address().clone(), preemption::OPTIONS);
+            if let Some(capability) = locked(&self.sessions).all[index].missing_capability() {
+                return ConnectionError::OlderMaster(template.address().clone(), capability.flag_and_options().1);
             }
             locked(&self.sessions).all[index].is_connected = false;
             locked(&self.sessions).all[index].master.disconnect();
@@ -207,7 +210,7 @@ impl SharedRelay {
             }
             let mut lines = Vec::new();
             let mut sessions = locked(&self.sessions);
-            if sessions.all[index].is_too_old() {
+            if sessions.all[index].missing_capability().is_some() {
                 return;
             }
             let RelaySession { master, requests, is_connected } = &mut sessions.all[index];
