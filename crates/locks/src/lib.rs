@@ -58,7 +58,7 @@ pub enum MissedRunPolicy {
     Skip,
 }
 
-/// Runs the command whenever this process holds the lease. Prints errors, and returns the exit code.
+/// Runs the command whenever this process holds the lease. Returns its exit code.
 pub fn run(options: &LockOptions) -> CliResult {
     let grace = options.grace.unwrap_or_else(|| holder::default_grace(options.ttl));
     let longest = holder::longest_grace(options.ttl);

@@ -54,7 +54,7 @@ pub(crate) struct ReplayArgs {
     strict: bool,
 }
 
-/// Runs the replay. On failure, prints the error and returns the exit code.
+/// Runs the replay. The exit code is 1 if there are differences.
 pub(crate) fn run(args: ReplayArgs) -> CliResult {
     let names = [args.client.as_deref(), args.server.as_deref()];
     let chosen = read(&args.file).and_then(|records| script(&records, names, &args.conn));

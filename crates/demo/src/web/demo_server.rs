@@ -24,8 +24,7 @@ static THREADS: AtomicU64 = AtomicU64::new(0);
 /// A random id that distinguishes this process from others with the same name.
 static RUN_ID: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_string());
 
-/// Serves HTTP on `address` forever, identifying itself as `id` in every response. On failure, prints the error and
-/// returns the exit code.
+/// Serves HTTP on `address` forever, identifying itself as `id` in every response.
 pub fn demo_server(address: SocketAddr, id: Option<String>) -> CliResult {
     let id = id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string()[..8].to_owned());
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_graphic()) {

@@ -120,7 +120,7 @@ fn print_line(line: String) {
     command_output::print((printable(&line) + "\n").as_bytes(), exit::OK);
 }
 
-/// Prints the error of a command, if any, and returns its exit code.
+/// The result of a command whose error may quote a manifest.
 pub(crate) fn finish(outcome: Result<(), impl ToString>) -> CliResult {
     outcome.map_err(|error| printable(&error.to_string()))?;
     Ok(exit::OK)

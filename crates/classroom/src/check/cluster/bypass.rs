@@ -1,6 +1,7 @@
 //! Finds connections to a node's own port that neither a relay nor the checker has made. A partition does not cut them.
 //!
-//! Linux lists all TCP connections in `/proc/net`, closed ones for another minute. Other systems give no evidence.
+//! Linux lists all TCP connections in `/proc/net`, closed ones for another minute. That list can take seconds to read,
+//! so it is read only before and after a partition. Other systems give no evidence.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -10,9 +11,10 @@ use mutirao_sorted::SortedSet;
 
 use super::Node;
 use super::ports::PortBlock;
-use crate::socket::lock;
+use crate::socket::{POLL_INTERVAL, lock};
 
-const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a thread on a busy machine may take to register the connection that it has made.
+const REGISTRATION_DELAY: Duration = Duration::from_secs(3);
 /// ESTABLISHED and TIME_WAIT, as the kernel prints them. Both imply that `connect` has succeeded.
 const CONNECTED_STATES: [&str; 2] = ["01", "06"];
 
@@ -46,9 +48,6 @@ impl OwnConnections {
 pub(super) struct BypassDetector {
     pub(super) own: OwnConnections,
     pub(super) result: Bypass,
-    /// The connections of the last scan. They count at the next one, because their maker registers them a little late.
-    suspects: Vec<Connection>,
-    scanned_at: Instant,
 }
 
 impl BypassDetector {
@@ -57,26 +56,29 @@ impl BypassDetector {
         let earlier = list_connections(ports);
         let result = if earlier.is_some() { Bypass::NotSeen } else { Bypass::Unknown };
         let known = Arc::new(Mutex::new(earlier.into_iter().flatten().collect()));
-        BypassDetector {
-            own: OwnConnections { ports, known },
-            result,
-            suspects: Vec::new(),
-            scanned_at: Instant::now(),
-        }
+        BypassDetector { own: OwnConnections { ports, known }, result }
     }
 
-    /// Updates the result if a scan is due.
+    /// Updates the result.
     pub(super) fn scan(&mut self) {
-        if self.result != Bypass::NotSeen || self.scanned_at.elapsed() < SCAN_INTERVAL {
+        self.scan_within(REGISTRATION_DELAY);
+    }
+
+    fn scan_within(&mut self, registration_delay: Duration) {
+        if self.result != Bypass::NotSeen {
             return;
         }
         let found = list_connections(self.own.ports).unwrap_or_default();
-        let suspects = std::mem::replace(&mut self.suspects, found);
-        let known = lock(&self.own.known);
-        if let Some((_, node)) = suspects.iter().find(|connection| !known.contains(connection)) {
-            self.result = Bypass::Seen(*node);
+        let deadline = Instant::now() + registration_delay;
+        for connection in found {
+            while !lock(&self.own.known).contains(&connection) {
+                if Instant::now() >= deadline {
+                    self.result = Bypass::Seen(connection.1);
+                    return;
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
         }
-        self.scanned_at = Instant::now();
     }
 }
 
@@ -110,20 +112,17 @@ mod tests {
         let (ports, _claim) = PortBlock::reserve(3).unwrap();
         let mut detector = BypassDetector::new(ports);
         let own = detector.own.clone();
-        let mut scan_twice = || {
-            for _ in 0..2 {
-                detector.scanned_at -= SCAN_INTERVAL;
-                detector.scan();
-            }
+        let mut scan = || {
+            detector.scan_within(Duration::ZERO);
             detector.result
         };
         let address = SocketAddr::from(([127, 0, 0, 1], ports.own(Node(1))));
         let _node = TcpListener::bind(address).unwrap();
         let registered = TcpStream::connect(address).unwrap();
         own.add(registered.local_addr().unwrap(), address);
-        assert_eq!(scan_twice(), Bypass::NotSeen);
+        assert_eq!(scan(), Bypass::NotSeen);
         let _direct = TcpStream::connect(address).unwrap();
         // The kernel may skip rows while other connections come and go.
-        assert!((0..100).any(|_| scan_twice() == Bypass::Seen(Node(1))));
+        assert!((0..100).any(|_| scan() == Bypass::Seen(Node(1))));
     }
 }

@@ -66,7 +66,7 @@ impl StartCommand {
 
     /// An option that precedes the word `{peer}`, and so is not repeated with it.
     pub(super) fn unrepeated_option(&self) -> Option<&str> {
-        let words = Vec::from_iter(self.0.split_whitespace());
+        let words = Vec::from_iter(self.0.split_whitespace().map(without_outer_syntax));
         words.windows(2).find(|pair| pair[0].starts_with('-') && pair[1] == PEER).map(|pair| pair[0])
     }
 }

@@ -14,6 +14,7 @@
 mod bypass;
 mod command;
 mod judge;
+mod output;
 mod ports;
 mod probe;
 mod process;
@@ -67,8 +68,15 @@ pub fn run(options: &ClusterOptions, stop: &Receiver<()>, progress: &dyn Fn(&str
     progress(&format!("{}\n\n", report::heading(options, schedule.size())));
     let is_complete = loop {
         let Some(fault) = schedule.next(run.judge.conditions(), run.judge.roles()) else { break true };
+        let is_partition = matches!(fault, Fault::Partition(_));
+        if is_partition {
+            run.testbed.look_for_bypass();
+        }
         if !run.judge.has_open_properties() || !run.step(&fault)? {
             break false;
+        }
+        if is_partition {
+            run.testbed.look_for_bypass();
         }
     };
     let results = run.judge.finish(is_complete, run.testbed.bypass());

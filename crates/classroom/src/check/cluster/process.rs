@@ -1,6 +1,6 @@
 //! One copy of the checked program, with everything that it starts. It ends with the checker, even if that is killed.
 
-use std::io::{self, BufRead, BufReader, PipeWriter, Read};
+use std::io::{self, PipeWriter, Read};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -10,8 +10,6 @@ use mutirao_process::tree::{self, ProcessTree, TreeOptions};
 
 use super::command::in_shell;
 
-/// Longer lines of output are split.
-const MAX_LINE: u64 = 2000;
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Dropping it kills the processes, as `kill -9` does, and waits until they have ended.
@@ -25,22 +23,19 @@ pub(super) struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Runs `line` in a shell. `log` gets that line, and then each line of standard output and error.
+    /// Runs `line` in a shell. `log` gets its standard output and error, in pieces of any size.
     pub(super) fn start(line: &str, data_dir: &Path, log: impl Fn(&str) + Send + 'static) -> io::Result<NodeProcess> {
-        log(&format!("$ {line}"));
         let mut command = in_shell(line);
         // Python would keep its output in a buffer, which is lost when it is killed.
         command.env("PYTHONUNBUFFERED", "1").env("NODE_DATA_DIR", data_dir);
         let (input_reader, input) = tree::pipe()?;
-        let (output, writer) = tree::pipe()?;
+        let (mut output, writer) = tree::pipe()?;
         let streams = [Some(input_reader.into()), Some(writer.try_clone()?.into()), Some(writer.into())];
         let (tree, waiter) = ProcessTree::spawn(&command, streams, TreeOptions::with_grace(Duration::ZERO))?;
         let reader = thread::Builder::new().name("output".to_owned()).spawn(move || {
-            let mut output = BufReader::new(output);
-            let mut line = Vec::new();
-            while matches!(output.by_ref().take(MAX_LINE).read_until(b'\n', &mut line), Ok(1..)) {
-                log(String::from_utf8_lossy(&line).trim_end());
-                line.clear();
+            let mut buffer = [0; 8192];
+            while let Ok(count @ 1..) = output.read(&mut buffer) {
+                log(&String::from_utf8_lossy(&buffer[..count]));
             }
         })?;
         let exit = Arc::<OnceLock<String>>::default();

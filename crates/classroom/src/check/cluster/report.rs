@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::judge::{PropertyResult, StoryLine};
 use super::timeline::Timeline;
-use super::{ClusterOptions, Text};
+use super::{ClusterOptions, Node, Text};
 use crate::check::CaseVerdict;
 use crate::check::report::{CheckReportFormat, escape_xml, name};
 
@@ -29,7 +29,10 @@ pub(super) fn heading(options: &ClusterOptions, size: usize) -> String {
 }
 
 impl ClusterReport {
-    pub(super) fn new(options: ClusterOptions, results: Vec<PropertyResult>, timeline: Timeline) -> ClusterReport {
+    pub(super) fn new(options: ClusterOptions, mut results: Vec<PropertyResult>, timeline: Timeline) -> ClusterReport {
+        for result in results.iter_mut().filter(|result| result.is_failed_first_election()) {
+            result.evidence.extend(timeline.output(Node(0)).excerpt());
+        }
         ClusterReport { options, results, timeline }
     }
 
@@ -99,7 +102,11 @@ impl ClusterReport {
     }
 
     fn hint(&self, result: &PropertyResult) -> Option<String> {
-        result.story.last()?.text.hint(self.options.language)
+        let text = match result.is_failed_first_election() {
+            true => &Text::new("first-election", &[]),
+            false => &result.story.last()?.text,
+        };
+        text.hint(self.options.language)
     }
 
     fn details(&self, result: &PropertyResult) -> String {

@@ -111,6 +111,10 @@ impl Testbed {
         self.bypass.result
     }
 
+    pub(super) fn look_for_bypass(&mut self) {
+        self.bypass.scan();
+    }
+
     /// The answers that have arrived since the last call.
     pub(super) fn answers(&self) -> Vec<ProbeAnswer> {
         self.answers.try_iter().collect()
@@ -136,8 +140,9 @@ impl Testbed {
                 Some(_) => {}
                 None => {
                     slot.needs_address_reuse = !ports::is_unused(self.prober.ports.own(node));
+                    lock(&self.timeline).add_start(node, &slot.command_line);
                     let timeline = Arc::clone(&self.timeline);
-                    let log = move |line: &str| lock(&timeline).add_output(node, line);
+                    let log = move |text: &str| lock(&timeline).add_output(node, text);
                     slot.process = Some(NodeProcess::start(&slot.command_line, self.data_dir.path(), log)?);
                 }
             }
@@ -147,7 +152,6 @@ impl Testbed {
 
     /// Notices nodes that have begun to listen, and reports the first that has broken down.
     pub(super) fn watch_processes(&mut self) -> io::Result<Option<Breakdown>> {
-        self.bypass.scan();
         for node in Node::all(self.nodes.len()) {
             let port = self.prober.ports.own(node);
             let slot = &mut self.nodes[node.0];
@@ -168,7 +172,7 @@ impl Testbed {
                 }
                 (None, _) => continue,
             };
-            return Ok(Some(Breakdown { text, output: lock(&self.timeline).last_output(node) }));
+            return Ok(Some(Breakdown { text, output: lock(&self.timeline).output(node).excerpt() }));
         }
         self.update_links().map(|()| None)
     }

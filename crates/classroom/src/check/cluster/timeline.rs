@@ -3,14 +3,13 @@
 //!
 //! Its size is bounded: a message that repeats within a step is only counted, and old output is dropped.
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::{SliceOrder, SortedMap};
-use mutirao_wire::text::printable;
 use serde_json::Value;
 
 use super::judge::StoryLine;
+use super::output::NodeOutput;
 use super::ports::PortBlock;
 use super::probe::{AnswerContent, ProbeAnswer, ProbedTask};
 use super::{Language, Node, Text};
@@ -18,8 +17,6 @@ use crate::recording::diagram::{DiagramRow, SequenceDiagram, escape_markup};
 use crate::recording::{clipped, display_line, kind, parse};
 
 const MAX_ROWS_PER_STEP: usize = 300;
-const KEPT_OUTPUT_LINES: usize = 300;
-const SHOWN_OUTPUT_LINES: usize = 8;
 const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;margin:2em;color:#222;background:#fff}\
     pre{background:#f5f5f5;padding:1em;white-space:pre-wrap;overflow-wrap:anywhere}\
     summary{cursor:pointer;padding:.3em 0}details{border-top:1px solid #ddd;overflow-x:auto}\
@@ -41,14 +38,13 @@ pub(super) struct Timeline {
     lanes: Vec<String>,
     steps: Vec<TimelineStep>,
     last_answers: SortedMap<(ProbedTask, Node), AnswerContent>,
-    /// The latest output of each node, with the time of each line.
-    output: Vec<VecDeque<(Duration, String)>>,
+    output: Vec<NodeOutput>,
 }
 
 impl Timeline {
     pub(super) fn new(ports: PortBlock, size: usize, started: Instant, language: Language) -> Timeline {
         let lanes = Node::all(size).map(|node| format!("{node} :{}", ports.own(node))).collect();
-        let output = vec![VecDeque::new(); size];
+        let output = vec![NodeOutput::default(); size];
         Timeline { language, started, lanes, steps: Vec::new(), last_answers: SortedMap::new(), output }
     }
 
@@ -105,17 +101,16 @@ impl Timeline {
         }
     }
 
-    pub(super) fn add_output(&mut self, node: Node, line: &str) {
-        let output = &mut self.output[node.0];
-        if output.len() == KEPT_OUTPUT_LINES {
-            output.pop_front();
-        }
-        output.push_back((self.started.elapsed(), printable(line)));
+    pub(super) fn add_start(&mut self, node: Node, command_line: &str) {
+        self.output[node.0].add_start(command_line, self.started.elapsed());
     }
 
-    pub(super) fn last_output(&self, node: Node) -> Vec<String> {
-        let output = &self.output[node.0];
-        output.iter().skip(output.len().saturating_sub(SHOWN_OUTPUT_LINES)).map(|(_, line)| line.clone()).collect()
+    pub(super) fn add_output(&mut self, node: Node, text: &str) {
+        self.output[node.0].add(text, self.started.elapsed());
+    }
+
+    pub(super) fn output(&self, node: Node) -> &NodeOutput {
+        &self.output[node.0]
     }
 
     /// A page without scripts or other files. The steps that begin at one of the `opened` times are shown expanded.
@@ -145,8 +140,8 @@ impl Timeline {
         }
         page += &format!("<h2>{}</h2>\n", words("output"));
         for (lane, output) in self.lanes.iter().zip(&self.output) {
-            let lines: String = output.iter().map(|(at, line)| format!("{:7.3}  {line}\n", at.as_secs_f64())).collect();
-            page += &format!("<details><summary>{lane}</summary><pre>{}</pre></details>\n", escape_markup(&lines));
+            let lines = escape_markup(&output.with_times());
+            page += &format!("<details><summary>{lane}</summary><pre>{lines}</pre></details>\n");
         }
         page + "</html>\n"
     }

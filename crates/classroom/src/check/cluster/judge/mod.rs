@@ -67,6 +67,14 @@ pub(super) struct PropertyResult {
     pub(super) evidence: Vec<String>,
 }
 
+impl PropertyResult {
+    /// Whether the nodes have disagreed before any fault, which suggests that they cannot talk to each other.
+    pub(super) fn is_failed_first_election(&self) -> bool {
+        let disagreements = ["two-leaders", "knows-no-leader", "follows-follower"];
+        matches!(&self.story[..], [first, last] if first.text.key == "start" && disagreements.contains(&last.text.key))
+    }
+}
+
 /// The progress of one property during one step.
 #[derive(Clone, Copy, Default)]
 struct Recovery {
@@ -350,6 +358,14 @@ impl Judge {
             let story =
                 self.split_brain.take().map_or_else(|| explained(Text::new("no-terms", &[])), |line| vec![line]);
             self.decide(Property::Term, CaseVerdict::NotApplicable, story, Vec::new());
+        }
+        if !is_complete {
+            self.decide(
+                Property::Running,
+                CaseVerdict::NotReached,
+                explained(Text::new("incomplete", &[])),
+                Vec::new(),
+            );
         }
         self.decide(Property::Partition, CaseVerdict::NotReached, Vec::new(), Vec::new());
         for property in [Property::Running, Property::Redirect, Property::Leader, Property::Term] {
