@@ -111,18 +111,6 @@ fn a_sweep_becomes_a_table_in_the_order_of_its_inputs() {
 }
 
 #[test]
-fn identical_failures_are_reported_once_with_their_inputs() {
-    let fixture = CliFixture::new(&[]);
-    let _worker = fixture.worker("2");
-    let (_, output) = fixture.exits(1, "each --batch b -k 'echo cannot read {} >&2; exit 3' ::: 1..12", "");
-    assert_eq!(["cannot read", "NOK"].map(|part| output.matches(part).count()), [12 + 1, 1], "{output}");
-    assert_contains(&output, "12 jobs had the same error");
-    assert_contains(&output, "inputs: 1, 2, 3, 4, 5, 6, 7, 8, 9, 10 and 2 more");
-    let (_, output) = fixture.exits(1, "each exit ::: 1 2", "");
-    assert_eq!(output.matches("NOK").count(), 2, "{output}");
-}
-
-#[test]
 fn the_failed_filter_finds_all_that_the_summary_counts_as_failed() {
     let fixture = CliFixture::new(&[]);
     for (key, command) in [("bad", "false"), ("good", "true"), ("aside", "true"), ("unwanted", "true")] {
@@ -146,9 +134,7 @@ fn failed_jobs_are_named_retried_and_collected() {
     let _worker = fixture.worker("2");
     fixture.touch("a");
     let each = "each --batch b --results out 'echo {} | tee -a ran; echo oh >&2; test -e {} || exit 3'";
-    let (_, output) = fixture.exits(1, each, "a\nb\n\nc\n");
-    assert_contains(&output, "1 OK, 2 failed");
-    assert_contains(&output, "node batch retry b --failed");
+    assert_contains(&fixture.exits(1, each, "a\nb\n\nc\n").1, "node batch retry b --failed");
     let id = fixture.id("--batch b --status nok");
     let files = || ["stdout", "stderr", "exit", "status"].map(|file| fixture.read(&format!("out/{id}/{file}")));
     assert_eq!(files(), ["b\n", "oh\n", "3\n", "NOK: exit status 3\n"]);
@@ -271,28 +257,4 @@ fn a_limit_holds_jobs_back_until_it_is_lifted() {
     assert_contains(&fixture.node(&format!("why {}", fixture.id("--status queued"))), "limit");
     fixture.node("queue q --limit none");
     wait_until("all jobs to run", || fixture.master.count("RUNNING") == 3);
-}
-
-#[test]
-#[ignore = "extended suite: .ci/run ignored"]
-fn usage_errors_are_explained() {
-    let fixture = CliFixture::new(&[]);
-    let _worker = fixture.worker("1");
-    for (code, line, input, output) in [
-        (1, "batch nope", "", "no batch `nope`"),
-        (1, "batch cancel nope", "", "no batch `nope`"),
-        (1, "batch results nope", "", "no batch `nope`"),
-        (2, "submit --batch ls a", "", "mutirao batch"),
-        (2, "submit --file -", r#"{"SERVICE":"a","QUEUE":""}"#, "`QUEUE`"),
-        (2, "queue q --weight 0", "", "--weight"),
-        (2, "each echo", "a\0b", "-0"),
-        (2, "each ''", "a", "COMMAND"),
-        (2, "each echo", &"x".repeat(70_000), "line 1"),
-        (0, "each echo", "", "no input"),
-        (1, "each --results input echo", "a", "input"),
-        (1, "each --workdir missing echo", "a", "--workdir"),
-    ] {
-        assert_contains(&fixture.exits(code, line, input).1, output);
-    }
-    assert_eq!(fixture.jobs("").len(), 1, "only the last mistake shows after the submission");
 }

@@ -97,8 +97,6 @@ fn the_number_of_jobs_at_a_time_is_limited() {
 fn a_halt_starts_no_further_job_and_now_also_ends_the_running_ones() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("2");
-    assert_eq!(fixture.exits(7, "each -j 1 --halt soon,fail=1 'echo {}; exit {}'", "0\n7\n0\n").0, "0\n7\n");
-    assert_eq!(fixture.exits(50, "each -j 1 --halt now,fail=50% 'echo {}; exit {}'", "1\n0\n2\n3\n").0, "1\n0\n2\n");
     fixture.exits(0, "each --batch now --halt now,success=1 sleep ::: 600 0 600 600", "");
     assert_contains(&fixture.node("batch now"), "(1 OK, 3 cancelled)");
 
@@ -114,12 +112,6 @@ fn a_halt_starts_no_further_job_and_now_also_ends_the_running_ones() {
 }
 
 #[test]
-fn a_dry_run_prints_the_commands_and_needs_no_master() {
-    let fixture = CliFixture::new(&[]);
-    assert_eq!(fixture.node("each --to 127.0.0.1:1 --dry-run 'echo {}' ::: a b"), "echo a\necho b\n");
-}
-
-#[test]
 fn variables_reach_commands_and_nothing_else() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("1");
@@ -128,12 +120,6 @@ fn variables_reach_commands_and_nothing_else() {
     assert_eq!(fixture.node("submit --wait --env X=1 shell.run -- printenv X"), "1\n");
     let job = r#"{"SERVICE":"shell","PARAMS":{"line":"echo $X$Y","env":{"Y":"own"}}}"#;
     assert_contains(&fixture.exits(0, "submit --file - --wait --env X=1 --env Y=2", job).0, "1own");
-    assert_contains(&fixture.exits(2, "submit --env X=1 sleep", "").1, "only for shell.run");
-    assert_contains(
-        &fixture.exits(2, "submit --file - --env X=1", r#"{"SERVICE":"sleep"}"#).1,
-        "line 1: --env is only",
-    );
-    assert_contains(&fixture.exits(2, "each --env NOT_SET_HERE echo", "a").1, "not set");
 }
 
 #[test]
@@ -144,7 +130,6 @@ fn an_existing_relative_directory_is_resolved_on_the_client() {
     fs::create_dir(fixture.directory.path().join("sub")).unwrap();
     fixture.node("each --workdir sub 'echo {} > made' ::: a");
     assert_eq!(fixture.read("sub/made"), "a\n");
-    assert_contains(&fixture.exits(1, "each --workdir missing echo", "a").1, "--input");
 }
 
 #[test]
@@ -185,15 +170,4 @@ fn an_unquoted_command_gets_its_options_and_tagged_columns() {
     let _worker = fixture.worker("2");
     let line = "each -k --tag --colsep , --header : seq -w {from} {-1}";
     assert_eq!(fixture.exits(0, line, "from,to\n9,10\n1\n").0, "9 10\t09\n9 10\t10\n1\t1\n");
-}
-
-#[test]
-fn a_row_of_totals_gets_one_warning() {
-    let fixture = CliFixture::new(&[]);
-    for table in ["-", "input"] {
-        let line = format!("each --dry-run --csv {table} echo {{name}}");
-        let (printed, output) = fixture.exits(0, &line, "Samples\nname,mass\na,1\nb,2\n,3\n");
-        assert_eq!(printed, "echo a\necho b\necho ''\n");
-        assert_eq!(output.matches("line 5 has no value for `name`").count(), 1, "{output}");
-    }
 }

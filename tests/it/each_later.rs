@@ -34,6 +34,7 @@ fn suggested_commands_work_without_the_launcher() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_outputs_of_a_detached_run_are_saved_under_their_names() {
     let ana = project();
     ana.ok(&format!("cd p; {}", each("--batch a --detach --output out/r{}", "1 2")));

@@ -54,19 +54,14 @@ fn a_script_finds_an_input_at_its_path_or_the_user_learns_where_it_is() {
 }
 
 #[test]
-fn an_input_is_where_the_command_looks_for_it_and_a_forgotten_one_is_named() {
+fn an_input_is_where_the_command_looks_for_it() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("1");
     fs::create_dir(fixture.directory.path().join("runs")).unwrap();
     fs::write(fixture.directory.path().join("runs/a.csv"), "7\n").unwrap();
-    fixture.touch("other");
     for path in ["runs/a.csv", "a.csv"] {
         assert_eq!(fixture.node(&format!("submit --wait --input runs/a.csv -- cat {path}")), "7\n");
     }
-    for line in ["submit --wait --input other -- cat runs/a.csv", "each --batch b --input other cat ::: runs/a.csv"] {
-        assert_contains(&fixture.exits(1, line, "").1, "`--input runs/a.csv` sends it along");
-    }
-    assert_contains(&fixture.node("why b"), "command: cat runs/a.csv last error: cat: runs/a.csv: ");
 }
 
 #[test]

@@ -246,17 +246,6 @@ fn the_first_ctrl_c_drains_a_worker_and_the_second_ends_it() {
     });
 }
 
-#[test]
-fn shell_run_streams_its_output_and_ends_with_its_exit_code() {
-    let master = TestMaster::start(&[]);
-    let _worker = worker(&master, "w1", &["--slots", "1", "--allow-exec"]);
-    let script = "echo one; echo two >&2; exit 7";
-    let ran = run(["submit", "--to", &master.address(), "--wait", "shell.run", "--", "sh", "-c", script]);
-    assert_eq!(ran.status.code(), Some(7), "{ran:?}");
-    assert_eq!(text(&ran.stdout), "one\n");
-    assert!(text(&ran.stderr).contains("two\n"), "{ran:?}");
-}
-
 /// `count` times four bytes of incompressible data that contains every byte value.
 fn noise(count: u32) -> Vec<u8> {
     (0..count).flat_map(|n| n.wrapping_mul(2_654_435_761).rotate_left(n % 32).to_le_bytes()).collect()

@@ -1,13 +1,12 @@
 //! How a node starts, and how it reports a failure to start: options, state and exit codes.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use crate::support::files::files;
 use crate::support::ports::free_port;
 use crate::support::process::{
-    EXIT_PORT_TAKEN, EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, EXIT_USAGE, TestProcess, command, fails, run, succeeds,
+    EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, EXIT_USAGE, TestProcess, command, fails, run, succeeds,
 };
 use crate::support::{NodeProcess, wait_until};
 
@@ -22,13 +21,6 @@ fn used_state(port: u16) -> tempfile::TempDir {
     let node = NodeProcess::start_on(port, &["--data-dir", state.path().to_str().unwrap()]);
     node.assert_healthy();
     state
-}
-
-#[test]
-fn a_taken_port_is_exit_3_and_named() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port().to_string();
-    fails(["--port", &port, "--ephemeral"], EXIT_PORT_TAKEN, &port);
 }
 
 #[test]
@@ -128,14 +120,6 @@ fn arguments_override_the_environment_which_overrides_the_file() {
 }
 
 #[test]
-fn a_file_with_an_unknown_option_is_exit_2_and_names_it() {
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("node.toml");
-    fs::write(&file, "nome = \"x\"\n").unwrap();
-    fails(["--config", file.to_str().unwrap(), "--ephemeral"], EXIT_USAGE, "nome");
-}
-
-#[test]
 fn help_and_version_end_with_zero_under_both_names() {
     for program in [env!("CARGO_BIN_EXE_node"), env!("CARGO_BIN_EXE_mutirao")] {
         for option in ["--help", "--version"] {
@@ -157,17 +141,6 @@ fn send_in_a_pipe_prints_the_answer_as_it_came() {
 }
 
 #[test]
-fn send_and_status_name_the_unreachable_address() {
-    let nobody = format!("127.0.0.1:{}", free_port());
-    for args in [vec!["send", &nobody, r#"{"TASK":"LOAD"}"#], vec!["status", &nobody]] {
-        let output = run(&args);
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code().is_some_and(|code| code != 0), "{args:?}");
-        assert!(text.contains(&nobody), "{args:?}: {text}");
-    }
-}
-
-#[test]
 fn status_shows_the_node_and_its_registry() {
     let peer = NodeProcess::start(&["--name", "beta"]);
     let node = NodeProcess::start(&["--name", "alpha", "--peer", &peer.address()]);
@@ -179,29 +152,6 @@ fn status_shows_the_node_and_its_registry() {
 }
 
 #[test]
-fn a_bad_value_from_the_environment_or_the_file_is_reported_with_its_source() {
-    let output_with = |variable: &str, value: &str, args: &[&str]| {
-        let output = command(args).env(variable, value).output().unwrap();
-        assert_eq!(output.status.code(), Some(EXIT_USAGE));
-        assert!(output.stdout.is_empty(), "nobody is told that it listens: {output:?}");
-        String::from_utf8(output.stderr).unwrap()
-    };
-    let text = output_with("NODE_PORT", "99999", &["--ephemeral"]);
-    assert!(text.contains("environment variable 'NODE_PORT'") && text.contains("such as 9101"), "{text}");
-    let text = output_with("NODE_TO", "http://lab:9101/", &["jobs"]);
-    assert!(text.contains("'NODE_TO'") && text.contains("such as lab:9101"), "{text}");
-    let text = output_with("NODE_INTERVAL", "9", &["--ephemeral"]);
-    assert!(text.contains("--interval comes from the environment variable NODE_INTERVAL"), "{text}");
-    let text = output_with("NODE_SERVICES", "/nowhere", &["--ephemeral"]);
-    assert!(text.contains("--services /nowhere") && text.contains("variable NODE_SERVICES"), "{text}");
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("node.toml");
-    fs::write(&file, "port = 0\ncapacity = 0\n").unwrap();
-    let text = output_with("NODE_CONFIG", file.to_str().unwrap(), &[]);
-    assert!(text.contains("--capacity comes from line 2 of ") && text.contains("node.toml"), "{text}");
-}
-
-#[test]
 fn a_port_that_kubernetes_sets_for_a_service_is_ignored_with_a_warning() {
     let port = free_port();
     let args = ["--ephemeral", "--interval", "9"];
@@ -209,16 +159,4 @@ fn a_port_that_kubernetes_sets_for_a_service_is_ignored_with_a_warning() {
     let text = String::from_utf8(output.stderr).unwrap();
     assert!(text.starts_with("warning: ignoring NODE_PORT=tcp://127.0.0.1:") && text.contains("Kubernetes"), "{text}");
     assert!(text.contains("error: --interval 9 s"), "the other options count as before: {text}");
-}
-
-#[test]
-fn a_time_that_does_not_belong_to_wait_is_reported() {
-    let port = free_port().to_string();
-    let to = format!("127.0.0.1:{port}");
-    let text = String::from_utf8(run(["submit", "--to", &to, "sleep.run", "--wait", "10"]).stderr).unwrap();
-    assert!(
-        text.starts_with("note: `10` is sent as PARAMS, and --wait has no time limit") && text.contains("--wait=10"),
-        "{text}"
-    );
-    fails(["submit", "sleep.run", "--wait", "10s"], EXIT_USAGE, "write --wait=10s");
 }

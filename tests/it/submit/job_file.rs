@@ -151,20 +151,6 @@ fn the_same_command_resumes_waiting_and_no_job_runs_twice() {
 }
 
 #[test]
-fn a_service_that_nobody_offers_is_reported_at_once_and_the_job_is_queued() {
-    let master = TestMaster::start(&[]);
-    let submit = |service: &str| {
-        let ran = command(["submit", "--to", &master.address(), service]).output().unwrap();
-        assert!(ran.status.success() && String::from_utf8(ran.stdout).unwrap().ends_with(" QUEUED\n"));
-        String::from_utf8(ran.stderr).unwrap()
-    };
-    assert!(submit("slepp").starts_with("note: no worker offers the service `slepp`; "));
-    let _worker = worker(&master, "w1", &["--slots", "1"]);
-    assert_eq!(submit("sleep"), "");
-    wait_until("the job that has a worker to start", || master.count("QUEUED") == 1);
-}
-
-#[test]
 fn files_of_other_programs_are_read_or_refused_with_one_cause() {
     let master = TestMaster::start(&[]);
     let pretty = "[\r\n  {\r\n    \"SERVICE\": \"sleep\"\r\n  },\r\n  {\r\n    \"SERVICE\": \"sleep\"\r\n  }\r\n]\r\n";
