@@ -3,16 +3,12 @@
 //! The masters are queried concurrently. The one that the user named is listed first, and those that do not answer are
 //! reported on standard error. A query only fails if no master answers.
 
-use std::time::Duration;
-
 use clap::Args;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{WithLines, question};
-use mutirao_sorted::SliceOrder;
+pub(super) use mutirao_client::gather::{Gathered, MasterAnswer, gather};
+use mutirao_client::question::WithLines;
 use mutirao_wire::text::one_line;
-use mutirao_wire::{Address, Body, ErrorCode, HelloAnswer};
-use serde_json::json;
 
 use super::node_args::ToArgs;
 use super::output::command_output::{CommandOutput, OutputStyle};
@@ -29,70 +25,19 @@ pub(super) struct MasterScopeArgs {
     pub(super) as_before: bool,
 }
 
-/// The masters' answers, and the errors from those that could not be queried.
-pub(super) struct Gathered<T> {
-    pub(super) found: T,
-    pub(super) unreachable: Vec<AskError>,
+/// Lets a command use a partial answer, after telling the user so.
+pub(super) trait ReportUnreachable<T> {
+    /// Prints a note for each master that could not be queried, and returns the results.
+    fn report_unreachable(self) -> T;
 }
 
-impl<T> Gathered<T> {
-    /// Prints a note for each master that could not be queried, and returns the results.
-    pub(super) fn report_unreachable(self) -> T {
+impl<T> ReportUnreachable<T> for Gathered<T> {
+    fn report_unreachable(self) -> T {
         for error in &self.unreachable {
             eprintln!("note: skipped a master, so the results may be incomplete: {error}");
         }
         self.found
     }
-}
-
-/// The answer of one master.
-pub(super) struct MasterAnswer<T> {
-    pub(super) address: Address,
-    /// The master's name. Empty with `--local`.
-    pub(super) name: String,
-    pub(super) answer: T,
-}
-
-impl<T> MasterAnswer<T> {
-    /// Adds the key `MASTER` to a JSON line from this master, except with `--local`.
-    pub(super) fn with_master_key(&self, line: &str) -> String {
-        match line.trim_end().strip_suffix('}').filter(|_| !self.name.is_empty()) {
-            Some(fields) => format!("{fields},\"MASTER\":{}}}", json!(self.name)),
-            None => line.to_owned(),
-        }
-    }
-}
-
-/// Queries all masters known to this connection.
-pub(super) fn gather<T: Send>(
-    connection: &Connection,
-    ask: impl Fn(&mut Connection) -> Result<T, AskError> + Sync,
-) -> Result<Gathered<Vec<MasterAnswer<T>>>, AskError> {
-    let query_master = |other: &mut Connection| {
-        let (_, hello) = question::<HelloAnswer>(other, Body::Hello, Duration::ZERO)?;
-        other.timeout = connection.timeout;
-        Ok((hello.presence, ask(other)?))
-    };
-    let mut all = Gathered { found: Vec::new(), unreachable: Vec::new() };
-    let mut ids = Vec::new();
-    for (address, outcome) in connection.query_all(query_master) {
-        match outcome {
-            // Skip duplicates, because the user may have given a different address for a master than its peers use.
-            Ok((master, _)) if ids.contains(&master.server_id) => {}
-            Ok((master, answer)) => {
-                ids.push(master.server_id);
-                all.found.push(MasterAnswer { address, name: master.name, answer });
-            }
-            Err(error) => all.unreachable.push(error),
-        }
-    }
-    if all.found.is_empty() {
-        all.unreachable.order_by_key(|error| (error.is_code(&ErrorCode::NotAMaster), !error.retry()));
-        return Err(all.unreachable.remove(0));
-    }
-    // If the user named a worker, it only served to discover the masters, so its error is not reported.
-    all.unreachable.retain(|error| !error.is_code(&ErrorCode::NotAMaster));
-    Ok(all)
 }
 
 impl MasterScopeArgs {

@@ -8,6 +8,7 @@ use mutirao_cli_support::CliResult;
 use mutirao_client::Client;
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::failover::is_standby;
+use mutirao_client::gather::matching;
 use mutirao_client::question::{WithLines, all_pages};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
@@ -16,8 +17,8 @@ use mutirao_wire::{
 };
 use serde_json::json;
 
-use super::batch::{grouped, jobs};
-use crate::cli::all_masters::{MasterAnswer, MasterScopeArgs, lines};
+use super::batch::grouped;
+use crate::cli::all_masters::{MasterAnswer, MasterScopeArgs, ReportUnreachable, lines};
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::{TableColumns, grid};
@@ -108,7 +109,7 @@ fn summed(to: &ToArgs, parts: &[MasterAnswer<WithLines<Vec<QueueView>>>]) -> Res
         let name = Some(queue.name.clone());
         let delayed =
             literal!(RecordsQuery { queue: name, status: Some(JobStatus::Delayed), ..RecordsQuery::default() });
-        let jobs = jobs::matching(&to.join()?, &delayed)?.found;
+        let jobs = matching(&to.join()?, &delayed)?.found;
         queue.counts.delayed = jobs.iter().filter(|(_, job)| !is_standby(&job.cause_codes())).count() as u64;
     }
     Ok(all.into_values().collect())

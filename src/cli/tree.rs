@@ -301,7 +301,7 @@ impl RootCommand {
             RootCommand::Job(JobCommand::Change(command)) => Ok(job::change::run(command)),
             RootCommand::Job(JobCommand::Undo(args)) => args.run(),
             RootCommand::Trash(command) => Ok(trash::run(&command)?),
-            RootCommand::Batch(command) => Ok(batch::run(command)?),
+            RootCommand::Batch(command) => batch::run(command),
             RootCommand::Queue(QueueCommand::Ls(args) | QueueCommand::Set(args)) => queue::run(&args),
             RootCommand::App(command) => app::run(command),
             RootCommand::Lock(LockCommand::Ls(args)) => Ok(lock::lease::list(&args, lock::lease::LeaseKind::Lock)),

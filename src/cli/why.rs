@@ -18,7 +18,7 @@ use mutirao_wire::{
     NodesQuery, ServerId, ServiceName, WhyAnswer, WhyQuery, quote,
 };
 
-use crate::cli::all_masters::{MasterScopeArgs, gather};
+use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable, gather};
 use crate::cli::lab::presence;
 use crate::cli::lock::lease;
 use crate::cli::member::group;

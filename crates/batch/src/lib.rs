@@ -1,17 +1,20 @@
-//! Turns users' job files and input lists into jobs, and formats their results as tables. The engine that runs those
-//! jobs is in `client`.
+//! Turns users' job files and input lists into jobs, collects their results, and formats those as tables. The engine
+//! that runs the jobs is in `client`.
 //!
 //! It may use `cli-support`, `client` and the crates below that.
 //!
 //! ```text
 //!   job_file   reads and checks a file of jobs          result_lines   the results of such a file
 //!   inputs     the lines, lists and tables of `each`    table          the results of a batch as CSV
-//!   fields     checks of single fields
+//!   fields     checks of single fields                  collect        saves outputs, and sums up failures
+//!   unsent     hints about files that a job lacked
 //! ```
 
+pub mod collect;
 pub mod fields;
 pub mod inputs;
 pub mod job_file;
 mod printed;
 pub mod result_lines;
 pub mod table;
+pub mod unsent;

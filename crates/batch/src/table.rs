@@ -6,19 +6,26 @@
 //! A *run* is one submission of jobs by `node each` or `node submit --file`.
 
 use std::cmp::Reverse;
-use std::io::{self, Write};
+use std::io::{self, Cursor, Write};
 use std::time::Duration;
 
+use mutirao_client::command_result::{exit_code, runs_command, stream_tail};
+use mutirao_client::engine::results::CollectedJob;
+use mutirao_client::engine::saving::copy_result;
 use mutirao_client::engine::spill_map::SpillMap;
+use mutirao_client::files::outputs::JobOutputs;
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::text::{escape_controls, printable_with_tabs, to_utf8};
-use mutirao_wire::{Address, JobRecord, Json};
+use mutirao_wire::{Address, JobRecord, JobView, Json, Stream};
 use uuid::Uuid;
 use uuid::fmt::Hyphenated;
 
 use crate::inputs::readable;
 use crate::job_file::OrderedFields;
 use crate::printed;
+
+/// The maximum number of bytes fetched per output. A longer JSON object is treated as text.
+const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 /// The longest text of a cell, in bytes. Excel allows 32,767 characters.
 const MAX_CELL: usize = 32_000;
@@ -109,6 +116,8 @@ pub struct CsvResultTable {
     outputs: SpillMap<(Option<u8>, NamedCells, String)>,
     fields: ColumnOrder,
     has_text: bool,
+    /// The space into which each output is downloaded.
+    buffer: Vec<u8>,
     /// Whether a terminal shows the table. Invisible characters are then escaped; in a file they are data.
     pub is_for_terminal: bool,
     /// The number of cells that were truncated.
@@ -118,6 +127,35 @@ pub struct CsvResultTable {
 }
 
 impl CsvResultTable {
+    /// Downloads the output of a finished job, whose `info` is its row, and adds it. After an error, the row has the
+    /// part that has arrived.
+    pub fn fetch(&mut self, job: &JobView, outcome: &CollectedJob<'_, usize>, outputs: &JobOutputs) -> io::Result<()> {
+        self.buffer.resize(MAX_OUTPUT_BYTES, 0);
+        let mut output = Cursor::new(self.buffer.as_mut_slice());
+        let fetched = outcome.result.map_or(Ok(()), |_| copy_result(outputs, &mut output));
+        let length = output.position() as usize;
+        // The table uses the last JSON object in the output, so keep the end of a long output.
+        if length == MAX_OUTPUT_BYTES
+            && let Some((end, _)) = outcome.result.and_then(|it| stream_tail(it, Stream::Out))
+        {
+            let end = [b"\n{ left out\n...", end.as_slice()].concat();
+            self.buffer.splice(MAX_OUTPUT_BYTES.saturating_sub(end.len()).., end);
+        }
+        let mut output = self.buffer[..length].to_vec();
+        let exit = if runs_command(job) {
+            // A command that was stopped or never started has no exit code.
+            outcome.result.filter(|it| it.member("EXIT").or_else(|| it.member("SIGNAL")).is_some()).and_then(exit_code)
+        } else {
+            if let Ok(text) = serde_json::from_slice::<Option<String>>(&output) {
+                output = text.unwrap_or_default().into_bytes();
+            }
+            Some(u8::from(!outcome.status.is_ok()))
+        };
+        self.add(*outcome.info, exit, output);
+        // Ignore the error if the buffer is full, because that is how the download of a long output stops.
+        if length < MAX_OUTPUT_BYTES { fetched } else { Ok(()) }
+    }
+
     /// Adds the exit code and the output of the job in this row, counted from 0.
     pub fn add(&mut self, row: usize, exit: Option<u8>, output: Vec<u8>) {
         let output = readable(&if output.contains(&0) { output } else { to_utf8(output) });

@@ -23,7 +23,7 @@ use super::failover::{ask_about, switch_to_key_holder};
 use super::files::inputs::{Exclusions, InputFiles, InputNaming};
 use super::files::outputs::JobOutputs;
 use super::files::saved::SavedOutputs;
-use super::files::upload::FileSetHold;
+use super::files::upload::{FileSetHold, SharedInputs};
 use super::lock::Lock;
 use super::masters::{KnownMasters, parse_addresses};
 use super::question::each_page_of_jobs;
@@ -158,7 +158,8 @@ impl Client {
             client.node.connect()?;
             let hold = match inputs.is_empty() {
                 true => inputs.send(&mut client.node, options).map(|()| None),
-                false => inputs.share(&Uuid::new_v4().to_string(), &mut client.node, options),
+                false => SharedInputs::begin(inputs, &Uuid::new_v4().to_string(), &mut client.node, options)
+                    .map(|(_, hold)| Some(hold)),
             };
             hold.map_err(Error::Files)
         })?;

@@ -1,10 +1,12 @@
-//! Parses the `RESULT` of `shell.run`: the exit code and the tail of the output.
+//! Reads a job of `shell.run`: its command, and the exit code and the tail of the output in its `RESULT`.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_os::PROGRAM;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::RESULT_IN_FILE;
-use mutirao_wire::{Json, Stream};
+use mutirao_wire::shell::{Shell, quoted_line};
+use mutirao_wire::{JobRecord, JobView, Json, Stream, is_shell, quote};
 
 /// The exit code that is reported if the command has none.
 const FAILURE: u8 = 1;
@@ -92,4 +94,27 @@ pub fn truncation_note(result: &Json) -> Option<String> {
 /// Whether a result has only a part of what its job has printed or returned.
 pub fn is_truncated(result: &Json) -> bool {
     result.as_str() == RESULT_IN_FILE || truncation_note(result).is_some()
+}
+
+/// Whether a job runs `shell.run`.
+pub fn runs_command(job: &JobView) -> bool {
+    job.service.as_ref().zip(job.method.as_ref()).is_some_and(|(service, method)| is_shell(service, method))
+}
+
+/// The command of a job as it would be typed, or else its parameters. Empty if the master has not kept them.
+pub fn command_text(job: &JobRecord) -> String {
+    let Some(params) = &job.params else { return String::new() };
+    let spec = if runs_command(&job.view) { CommandSpec::parse(params) } else { CommandSpec::default() };
+    let words = Vec::from_iter(spec.command.iter().map(String::as_str));
+    match Shell::from_command(&words) {
+        _ if words.is_empty() => spec.line.unwrap_or_else(|| params.to_string()),
+        Some((_, &[line])) => line.to_owned(),
+        _ => quoted_line(&words),
+    }
+}
+
+/// The last line that a command has printed on standard error, made safe for a terminal.
+pub fn last_stderr_line(result: &Json) -> Option<String> {
+    let (bytes, _) = stream_tail(result, Stream::Err)?;
+    String::from_utf8_lossy(&bytes).lines().rfind(|line| !line.trim().is_empty()).map(|line| quote(line, 200))
 }

@@ -9,8 +9,9 @@
 //!   files          uploads the inputs of jobs, and saves their outputs
 //!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's records
 //!   batches        summaries and updates of whole batches
+//!   job_output     writes the output of a running job, each byte once;  write_with: a function as a writer
 //!   lock           a lease as a lock
-//!   question       typed queries and paginated listings
+//!   question       typed queries and paginated listings;  gather: asks all masters, and merges their jobs
 //!   ask            requests, errors, redirects;  waiting: waits for a job;  event_stream: reconnects
 //!   masters        the masters of a cluster;  failover: follows a job from one to another
 //!   connection     lines over TCP or TLS;  credentials: its token and certificates
@@ -27,6 +28,8 @@ pub mod engine;
 pub mod event_stream;
 pub mod failover;
 pub mod files;
+pub mod gather;
+pub mod job_output;
 mod json_lines;
 mod lock;
 pub mod masters;
@@ -39,6 +42,7 @@ pub mod traffic;
 pub mod user_files;
 mod values;
 pub mod waiting;
+pub mod write_with;
 
 pub use ask::AskError as Error;
 pub use client::{Client, Events, Upload};

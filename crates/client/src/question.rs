@@ -13,8 +13,8 @@ use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
     Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
     HistoryAnswer, JobAnswer, JobId, JobView, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer,
-    MembersAnswer, MembersDone, NodesAnswer, QueuesAnswer, RecordsAnswer, ServerId, ServiceName, SettingsAnswer,
-    WhyAnswer, WorkerView, WorkersAnswer,
+    MembersAnswer, MembersDone, NodesAnswer, QueuesAnswer, RecordsAnswer, RecordsQuery, ServerId, ServiceName,
+    SettingsAnswer, WhyAnswer, WorkerView, WorkersAnswer, literal,
 };
 
 use super::ask::{AskError, NodeReply, RequestChannel, ask, unexpected};
@@ -172,6 +172,16 @@ pub fn each_page_of_jobs<E: From<AskError>>(
         let after = after.or_else(|| query.after.clone());
         Body::Jobs(Box::new(JobsQuery { list: true, after, ..query.clone() }))
     };
+    each_page(channel, Duration::ZERO, page, on_page)
+}
+
+/// Requests all pages of the records that match.
+pub fn each_page_of_records<E: From<AskError>>(
+    channel: &mut dyn RequestChannel,
+    query: &RecordsQuery,
+    on_page: impl FnMut(&mut dyn RequestChannel, String, RecordsAnswer) -> Result<(), E>,
+) -> Result<(), E> {
+    let page = |after| Body::Records(Box::new(literal!(RecordsQuery { after, ..query.clone() })));
     each_page(channel, Duration::ZERO, page, on_page)
 }
 

@@ -40,7 +40,7 @@ const OWN_FILES: [(&str, &str); 15] = [
     ("crates/client/src/files/edits/edit_log.rs", ""),
     ("crates/client/src/files/journal.rs", ""),
     ("crates/client/src/files/merge/log.rs", ""),
-    ("crates/client/src/files/upload.rs", ""),
+    ("crates/client/src/files/uploader.rs", ""),
     ("src/cli/class/course/manifest.rs", "os::replace(&dir"),
     ("src/cli/lab/", ""),
     ("src/cli/submit/progress.rs", ""),

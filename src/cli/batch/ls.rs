@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use mutirao_client::ask::AskError;
+use mutirao_cli_support::CliResult;
 use mutirao_client::batches::{BatchSummary, MasterBatches};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::batch::BatchQuery;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{BatchName, BatchView, BatchesAnswer, Body, quote};
+use mutirao_wire::{BatchName, BatchView, Body, quote};
 use serde_json::Value;
 
-use super::{grouped, jobs, remaining, total};
+use super::{grouped, merged_views, pages, remaining, total};
+use crate::cli::all_masters::ReportUnreachable;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::{TableColumns, grid};
@@ -24,30 +25,26 @@ const BATCHES: TableColumns = TableColumns {
 };
 
 /// Prints the list, and returns the exit code.
-pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
+pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
     let style = OutputStyle::for_stdout(request.json);
-    let gather = || {
-        let connection = request.to.join()?;
-        let mut summary = BatchSummary::fetch(&connection, None)?;
-        if let Some(owner) = owner {
-            for answer in &mut summary.answers {
-                if answer.batches.iter().any(|batch| batch.owners.is_empty()) {
-                    eprintln!(
-                        "note: the master at {} does not know who submitted some batches, so --owner leaves \
-                         them out",
-                        answer.address
-                    );
-                }
-                answer.batches.retain(|batch| batch.owners.contains(owner));
-                let page = |batches, more| Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more }));
-                answer.lines = OutputStyle::pages(&answer.batches, false, page);
+    let mut summary = BatchSummary::fetch(&request.to.join()?, None)?;
+    if let Some(owner) = owner {
+        for answer in &mut summary.answers {
+            if answer.batches.iter().any(|batch| batch.owners.is_empty()) {
+                eprintln!(
+                    "note: the master at {} does not know who submitted some batches, so --owner leaves \
+                     them out",
+                    answer.address
+                );
             }
+            answer.batches.retain(|batch| batch.owners.contains(owner));
+            answer.lines = pages(&answer.batches);
         }
-        let sizes = sizes(&summary);
-        let (lines, batches) = jobs::merged_views(&connection, summary)?.report_unreachable();
-        Ok::<_, AskError>((lines.iter().map(|line| with_sizes(line, &sizes)).collect(), (batches, sizes)))
-    };
-    let table = |(mut batches, sizes): (Vec<BatchView>, BTreeMap<BatchName, u64>)| {
+    }
+    let sizes = sizes(&summary);
+    let (lines, batches) = merged_views(summary)?.report_unreachable();
+    let lines = lines.iter().map(|line| with_sizes(line, &sizes)).collect();
+    let table = |mut batches: Vec<BatchView>| {
         let has_owners = batches.iter().any(|batch| !batch.owners.is_empty());
         let columns =
             TableColumns { titles: &BATCHES.titles[..BATCHES.titles.len() - usize::from(!has_owners)], ..BATCHES };
@@ -67,7 +64,7 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
         batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
         grid(&columns, &batches.iter().map(row).collect::<Vec<_>>(), style.viewport()).join("\n")
     };
-    CommandOutput::answer(gather(), style, table).print()
+    Ok(CommandOutput::answer(Ok((lines, batches)), style, table).print())
 }
 
 /// The total size of each batch in bytes, if all of its masters report one.

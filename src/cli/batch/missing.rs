@@ -3,10 +3,12 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use mutirao_cli_support::CliResult;
 use mutirao_client::ask::AskError;
-use mutirao_wire::{Address, BatchView, JobRecord};
+use mutirao_client::gather::PlacedJobs;
+use mutirao_wire::BatchView;
 
-use super::{BatchArgs, BatchCommandResult, jobs, total};
+use super::{BatchArgs, total, views};
 use crate::cli::exit;
 
 /// Describes the jobs that are missing from a batch.
@@ -67,18 +69,13 @@ impl BatchCompleteness {
 impl BatchArgs {
     /// Fetches all available jobs, and a description of the missing ones. While more may arrive, it waits, but no later
     /// than `until`.
-    pub(super) fn all_jobs(
-        &self,
-        until: Option<Instant>,
-    ) -> BatchCommandResult<(Vec<(Address, JobRecord)>, BatchCompleteness)> {
+    pub(super) fn all_jobs(&self, until: Option<Instant>) -> CliResult<(PlacedJobs, BatchCompleteness)> {
         let connection = self.request.to.join()?;
         let poll = || {
-            let mut all = jobs::views(&connection, Some(&self.name))?;
+            let mut all = views(&connection, Some(&self.name))?;
             let batch = all.found.1.pop();
-            Ok::<_, AskError>((
-                BatchCompleteness::new(batch.as_ref(), &all.unreachable),
-                batch.map_or(0, |batch| total(&batch.counts)),
-            ))
+            let gaps = BatchCompleteness::new(batch.as_ref(), &all.unreachable);
+            Ok::<_, AskError>((gaps, batch.map_or(0, |batch| total(&batch.counts))))
         };
         let mut reported = BatchCompleteness::default();
         loop {

@@ -1,43 +1,45 @@
 //! `node batch`: follows, retries, cancels, collects and removes the jobs that were submitted under one name.
 
-pub(super) mod collect;
-mod failures;
-pub(super) mod jobs;
 mod ls;
 mod missing;
+pub(super) mod printer;
 mod results;
 pub(super) mod retried;
-pub(super) mod table;
 
-use std::error::Error;
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use mutirao_batch::fields::{parse_key, parse_name};
+use mutirao_cli_support::CliResult;
 use mutirao_client::Client;
-use mutirao_client::batches::BatchSummary;
+use mutirao_client::ask::AskError;
 pub(super) use mutirao_client::batches::total;
-use mutirao_client::command_result;
-use mutirao_client::connection::LIVENESS_INTERVAL;
+use mutirao_client::batches::{BatchSummary, jobs_of, unfinished};
+use mutirao_client::command_result::{command_text, last_stderr_line, runs_command};
+use mutirao_client::connection::{Connection, LIVENESS_INTERVAL};
 use mutirao_client::files::merge::OutputMerge;
 use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::gather::{Gathered, PlacedJobs};
 use mutirao_client::masters::OUTAGE_TIMEOUT;
+use mutirao_client::question::{WithLines, question};
+use mutirao_client::stalls::stuck_job_note;
 use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    Address, BatchView, Body, JobCounts, JobRecord, JobStatus, Json, ServiceName, Stream, quote, status_words,
+    BatchView, BatchesAnswer, Body, JobCounts, JobRecord, JobStatus, RecordsAnswer, RecordsQuery, ServiceName, literal,
+    quote, status_words,
 };
 
 use super::job::change::{RETRIED, change_many, ids};
-use super::job::ls::command_text;
 use super::submit::interruption::warn_on_interrupt;
-use super::submit::work::{WaitLimit, runs_command};
-use crate::cli::all_masters::Gathered;
+use super::submit::work::WaitLimit;
+use crate::cli::all_masters::ReportUnreachable;
 use crate::cli::confirmation::{self, NotConfirmed};
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
@@ -139,14 +141,12 @@ impl BatchWaitArgs {
     }
 }
 
-type BatchCommandResult<T> = Result<T, Box<dyn Error>>;
-
 /// Runs the command, and returns its exit code.
-pub(crate) fn run(command: BatchCommand) -> BatchCommandResult<u8> {
+pub(crate) fn run(command: BatchCommand) -> CliResult {
     match command {
         BatchCommand::Show(ShowArgs { name: Some(name), wait, request }) => BatchArgs { name, request }.follow(&wait),
-        BatchCommand::Show(args) => Ok(list(&args.request, None)),
-        BatchCommand::Ls { owner, request } => Ok(list(&request, owner.as_ref())),
+        BatchCommand::Show(args) => list(&args.request, None),
+        BatchCommand::Ls { owner, request } => list(&request, owner.as_ref()),
         BatchCommand::Retry { batch, changes, wait, .. } => {
             let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
             let code =
@@ -169,14 +169,12 @@ pub(crate) fn run(command: BatchCommand) -> BatchCommandResult<u8> {
                 .print())
         }
         BatchCommand::Close(batch) => batch.change(|_, _| Ok(()), Client::close_batch, "closed"),
-        BatchCommand::Undo(args) => Ok(args.run().unwrap_or_else(mutirao_cli_support::CommandError::report)),
+        BatchCommand::Undo(args) => args.run(),
         BatchCommand::Rm(batch) => batch.change(confirmation::for_removing, Client::remove_batch, "removed"),
         BatchCommand::Results { batch, table: true, bom, wait, .. } => {
             let until = wait.deadline();
             let (jobs, gaps) = batch.all_jobs(until)?;
-            let first = std::cell::Cell::new(Some(jobs));
-            let list = || first.take().map_or_else(|| batch.jobs(|_| true), Ok);
-            table::print(&batch.request.to, list, until, bom).map(|code| gaps.report(code))
+            Ok(gaps.report(batch.print_table(mutirao_batch::table::in_input_order(jobs), until, bom)?))
         }
         BatchCommand::Results { batch, dir, save, wait, .. } => batch.results(dir.as_deref(), save, wait.deadline()),
     }
@@ -188,19 +186,15 @@ pub(super) fn not_found(name: &ServiceName) -> String {
 }
 
 impl BatchArgs {
-    fn not_found(&self) -> Box<dyn Error> {
-        not_found(&self.name).into()
-    }
-
     fn change(
         &self,
         confirm: fn(&BatchSummary, &ServiceName) -> Result<(), NotConfirmed>,
         change: fn(&mut Client, &ServiceName) -> Result<(), mutirao_client::Error>,
         done: &str,
-    ) -> BatchCommandResult<u8> {
+    ) -> CliResult {
         let connection = self.request.to.join()?;
         let summary = BatchSummary::fetch(&connection, Some(&self.name))?;
-        jobs::print_owner_notes(&summary, &self.name);
+        print_owner_notes(&summary, &self.name);
         confirm(&summary, &self.name)?;
         change(&mut Client::from_connection(connection), &self.name)?;
         let fields = serde_json::json!({"BATCH": self.name.as_str(), done.to_uppercase(): true});
@@ -208,21 +202,21 @@ impl BatchArgs {
     }
 
     /// The batch's jobs whose status matches `wanted`, oldest first, each with its master.
-    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> BatchCommandResult<Vec<(Address, JobRecord)>> {
+    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> CliResult<PlacedJobs> {
         let connection = self.request.to.join()?;
         let until = Instant::now() + connection.timeout;
-        let mut all = jobs::jobs(&connection, &self.name)?;
+        let mut all = jobs_of(&connection, &self.name)?;
         // Retry for a while, because the master that holds the batch may be restarting.
         while all.found.is_empty() && !all.unreachable.is_empty() && Instant::now() < until {
             sleep(Duration::from_millis(200));
-            all = jobs::jobs(&connection, &self.name)?;
+            all = jobs_of(&connection, &self.name)?;
         }
         let mut jobs = all.report_unreachable();
         if jobs.is_empty() {
-            return Err(self.not_found());
+            return Err(not_found(&self.name).into());
         }
         if jobs.iter().any(|(_, job)| job.options.owner.is_some()) {
-            jobs::print_owner_notes(&BatchSummary::fetch(&connection, Some(&self.name))?, &self.name);
+            print_owner_notes(&BatchSummary::fetch(&connection, Some(&self.name))?, &self.name);
         }
         jobs.retain(|(_, job)| wanted(job.view.status));
         Ok(jobs)
@@ -230,7 +224,7 @@ impl BatchArgs {
 
     /// Prints the batch's progress, after waiting for it to finish if requested. Tolerates masters restarting or
     /// failing during the wait.
-    fn follow(&self, wait: &BatchWaitArgs) -> BatchCommandResult<u8> {
+    fn follow(&self, wait: &BatchWaitArgs) -> CliResult {
         let connection = self.request.to.join()?;
         let started_at = Instant::now();
         let until = wait.deadline();
@@ -244,7 +238,7 @@ impl BatchArgs {
             let polled_at = Instant::now();
             let is_expired = until.is_some_and(|until| until <= polled_at);
             connection.refresh_masters();
-            match jobs::views(&connection, Some(&self.name)) {
+            match views(&connection, Some(&self.name)) {
                 Ok(Gathered { found: (lines, mut batches), unreachable }) => {
                     let batch = batches.pop();
                     let count = batch.as_ref().map_or(0, |batch| total(&batch.counts));
@@ -260,7 +254,7 @@ impl BatchArgs {
                     let is_open = batch.as_ref().is_some_and(|batch| unfinished(&batch.counts) > 0);
                     if is_expired || !(is_open || gaps.may_arrive || (may_be_unavailable && !unreachable.is_empty())) {
                         let batch = Gathered { found: batch, unreachable }.report_unreachable();
-                        break (lines, batch.ok_or_else(|| self.not_found())?, gaps);
+                        break (lines, batch.ok_or_else(|| not_found(&self.name))?, gaps);
                     }
                     bar.suspend(|| gaps.report_if_changed(&mut reported_gaps));
                     bar.set_message(batch.as_ref().map(|batch| progress(batch, true)).unwrap_or_default());
@@ -268,7 +262,8 @@ impl BatchArgs {
                         explained = polled_at;
                     } else if explained.elapsed() >= LIVENESS_INTERVAL {
                         explained = polled_at;
-                        if let Some(line) = jobs::queued_job_note(&connection, &self.name) {
+                        let note = |job: JobRecord| stuck_job_note(&job.view, &job.cause_codes(), connection.masters());
+                        if let Some(line) = newest(&connection, &self.name, JobStatus::Queued).find_map(note) {
                             bar.suspend(|| eprintln!("{line}"));
                         }
                     }
@@ -308,14 +303,55 @@ impl BatchArgs {
     }
 }
 
+/// The newest job of the batch with this status at each master.
+fn newest(connection: &Connection, name: &ServiceName, status: JobStatus) -> impl Iterator<Item = JobRecord> {
+    let batch = Some(name.clone());
+    let status = Some(status);
+    let query = Box::new(literal!(RecordsQuery { batch, status, newest: Some(1), ..RecordsQuery::default() }));
+    let pages = connection
+        .query_all(|connection| question::<RecordsAnswer>(connection, Body::Records(query.clone()), Duration::ZERO));
+    pages.into_iter().filter_map(|(_, page)| page.ok()?.1.jobs.into_iter().next())
+}
+
+/// Fetches the progress of one batch or all batches, merged across masters. Also returns it as a raw response, as if a
+/// single master held all the jobs.
+pub(crate) fn views(connection: &Connection, name: Option<&ServiceName>) -> GatheredViews {
+    let summary = BatchSummary::fetch(connection, name)?;
+    if let Some(name) = name {
+        print_owner_notes(&summary, name);
+    }
+    merged_views(summary)
+}
+
+/// Prints a note if other users have jobs in this batch, or have their own batch of the same name. Prints it only once
+/// per batch.
+fn print_owner_notes(summary: &BatchSummary, name: &ServiceName) {
+    static REPORTED: Mutex<Vec<ServiceName>> = Mutex::new(Vec::new());
+    let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
+    if !reported.contains(name) && summary.holders().next().is_some() {
+        reported.push(name.clone());
+        summary.notes(name).iter().for_each(|note| eprintln!("{note}"));
+    }
+}
+
+/// The progress of batches, with the lines that `--json` prints for it.
+type GatheredViews = Result<Gathered<WithLines<Vec<BatchView>>>, AskError>;
+
+fn merged_views(summary: BatchSummary) -> GatheredViews {
+    let batches = summary.views()?;
+    let lines = if let [only] = &summary.answers[..] { only.lines.clone() } else { pages(&batches) };
+    Ok(Gathered { found: (lines, batches), unreachable: summary.unavailable })
+}
+
+/// Encodes batches as a master would answer with them.
+fn pages(batches: &[BatchView]) -> Vec<String> {
+    OutputStyle::pages(batches, false, |batches, more| Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more })))
+}
+
 /// The counts of waiting, running, successful, failed and cancelled jobs.
 pub(crate) fn grouped(counts: &JobCounts) -> [u64; 5] {
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = *counts;
     [delayed.saturating_add(queued), running, ok, nok.saturating_add(buried), cancelled]
-}
-
-fn unfinished(counts: &JobCounts) -> u64 {
-    grouped(counts)[0].saturating_add(counts.running)
 }
 
 fn remaining(batch: &BatchView) -> Option<String> {
@@ -358,14 +394,11 @@ fn describe(batch: &BatchView, is_terminal: bool) -> String {
 
 /// Explains a batch's state for `node why`. Returns the raw response and the explanation, or `None` if there is no such
 /// batch.
-pub(super) fn explain(
-    connection: &mutirao_client::connection::Connection,
-    name: &ServiceName,
-) -> Option<(String, String)> {
-    let (lines, mut batches) = jobs::views(connection, Some(name)).ok()?.found;
+pub(super) fn explain(connection: &Connection, name: &ServiceName) -> Option<(String, String)> {
+    let (lines, mut batches) = views(connection, Some(name)).ok()?.found;
     let mut text = describe(&batches.pop()?, OutputStyle::for_stdout(false).terminal);
     for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried, JobStatus::Cancelled] {
-        if let Some(job) = jobs::newest(connection, name, status).next() {
+        if let Some(job) = newest(connection, name, status).next() {
             let reason = job.sent_codes.reword(job.view.reason.as_deref().unwrap_or_default());
             let reason = printable(reason.trim_start_matches("waits: "));
             text += &format!("\njob {} {}: {reason}", job.view.job_id, status_words::phrase(status));
@@ -378,10 +411,4 @@ pub(super) fn explain(
         }
     }
     Some((lines.join("\n"), text))
-}
-
-/// The last line that a command has printed on standard error, made safe for a terminal.
-fn last_stderr_line(result: &Json) -> Option<String> {
-    let (bytes, _) = command_result::stream_tail(result, Stream::Err)?;
-    String::from_utf8_lossy(&bytes).lines().rfind(|line| !line.trim().is_empty()).map(|line| quote(line, 200))
 }

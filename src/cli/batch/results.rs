@@ -1,86 +1,113 @@
 //! `node batch results`: prints the outputs of finished jobs, and saves any `--output` files that have not been fetched
-//! yet.
+//! yet. With `--table`, it prints them as CSV instead.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::io::{self, BufWriter, IsTerminal};
+use std::path::Path;
 use std::time::Instant;
 
-use mutirao_client::engine::saving::JobDescription;
-use mutirao_client::files::edits::EditTracker;
-use mutirao_client::files::merge::OutputMerge;
-use mutirao_client::files::saved::SavedOutputs;
-use mutirao_files::listing::unescape;
+use mutirao_batch::collect::{Collector, JobSaver, Rerun};
+use mutirao_batch::table::{CsvResultTable, in_input_order, missing_rows};
+use mutirao_cli_support::{CliResult, CommandError};
+use mutirao_client::command_result::command_text;
+use mutirao_client::engine::exchange::PipelinedRequests;
+use mutirao_client::engine::results::{CollectedStatus, collect_results};
+use mutirao_client::engine::saving::FileLinkPools;
 use mutirao_wire::JobRecord;
-use mutirao_wire::command::CommandSpec;
+use mutirao_wire::text::one_line;
 
-use super::collect::BatchCollector;
-use super::{BatchArgs, BatchCommandResult, command_text};
+use super::BatchArgs;
+use super::printer::{ResultPrinter, exit_code_for, report};
+use crate::cli::exit;
+use crate::cli::output::command_output::report_write_error;
 use crate::cli::submit::interruption::warn_on_interrupt;
-use crate::cli::submit::progress::progress_bar;
-use crate::cli::submit::work::runs_command;
+use crate::cli::submit::progress::{progress_bar, show};
 
 impl BatchArgs {
     /// Prints or saves the results, and returns the exit code. With `saves_all`, every `--output` file is saved, not
     /// only those that an earlier command in this directory left unsaved.
-    pub(super) fn results(
-        &self,
-        dir: Option<&Path>,
-        saves_all: bool,
-        until: Option<Instant>,
-    ) -> BatchCommandResult<u8> {
+    pub(super) fn results(&self, dir: Option<&Path>, saves_all: bool, until: Option<Instant>) -> CliResult {
         let (all, gaps) = self.all_jobs(until)?;
-        let all = mutirao_batch::table::in_input_order(all);
-        // With `--output-dir`, save the `--output` paths only on request: the user expects no files outside that
-        // directory.
-        let saves = saves_all || dir.is_none();
-        let awaits_any = |merge: &OutputMerge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id));
-        let merges = Vec::from_iter(OutputMerge::load_unfinished().filter(awaits_any).map(Arc::new));
-        let mut postponed = SavedOutputs::postponed();
-        let mut destinations =
-            Vec::from_iter(dir.or((!merges.is_empty()).then_some(Path::new("."))).map(Path::to_owned));
-        let (add, jobs) = crossbeam_channel::unbounded();
-        for job in all {
-            let outputs = match postponed.remove(job.view.job_id.as_str()) {
-                // Only jobs submitted by `node each` have an input row.
-                Some(unsaved) if saves && job.options.row.is_some() => {
-                    destinations.extend(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.output_dir)));
-                    unsaved.into_iter().map(|unsaved| unsaved.path.into()).collect()
-                }
-                _ if saves_all && merges.is_empty() => named_outputs(&job)?,
-                _ => Vec::new(),
-            };
-            let work = JobDescription {
-                text: command_text(&job),
-                is_shell: runs_command(&job.view),
-                has_files: true,
-                outputs,
-            };
-            add.send((job.view.job_id, work))?;
-        }
-        drop(add);
-        destinations.sort();
-        destinations.dedup();
-        let saves_files = saves_all || !destinations.is_empty();
-        if saves_files {
+        let (saver, jobs) = JobSaver::for_results(&self.name, in_input_order(all), dir, saves_all)?;
+        if saver.expects_files {
             warn_on_interrupt("repeat this command".to_owned())?;
         }
-        let saved = SavedOutputs::new(Some(&self.name), destinations, false);
-        let mut collector =
-            BatchCollector::new(&self.request, &self.name, dir, saved.clone(), progress_bar(jobs.len()))?;
-        collector.saves_files = saves_files;
-        collector.edits = EditTracker::with_unsaved_jobs().into_iter().map(Arc::new).collect();
-        collector.merges = merges;
-        collector.merges_only_awaited = true;
-        let code = collector.run(&jobs, until);
-        saved.report();
+        let total = jobs.len();
+        let BatchArgs { name: batch, request } = self;
+        let collector = Collector::new(saver)?;
+        let mut printer =
+            ResultPrinter { request, batch, bar: progress_bar(total), collector, links: Default::default() };
+        let exchange = PipelinedRequests::long_polling(&request.to.open(), show);
+        let outcome = collect_results(&jobs, exchange, until, &mut |jobs, _| {
+            jobs.iter().filter(|job| job.ended).try_for_each(|job| printer.show(job, b""))
+        });
+        printer.report_saving();
+        let code = printer.finish(outcome, Some(total as u64), Some(Rerun::Retry));
+        printer.collector.saver.saved.report();
         Ok(gaps.report(code))
     }
-}
 
-/// The `--output` paths of a job. They are always below the current directory, whatever the master sends.
-fn named_outputs(job: &JobRecord) -> BatchCommandResult<Vec<PathBuf>> {
-    let spec = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default();
-    let paths: Option<Vec<_>> = spec.outputs.iter().map(|path| unescape(path)?.to_path().ok()).collect();
-    let advice = "names no files with --output, so nothing was saved; --output-dir DIR saves all files";
-    Ok(paths.filter(|paths| !paths.is_empty()).ok_or_else(|| format!("job {} {advice}", job.view.job_id))?)
+    /// Prints the table of these jobs, waiting for them no later than `until`. Returns the exit code.
+    pub(super) fn print_table(&self, mut jobs: Vec<JobRecord>, until: Option<Instant>, has_bom: bool) -> CliResult {
+        let to = &self.request.to;
+        let (add, rows) = crossbeam_channel::unbounded();
+        jobs.iter().enumerate().try_for_each(move |(row, job)| add.send((job.view.job_id.clone(), row)))?;
+        let mut table = CsvResultTable::default();
+        table.has_bom = has_bom;
+        table.is_for_terminal = io::stdout().is_terminal();
+        // The rows of jobs that have finished since they were listed, so that their records are out of date.
+        let mut outdated = Vec::new();
+        let mut is_incomplete = false;
+        let mut links = FileLinkPools::default();
+        let exchange = PipelinedRequests::long_polling(&to.open(), show);
+        let counts = collect_results(&rows, exchange, until, &mut |outcomes, _| {
+            for outcome in outcomes.iter().filter(|outcome| outcome.ended) {
+                let job = &jobs[*outcome.info].view;
+                outdated.extend((CollectedStatus::Known(job.status) != outcome.status).then_some(*outcome.info));
+                let outputs = links.outputs_of(&to.open_at(outcome.master), outcome.id, outcome.result);
+                if let Err(error) = table.fetch(job, outcome, &outputs) {
+                    eprintln!("error: job {}: {error}", outcome.id);
+                    is_incomplete = true;
+                }
+                if !outcome.status.is_ok() {
+                    let status = outcome.with_reason(outcome.status.as_str());
+                    eprintln!("{}", one_line(&format!("row {}, job {}: {status}", outcome.info + 1, outcome.id)));
+                }
+            }
+            Ok(())
+        });
+        let counts = match counts {
+            Ok(counts) => counts,
+            Err(error) => {
+                return Ok(CommandError::new(exit_code_for(&error), error).with_hint("no table was written").report());
+            }
+        };
+        if !outdated.is_empty() {
+            // Fetch the records again, because only they include the duration and the worker's name.
+            let mut newer: BTreeMap<_, _> =
+                self.jobs(|_| true)?.into_iter().map(|(_, job)| (job.view.job_id.clone(), job)).collect();
+            for row in outdated {
+                if let Some(record) = newer.remove(&jobs[row].view.job_id) {
+                    jobs[row] = record;
+                }
+            }
+        }
+        if let Err(error) = table.write(&jobs, command_text, &mut BufWriter::new(io::stdout().lock())) {
+            return Ok(report_write_error(&error, if counts.failed > 0 { exit::FAILURE } else { exit::OK }));
+        }
+        if table.shortened > 0 {
+            eprintln!(
+                "note: {} cells are cut to what a spreadsheet can hold; --output-dir saves whole outputs",
+                table.shortened
+            );
+        }
+        let missing = missing_rows(&jobs);
+        if missing > 0 {
+            eprintln!(
+                "note: {missing} inputs have no row: their jobs were not accepted, have expired, or cannot be reached"
+            );
+        }
+        let code = report(counts, 0);
+        Ok(if is_incomplete || table.shortened + missing > 0 { exit::FAILURE } else { code })
+    }
 }

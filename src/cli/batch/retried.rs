@@ -1,27 +1,29 @@
 //! After a successful retry, saves the `--output` files that were not saved when their jobs first failed.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_batch::collect::JobSaver;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::Client;
 use mutirao_client::engine::saving::{FileLinkPools, save_named};
-use mutirao_client::files::edits::EditTracker;
 use mutirao_client::files::merge::{JobToMerge, OutputMerge};
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{JobRecord, JobStatus, Json};
 
-use super::collect::print_report;
-use super::{BatchArgs, BatchCommandResult};
+use super::BatchArgs;
+use super::printer::print_report;
 use crate::cli::exit;
 use crate::cli::submit::files::OutputSaver;
 
 impl BatchArgs {
     /// Saves the postponed outputs of jobs that have now succeeded, and returns the exit code.
-    pub(super) fn save_retried(&self) -> BatchCommandResult<u8> {
+    pub(super) fn save_retried(&self) -> CliResult {
         let postponed = SavedOutputs::postponed();
-        let merges = Vec::from_iter(OutputMerge::load_unfinished());
+        let merges = Vec::from_iter(OutputMerge::load_unfinished().map(Arc::new));
         if postponed.is_empty() && merges.is_empty() {
             return Ok(exit::OK);
         }
@@ -33,39 +35,30 @@ impl BatchArgs {
             Vec::from_iter(jobs.iter().flat_map(|(_, job)| unsaved_of(job)).map(|it| PathBuf::from(&it.output_dir)));
         destinations.extend(jobs.iter().any(|(_, job)| merge_of(job).is_some()).then(|| PathBuf::from(".")));
         destinations.dedup();
-        let saved = SavedOutputs::new(Some(&self.name), destinations, false);
-        let edits = EditTracker::with_unsaved_jobs();
+        let saver = JobSaver::later(&self.name, destinations, merges.clone());
         let mut links = FileLinkPools::default();
         let mut code = exit::OK;
         for (master, job) in &jobs {
             let id = &job.view.job_id;
-            let saved = &saved.for_job(id);
+            let saved = &saver.saved.for_job(id);
             let master = self.request.to.open_at(master);
             let view = Client::from_connection(master.duplicate()).status(id, Duration::ZERO)?;
             let outputs = &links.outputs_of(&master, id, view.result.as_ref());
             let command = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default().command;
             let line = command.last().map_or("", String::as_str);
             let files = &Vec::from_iter(unsaved_of(job).iter().map(|unsaved| PathBuf::from(&unsaved.path)));
-            let save = || {
-                let ended = JobToMerge { id, is_ok: true, line, outputs };
-                let Some(edited) = merge_of(job).map_or(Ok(Some(Vec::new())), |merge| merge.apply(&ended, saved))?
-                else {
-                    return Ok(None);
-                };
-                // Only jobs submitted by `node each` have an input row.
-                match job.options.row {
-                    Some(_) => save_named(outputs, files, saved)?,
-                    None => {
-                        _ = OutputSaver { files, dir: None, inputs: None, saved, edits: None }.save(outputs, &view)?
-                    }
+            // Only jobs submitted by `node each` have an input row.
+            let save = || match job.options.row {
+                Some(_) => save_named(outputs, files, saved),
+                None => {
+                    OutputSaver { files, dir: None, inputs: None, saved, edits: None }.save(outputs, &view).map(drop)
                 }
-                Ok(Some(edited))
             };
-            if let Err(error) = EditTracker::record(&edits, (id, line), saved, save) {
-                code = exit::error(exit::FAILURE, format!("job {id}: {error}"));
+            if let Err(error) = saver.apply(&JobToMerge { id, is_ok: true, line, outputs }, saved, save) {
+                code = CommandError::from(format!("job {id}: {error}")).report();
             }
         }
-        saved.report();
+        saver.saved.report();
         Ok(merges.iter().map(|merge| print_report(merge.report(self.name.as_str()))).fold(code, u8::max))
     }
 }

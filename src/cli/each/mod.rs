@@ -33,11 +33,11 @@ use serde_json::json;
 
 use super::submit::job_args::JobSettings;
 use super::submit::progress::{SubmitMonitor, empty_update, preview, unsent};
-use crate::cli::batch::collect::BatchCollector;
+use crate::cli::batch::printer::ResultPrinter;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output;
-use crate::cli::output::tagged::TaggedWriter;
+use crate::cli::output::tagged::tagged;
 use files::{BatchPaths, EachFileArgs};
 use halt::{HaltMode, HaltPolicy};
 use inputs::InputArgs;
@@ -165,9 +165,9 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
     let batch = template.name_batch(&mut plan)?;
     let (outputs, feedback) = EachCollector::new(&args, &batch, &plan, &template.paths, template.dir.is_some())?;
     let run = plan.start()?;
-    let watch = watch(&run, &batch, &outputs.collector)?;
+    let watch = watch(&run, &batch, &outputs.printer)?;
     let saved = template.paths.saved.clone();
-    let mut jobs = EachJobSource::new(template, &batch, inputs, feedback, outputs.collector.bar.clone());
+    let mut jobs = EachJobSource::new(template, &batch, inputs, feedback, outputs.printer.bar.clone());
     let (summary, ending) = run.submit_all(&mut jobs, &|progress| watch.update(progress), |jobs| outputs.run(jobs))?;
     let code = jobs.finish(summary, ending, &watch);
     saved.report();
@@ -176,7 +176,7 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
 
 /// Tells the user if this run resumes an interrupted one, and starts the monitor that explains delays in submitting the
 /// jobs.
-fn watch(run: &BatchRun, batch: &BatchName, collector: &BatchCollector<'_>) -> CliResult<SubmitMonitor> {
+fn watch(run: &BatchRun, batch: &BatchName, printer: &ResultPrinter<'_>) -> CliResult<SubmitMonitor> {
     if run.plan.is_resumed() {
         let age = age_text(run.plan.record.age);
         eprintln!(
@@ -188,12 +188,13 @@ fn watch(run: &BatchRun, batch: &BatchName, collector: &BatchCollector<'_>) -> C
         }
     }
     let limit = if run.plan.is_long_lived() { "" } else { " within 20 h" };
-    let saving = if collector.saves_files { ", and saves the outputs that are still missing" } else { "" };
+    let saves_files = printer.collector.saver.expects_files;
+    let saving = if saves_files { ", and saves the outputs that are still missing" } else { "" };
     let rest = format!(
         "repeating the same command{limit} continues the batch{saving}; to cancel its jobs: {PROGRAM} batch cancel \
          {batch}"
     );
-    SubmitMonitor::start(run, rest, &collector.bar)
+    SubmitMonitor::start(run, rest, &printer.bar)
 }
 
 impl EachArgs {
@@ -297,7 +298,7 @@ impl EachArgs {
             }
             None if paths.transfers_files || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
-            Some(dir) => return super::submit::paths::workdir(dir).map(Some),
+            Some(dir) => return super::submit::work::workdir(dir).map(Some),
         };
         let here = here.ok().and_then(|dir| dir.into_os_string().into_string().ok());
         here.map(Some).ok_or("the current directory's path is not valid UTF-8; add --workdir with a full path")
@@ -309,7 +310,7 @@ fn print_commands(inputs: InputIter, args: &EachArgs) -> CliResult {
     let line =
         |input: EachInput| if args.request.json { json!({"COMMAND": input.line}).to_string() } else { input.line };
     for input in inputs {
-        match input.map(|input| writeln!(TaggedWriter::new(&args.tag(&input), &mut io::stdout()), "{}", line(input))) {
+        match input.map(|input| writeln!(tagged(&args.tag(&input), &mut io::stdout()), "{}", line(input))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Ok(command_output::report_write_error(&error, exit::OK)),
             Err(what) => return Err(CommandError::usage(what)),

@@ -6,21 +6,21 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use indicatif::ProgressBar;
+use mutirao_batch::collect::{Collector, Delivery, InputOrder, JobSaver, Rerun};
 use mutirao_cli_support::CliResult;
 use mutirao_client::command_result::exit_code;
 use mutirao_client::engine::BatchPlan;
 use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::results::{CollectedJob, CollectedStatus, OutcomeCounts, ResultsError, collect_results};
 use mutirao_client::engine::saving::JobDescription;
-use mutirao_client::engine::spill_map::{SpillMap, SpillQueue};
+use mutirao_client::engine::spill_map::SpillQueue;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{Address, BatchName, Body, JobId, JobStatus, Json};
-use serde::{Deserialize, Serialize};
+use mutirao_wire::{Address, BatchName, Body, JobId, JobStatus};
 
 use super::EachArgs;
 use super::files::BatchPaths;
 use super::halt::HaltMode;
-use crate::cli::batch::collect::BatchCollector;
+use crate::cli::batch::printer::ResultPrinter;
 use crate::cli::exit;
 use crate::cli::job::change::change_many;
 use crate::cli::submit::progress::{print_over_bar, progress_bar, show};
@@ -36,24 +36,10 @@ pub(super) enum CollectorFeedback {
     Halt(u64, HaltMode),
 }
 
-/// A finished job whose output is held back until those of earlier inputs have been printed.
-#[derive(Deserialize, Serialize)]
-struct BufferedOutput {
-    master: String,
-    id: String,
-    command: String,
-    outputs: Vec<Vec<u8>>,
-    tag: Vec<u8>,
-    status: String,
-    result: Option<String>,
-    reason: Option<String>,
-    cause: String,
-}
-
 /// The state of the thread that collects outputs.
 pub(super) struct EachCollector<'a> {
     args: &'a EachArgs,
-    pub(super) collector: BatchCollector<'a>,
+    pub(super) printer: ResultPrinter<'a>,
     /// The number of inputs, or 0 if it is not known.
     total: usize,
     has_files: bool,
@@ -79,10 +65,7 @@ struct CollectProgress {
     halted: Option<u8>,
     /// Jobs that `--halt soon` kept from starting by burying them, and that still have to be cancelled.
     buried: Vec<(Address, JobId)>,
-    buffered: SpillMap<BufferedOutput>,
-    /// The inputs up to this number have been printed.
-    printed: u64,
-    highest: u64,
+    order: InputOrder<InputInfo>,
 }
 
 impl<'a> EachCollector<'a> {
@@ -99,21 +82,22 @@ impl<'a> EachCollector<'a> {
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
         // Register the run first, so that the undo log attributes the directories created below to this run.
         paths.saved.files.start_run(batch, &plan.record.run, is_shared);
-        let mut collector =
-            BatchCollector::new(&args.request, batch, args.results.as_deref(), paths.saved.clone(), bar)?;
+        let dir = args.results.clone();
+        let expects_files = dir.is_some() || paths.edits.is_some();
+        let saver = JobSaver { saved: paths.saved.clone(), dir, expects_files, ..JobSaver::default() };
+        let mut collector = Collector::new(saver)?;
         if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
             merge.start(&plan.record.run, shared, &plan.content);
-            collector.merges.push(Arc::clone(merge));
+            collector.saver.merges.push(Arc::clone(merge));
         }
         if let Some(edits) = &paths.edits {
             edits.start(&plan.record.run);
-            collector.edits.push(Arc::clone(edits));
-            collector.saves_files = true;
+            collector.saver.edits.push(Arc::clone(edits));
         }
-        collector.is_update = args.job.update;
+        let printer = ResultPrinter { request: &args.request, batch, bar, collector, links: Default::default() };
         let has_files = plan.shared.is_some() || plan.options.files.is_some() || plan.options.checkpoint.is_some();
         let (feedback, receiver) = unbounded();
-        Ok((EachCollector { args, collector, total, has_files, feedback }, receiver))
+        Ok((EachCollector { args, printer, total, has_files, feedback }, receiver))
     }
 
     pub(super) fn run(mut self, jobs: &SpillQueue<InputInfo>) -> CollectOutcome {
@@ -121,30 +105,32 @@ impl<'a> EachCollector<'a> {
         let mut exchange = PipelinedRequests::long_polling(&self.args.request.to.open(), show);
         exchange.may_gather = self.args.max_in_flight().is_none();
         let outcome = collect_results(jobs, exchange, None, &mut |ended, _| {
-            self.collector.bar.set_length(jobs.count().max(self.total as u64));
+            self.printer.bar.set_length(jobs.count().max(self.total as u64));
             ended.iter().try_for_each(|job| self.on_job_end(job, &mut progress))
         });
         if jobs.count() == 0 {
             return CollectOutcome { code: exit::OK, is_finished: true, is_complete: false };
         }
-        let outcome = outcome.and_then(|_| Ok(self.print_buffered(&mut progress, true)?)).map(|()| progress.counts);
+        let outcome = outcome.and_then(|_| Ok(progress.order.release(true, &mut |job| self.show(job))?));
+        let outcome = outcome.map(|()| progress.counts);
         // If cancelling fails, the jobs stay BURIED and still do not run.
         change_many(&self.args.request.to, progress.buried, Body::Cancel);
         let total = (self.total > 0).then_some(self.total as u64);
-        let is_finished = match &outcome {
+        let collector = &mut self.printer.collector;
+        // Count the failures that `-k` has not shown yet, too.
+        collector.tally.failed = progress.counts.failed;
+        let is_over = match &outcome {
             Err(ResultsError::Output(error)) => {
-                error.kind() == io::ErrorKind::BrokenPipe
-                    && !self.collector.has_left_unsaved(total)
-                    && !self.collector.is_unsaved
+                error.kind() == io::ErrorKind::BrokenPipe && !collector.has_left_unsaved(total)
             }
-            other => other.is_ok() && !self.collector.is_unsaved && progress.halted.is_none_or(|code| code == exit::OK),
+            other => other.is_ok() && progress.halted.is_none_or(|code| code == exit::OK),
         };
-        self.collector.report_saving();
-        let is_complete = outcome.is_ok() && !self.collector.is_incomplete;
+        let is_finished = is_over && collector.delivery != Delivery::Failed;
+        self.printer.report_saving();
+        let is_complete = outcome.is_ok() && self.printer.collector.delivery == Delivery::Complete;
+        let rerun = if self.args.job.update { Rerun::RepeatUpdate } else { Rerun::Retry };
         // Don't suggest a retry after a halt, because it would omit the inputs that were never started.
-        self.collector.can_retry &= progress.halted.is_none();
-        self.collector.has_failure |= progress.counts.failed > 0;
-        let code = self.collector.finish(outcome, total);
+        let code = self.printer.finish(outcome, total, progress.halted.is_none().then_some(rerun));
         let code = match self.args.halt {
             Some(halt) if is_complete => progress.halted.unwrap_or_else(|| halt.code(progress.counts, self.total)),
             _ => code,
@@ -153,7 +139,7 @@ impl<'a> EachCollector<'a> {
     }
 
     fn on_job_end(&mut self, job: &CollectedJob<'_, InputInfo>, progress: &mut CollectProgress) -> io::Result<()> {
-        let (number, command, outputs, tag) = job.info;
+        let (number, ..) = job.info;
         let is_buried = job.cause == Cause::BuriedOnRequest && job.result.is_none();
         if progress.halted.is_some() && (is_buried || job.status == CollectedStatus::Known(JobStatus::Cancelled)) {
             if is_buried {
@@ -164,7 +150,7 @@ impl<'a> EachCollector<'a> {
         let forgotten;
         let mut job = job;
         // Treat a skipped job as successful: its edits are already applied, even if its master no longer has the job.
-        if !job.status.is_ok() && self.collector.is_skipped(job.id) {
+        if !job.status.is_ok() && self.printer.collector.saver.is_skipped(job.id) {
             forgotten = CollectedJob {
                 status: CollectedStatus::Known(JobStatus::Ok),
                 result: None,
@@ -190,57 +176,13 @@ impl<'a> EachCollector<'a> {
         if self.args.max_in_flight().is_some() {
             let _: Result<(), _> = self.feedback.send(CollectorFeedback::Ended(*number));
         }
-        if !self.args.keep_order || *number == progress.printed + 1 {
-            progress.printed += 1;
-            let CollectedJob { master, id, status, ended, result, reason, cause, .. } = *job;
-            let about = &self.describe_job(command.clone(), outputs.clone());
-            self.collector.tag.clone_from(tag);
-            self.collector.show(&CollectedJob { master, id, info: about, status, ended, result, reason, cause })?;
-            return self.print_buffered(progress, false);
-        }
-        let buffered = BufferedOutput {
-            master: job.master.to_string(),
-            id: job.id.to_string(),
-            command: command.clone(),
-            outputs: outputs.clone(),
-            tag: tag.clone(),
-            status: job.status.as_str().to_owned(),
-            result: job.result.map(|result| result.as_str().to_owned()),
-            reason: job.reason.map(str::to_owned),
-            cause: job.cause.as_str().to_owned(),
-        };
-        progress.buffered.put(*number, &buffered);
-        progress.highest = progress.highest.max(*number);
-        Ok(())
+        if self.args.keep_order { progress.order.add(*number, job, &mut |job| self.show(job)) } else { self.show(job) }
     }
 
-    /// Prints the buffered outputs that are next in input order. At the end, inputs without a job are skipped.
-    fn print_buffered(&mut self, progress: &mut CollectProgress, is_at_end: bool) -> io::Result<()> {
-        while progress.printed < progress.highest {
-            match progress.buffered.take(progress.printed + 1)? {
-                None if is_at_end => {}
-                None => break,
-                Some(BufferedOutput { master, id, command, outputs, tag, status, result, reason, cause }) => {
-                    self.collector.tag = tag;
-                    self.collector.show(&CollectedJob {
-                        master: &master.parse().map_err(io::Error::other)?,
-                        id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,
-                        info: &self.describe_job(command, outputs),
-                        status: CollectedStatus::parse(&status),
-                        ended: true,
-                        result: result.and_then(Json::new).as_ref(),
-                        reason: reason.as_deref(),
-                        cause: Cause::parse(&cause).unwrap_or_default(),
-                    })?
-                }
-            }
-            progress.printed += 1;
-        }
-        Ok(())
-    }
-
-    fn describe_job(&self, text: String, outputs: Vec<Vec<u8>>) -> JobDescription {
-        let outputs = outputs.into_iter().map(super::files::path_from_bytes).collect();
-        JobDescription { text, is_shell: true, has_files: self.has_files, outputs }
+    fn show(&mut self, job: &CollectedJob<'_, InputInfo>) -> io::Result<()> {
+        let CollectedJob { master, id, info: (_, command, outputs, tag), status, ended, result, reason, cause } = *job;
+        let outputs = outputs.iter().cloned().map(super::files::path_from_bytes).collect();
+        let info = &JobDescription { text: command.clone(), is_shell: true, has_files: self.has_files, outputs };
+        self.printer.show(&CollectedJob { master, id, info, status, ended, result, reason, cause }, tag)
     }
 }

@@ -10,6 +10,7 @@ use mutirao_client::ask::{AskError, RequestChannel, ask, encode_line, job_line, 
 use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::pipeline::SubmitOutcome;
 use mutirao_client::failover::ask_about;
+use mutirao_client::gather::matching;
 use mutirao_client::masters::OUTAGE_TIMEOUT;
 use mutirao_client::question::each_page_of_jobs;
 use mutirao_wire::{
@@ -19,8 +20,7 @@ use mutirao_wire::{
 use serde_json::json;
 
 use super::retry::RetryArgs;
-use crate::cli::all_masters::MasterScopeArgs;
-use crate::cli::batch::jobs;
+use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable};
 use crate::cli::confirmation;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle, status_line};
@@ -162,7 +162,7 @@ impl BulkChange {
 /// Retries the buried jobs of all masters. A replicated job is retried at only one of them.
 fn retry_all(to: &ToArgs, changes: &RetryArgs) -> BulkChange {
     let buried = literal!(RecordsQuery { status: Some(JobStatus::Buried), ..RecordsQuery::default() });
-    match to.join().and_then(|connection| jobs::matching(&connection, &buried)) {
+    match to.join().and_then(|connection| matching(&connection, &buried)) {
         Ok(jobs) => changes.retry_many(to, jobs.report_unreachable()),
         Err(error) => BulkChange { count: 0, errors: vec![error.to_string()] },
     }

@@ -7,6 +7,7 @@ use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_client::ask::job_line;
+use mutirao_client::command_result::{command_text, runs_command};
 use mutirao_client::connection::Connection;
 use mutirao_client::files::live::JobDirectory;
 use mutirao_client::files::provenance::{OUTDATED, Provenance};
@@ -19,10 +20,8 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{JobRecord, JobRef, JobStatus, RecordsQuery, quote};
 use serde_json::json;
 
-use super::ls::command_text;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::stderr;
-use crate::cli::submit::work::runs_command;
 
 /// How many inputs are listed with their hashes.
 const MAX_LISTED_INPUTS: usize = 20;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_batch::fields::{parse_key, parse_name};
 use mutirao_client::ask::{AskError, RequestChannel};
+use mutirao_client::command_result::command_text;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
-use mutirao_client::question::{WithLines, each_page, each_page_of_jobs, question};
+use mutirao_client::gather::{oldest_first, records};
+use mutirao_client::question::{WithLines, each_page_of_jobs, each_page_of_records, question};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::command::CommandSpec;
-use mutirao_wire::shell::{Shell, quoted_line};
 use mutirao_wire::text::{bytes_text, one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -24,13 +24,13 @@ use mutirao_wire::{
 use serde_json::value::RawValue;
 
 use crate::cli::admin::token::parse_ttl;
-use crate::cli::all_masters::{MasterScopeArgs, gather};
-use crate::cli::batch::{self, jobs};
+use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable, gather};
+use crate::cli::batch;
 use crate::cli::loan::guests;
 use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::fit;
-use crate::cli::submit::work::{parse_service, runs_command};
+use crate::cli::submit::work::parse_service;
 use crate::cli::{exit, queue};
 
 /// Options of `node job ls`.
@@ -214,7 +214,7 @@ fn show_all(
     style: OutputStyle,
     out: &mut dyn Write,
 ) -> Result<(), JobListError> {
-    let mut all = jobs::records(connection, &args.query(), style.json)?;
+    let mut all = records(connection, &args.query(), style.json)?;
     all.found.iter_mut().for_each(|part| part.answer.retain(|job| args.selects(job.view.status)));
     if all.unreachable.is_empty() {
         // Drop standby replicas. All masters have answered, so a replica is still in the list only if the original job
@@ -235,7 +235,7 @@ fn show_all(
         return Ok(out.flush()?);
     }
     let lists = parts.iter().map(|part| part.answer.iter().map(|job| (&part.name, job)));
-    let jobs = jobs::oldest_first(lists, |(_, job)| job.view.age);
+    let jobs = oldest_first(lists, |(_, job)| job.view.age);
     let rows = || jobs.iter().map(|(master, job)| cells(&job.view, Some(job), master, style));
     let columns = columns(&rows().take(JOBS_PAGE).collect::<Vec<_>>());
     let width = style.viewport().width;
@@ -307,20 +307,6 @@ fn show(
     })
 }
 
-/// Requests all pages of the records that match.
-pub(crate) fn each_page_of_records<E: From<AskError>>(
-    connection: &mut dyn RequestChannel,
-    query: &RecordsQuery,
-    take: impl FnMut(&mut dyn RequestChannel, String, RecordsAnswer) -> Result<(), E>,
-) -> Result<(), E> {
-    each_page(
-        connection,
-        Duration::ZERO,
-        |after| Body::Records(Box::new(literal!(RecordsQuery { after, ..query.clone() }))),
-        take,
-    )
-}
-
 /// Embeds a page of records in a `JOBS` response, so that scripts see the same keys whatever the master's version.
 fn merge_json(counts: &str, records: &str, more: bool) -> Option<String> {
     let records: SortedMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
@@ -347,18 +333,6 @@ fn overview(
         text += &format!("\n\n{}", queue::table(&queues, style));
     }
     Ok((lines, text))
-}
-
-/// The command of a job as it would be typed, or else its parameters. Empty if the master has not kept them.
-pub(crate) fn command_text(job: &JobRecord) -> String {
-    let Some(params) = &job.params else { return String::new() };
-    let spec = if runs_command(&job.view) { CommandSpec::parse(params) } else { CommandSpec::default() };
-    let words = Vec::from_iter(spec.command.iter().map(String::as_str));
-    match Shell::from_command(&words) {
-        _ if words.is_empty() => spec.line.unwrap_or_else(|| params.to_string()),
-        Some((_, &[line])) => line.to_owned(),
-        _ => quoted_line(&words),
-    }
 }
 
 /// Formats the number of jobs by status. `retry` is the subcommand to suggest for retrying jobs.

@@ -2,7 +2,6 @@
 
 pub(super) mod change;
 mod inspect;
-pub(super) mod job_output;
 pub(super) mod ls;
 pub(super) mod retry;
 pub(super) mod show;

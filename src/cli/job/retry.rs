@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_client::ask::job_line;
+use mutirao_client::command_result::runs_command;
 use mutirao_client::failover::ask_about;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::is_dash;
@@ -19,7 +20,6 @@ use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::submit::files::ExcludeArgs;
 use crate::cli::submit::table_args::TableArgs;
-use crate::cli::submit::work::runs_command;
 
 /// How jobs are changed before they run again.
 #[derive(Args, Debug)]

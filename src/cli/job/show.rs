@@ -1,5 +1,6 @@
 //! `node job show`: shows the status or result of a job.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, sleep};
@@ -9,9 +10,11 @@ use clap::Args;
 use mutirao_batch::inputs::readable;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
+use mutirao_client::command_result::runs_command;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::{ask_about, is_standby};
 use mutirao_client::files::bundle::packages_of;
+use mutirao_client::job_output::{Following, OutputWriter};
 use mutirao_client::waiting::{JobWaiter, record_of, status_query};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::text::{printable, printable_with_tabs};
@@ -20,12 +23,11 @@ use mutirao_wire::{
 };
 
 use super::inspect::{InspectArgs, show_provenance};
-use super::job_output::OutputWriter;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
 use crate::cli::submit::files::OutputSaver;
 use crate::cli::submit::interruption::warn_on_interrupt;
-use crate::cli::submit::work::{JobArgs, WaitLimit, runs_command};
+use crate::cli::submit::work::{JobArgs, WaitLimit};
 
 /// How often a followed job's progress report is polled while the job is running, and while it is not.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -83,7 +85,7 @@ pub(crate) fn run(args: &ResultArgs) -> CliResult {
         let style = OutputStyle::for_stdout(args.json);
         return Ok(args.inspect.run(args.to.open(), &args.job.job(), args.output, dir, style));
     }
-    let printed = Arc::new(Mutex::new(OutputWriter::for_existing_job()));
+    let printed = Arc::new(Mutex::new(OutputWriter::new(Following::Late, io::stdout(), io::stderr())));
     let mut master = args.to.open();
     if args.output && !args.as_before {
         follow_reports(&mut master, &args.job.job(), &printed);
@@ -163,7 +165,7 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
         }
         return;
     };
-    *lock(printed) = OutputWriter::with_reports();
+    *lock(printed) = OutputWriter::new(Following::LateWithReports, io::stdout(), io::stderr());
     if let Some(report) = &first.view.result {
         lock(printed).write_report(first.view.attempt, report);
     }

@@ -1,10 +1,9 @@
 //! Cancels a revoked member's unfinished jobs on all masters, or reports that they keep running.
 
+use mutirao_client::gather::{Gathered, matching};
 use mutirao_os::PROGRAM;
 use mutirao_wire::{Body, RecordsQuery, literal};
 
-use crate::cli::all_masters::Gathered;
-use crate::cli::batch::jobs;
 use crate::cli::confirmation;
 use crate::cli::job::change::{BulkChange, change_many, ids};
 use crate::cli::node_args::ToArgs;
@@ -14,7 +13,7 @@ use crate::cli::output::command_output::CommandOutput;
 /// revocation's `output`.
 pub(super) fn cancel_or_keep(name: &str, keeps_jobs: bool, to: &ToArgs, mut output: CommandOutput) -> CommandOutput {
     let query = literal!(RecordsQuery { owner: Some(name.to_owned()), ..RecordsQuery::default() });
-    let listed = to.join().and_then(|connection| jobs::matching(&connection, &query));
+    let listed = to.join().and_then(|connection| matching(&connection, &query));
     let Gathered { found, unreachable } =
         listed.unwrap_or_else(|error| Gathered { found: Vec::new(), unreachable: vec![error] });
     for error in unreachable {

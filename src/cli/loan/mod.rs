@@ -22,7 +22,7 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
-use crate::cli::all_masters::{MasterAnswer, MasterScopeArgs};
+use crate::cli::all_masters::{MasterAnswer, MasterScopeArgs, ReportUnreachable};
 use crate::cli::exit;
 use crate::cli::node::view::{event_text, json, unix_now};
 use crate::cli::node_args::{NodeArgs, ToArgs};

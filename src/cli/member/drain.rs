@@ -14,7 +14,7 @@ use mutirao_wire::{
     Address, Body, Control, ControlAction, ControlAnswer, FailingAnswer, FailingQuery, LoanState, ServerId,
 };
 
-use crate::cli::all_masters::{MasterScopeArgs, gather};
+use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable, gather};
 use crate::cli::node_args::{AddressList, RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::WaitLimit;

@@ -28,7 +28,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::masters;
-use crate::cli::all_masters::{Gathered, MasterAnswer, MasterScopeArgs};
+use crate::cli::all_masters::{Gathered, MasterAnswer, MasterScopeArgs, ReportUnreachable};
 use crate::cli::lab::presence;
 use crate::cli::member::{gpus, group, workers};
 use crate::cli::node_args::{NodeArgs, ToArgs};

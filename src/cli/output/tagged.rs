@@ -1,37 +1,24 @@
 //! A writer that begins each line with a prefix, for `node each --tag`.
 
-use std::io::{self, Write};
+use std::io::{BufWriter, Write};
 
-pub(crate) struct TaggedWriter<'a> {
-    tag: &'a [u8],
-    out: &'a mut dyn Write,
-    is_within_line: bool,
-}
+use mutirao_client::write_with::write_with;
 
-impl<'a> TaggedWriter<'a> {
-    /// Creates the writer. With an empty `tag`, output passes through unchanged.
-    pub(crate) fn new(tag: &'a [u8], out: &'a mut dyn Write) -> Self {
-        TaggedWriter { tag, out, is_within_line: false }
-    }
-}
-
-impl Write for TaggedWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.tag.is_empty() {
-            return self.out.write(bytes);
+/// Wraps `out`. With an empty `tag`, output passes through unchanged.
+pub(crate) fn tagged(tag: &[u8], out: &mut dyn Write) -> impl Write {
+    let mut is_within_line = false;
+    write_with(move |bytes| {
+        if tag.is_empty() {
+            return out.write_all(bytes);
         }
-        let mut out = io::BufWriter::new(&mut *self.out);
+        let mut out = BufWriter::new(&mut *out);
         for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-            if !self.is_within_line {
-                out.write_all(self.tag)?;
+            if !is_within_line {
+                out.write_all(tag)?;
             }
             out.write_all(line)?;
-            self.is_within_line = !line.ends_with(b"\n");
+            is_within_line = !line.ends_with(b"\n");
         }
-        out.flush().map(|()| bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
+        out.flush()
+    })
 }

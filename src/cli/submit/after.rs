@@ -13,7 +13,7 @@ use mutirao_wire::{
     Address, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, NamesQuery, OPEN_PREFIX, ServiceName,
 };
 
-use crate::cli::batch::{jobs, total};
+use crate::cli::batch::{total, views};
 use crate::cli::node_args::ToArgs;
 
 /// How many jobs of a dependency (a job or a batch) one master holds.
@@ -56,7 +56,7 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
     // Get each batch's total size before the per-master counts, because the batch may grow in between.
     let mut sizes = Vec::new();
     for name in names {
-        let batches = jobs::views(&connection, Some(name)).map_err(|error| error.to_string())?.found.1;
+        let batches = views(&connection, Some(name)).map_err(|error| error.to_string())?.found.1;
         for gaps in batches.iter().map(|batch| &batch.gaps) {
             let missing = gaps.describe(name.as_str()).join("; ");
             if !gaps.elsewhere.is_empty() || gaps.needs_update() && gaps.open.is_empty() {

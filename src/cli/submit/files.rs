@@ -138,7 +138,7 @@ impl SubmitFileArgs {
             self.exclude.exclusions(master.duplicate(), self.output_dir.as_deref()).map_err(io::Error::other)?;
         let InputPlacement { naming, misplaced } = InputPlacement::of(&self.input, params);
         if let Some(input) = misplaced {
-            eprintln!("warning: {}", super::paths::flattened_input_note(&input));
+            eprintln!("warning: {}", mutirao_batch::unsent::flattened_input_note(&input));
         }
         let mut inputs = InputFiles::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
         // Only insist on a worker that preserves the executable bit if the command contains `./`. Some file systems

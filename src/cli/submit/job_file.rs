@@ -41,7 +41,7 @@ use super::SubmitArgs;
 use super::job_args::note_time_limit;
 use super::progress::{InputProblems, SubmitMonitor, empty_update, preview, progress_bar, show, unsent};
 use super::work::WaitLimit;
-use crate::cli::batch::collect::{exit_code_for, report};
+use crate::cli::batch::printer::{exit_code_for, report};
 use crate::cli::exit;
 
 /// How to continue after an interruption.
@@ -214,7 +214,7 @@ impl<'a> JobFile<'a> {
             eprintln!("note: there are no jobs in {}", path.display());
         }
         if let Some(input) = misplaced {
-            eprintln!("warning: {}", super::paths::flattened_input_note(&input));
+            eprintln!("warning: {}", mutirao_batch::unsent::flattened_input_note(&input));
         }
         plan.total = Some(stats.total);
         // With `--wait`, standard output is reserved for the results.
@@ -439,7 +439,7 @@ fn wait_for(
 fn report_results(results: CollectResult) -> (u8, bool) {
     match results {
         Ok((counts, truncated)) => {
-            let code = report(counts);
+            let code = report(counts, 0);
             (if truncated > 0 { exit::FAILURE } else { code }, counts.unfinished == 0)
         }
         Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => (exit::OK, true),

@@ -7,11 +7,11 @@ pub(super) mod interruption;
 pub(super) mod job_args;
 pub(super) mod job_file;
 mod outputs;
-pub(super) mod paths;
 pub(super) mod progress;
 pub(super) mod table_args;
 pub(super) mod work;
 
+use std::io;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -28,6 +28,7 @@ use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft, long_output_set, new_key, single};
 use mutirao_client::files::edits::{EditCandidate, EditTracker};
 use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::job_output::{Following, OutputWriter};
 use mutirao_client::waiting::{JobWaiter, check_no_worker};
 use mutirao_conventions::software;
 use mutirao_os::PROGRAM;
@@ -36,8 +37,7 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{quoted_line, shell_word};
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
 
-use super::job::job_output::OutputWriter;
-use crate::cli::batch::collect::print_report;
+use crate::cli::batch::printer::print_report;
 use crate::cli::node::option_source::{command_line, time_after_wait};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
@@ -221,7 +221,8 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     args.files.expect_outputs(&mut draft.submit, saved);
     // A preempted job continues from its checkpoint, so the output of each attempt continues that of the one before.
     let is_resumed = draft.options.preemptible && draft.options.checkpoint.is_some();
-    let mut printed = OutputWriter::for_new_job(draft.options.retry_on_exit || is_resumed);
+    let following = if draft.options.retry_on_exit || is_resumed { Following::EveryAttempt } else { Following::NewJob };
+    let mut printed = OutputWriter::new(following, io::stdout(), io::stderr());
     if args.cancel_on_interrupt {
         let watched = interruption::cancel_on_interrupt(
             master.duplicate(),
@@ -362,7 +363,7 @@ impl SubmitArgs {
             (None, []) => Json::null(),
             (None, command) if target.is_shell() => {
                 let mut spec = CommandSpec::new(self.in_shell(command)?);
-                spec.dir = self.workdir.as_deref().map(paths::workdir).transpose()?;
+                spec.dir = self.workdir.as_deref().map(work::workdir).transpose()?;
                 spec.to_params()
             }
             (None, _) => {
@@ -471,7 +472,8 @@ fn format_result(args: &SubmitArgs, outcome: Result<NodeReply, AskError>, stream
         let mut shown = command_output::job(&answer, &line, style, args.is_shell(), streamed);
         if args.is_shell() && shown.code != exit::OK {
             let moved = args.submit().map(|submit| args.files.flattened_inputs(&submit.params)).unwrap_or_default();
-            let note = paths::unsent_note(answer.job.result.as_ref(), answer.job.reason.as_deref(), &moved);
+            let note =
+                mutirao_batch::unsent::unsent_note(answer.job.result.as_ref(), answer.job.reason.as_deref(), &moved);
             shown.err.extend(note.map(|note| note + "\n"));
         }
         return shown;

@@ -1,4 +1,5 @@
-//! Parsers for the arguments that specify a job: SERVICE.METHOD, PARAMS, a command after `--`, and a job id or key.
+//! Parsers for the arguments that specify a job: SERVICE.METHOD, PARAMS, a command after `--`, `--workdir`, and a job id
+//! or key.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mutirao_batch::fields::{describe_json_error, parse_key};
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_wire::{InvalidInput, JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
-pub(crate) use mutirao_wire::{ServiceMethod, is_shell};
+pub(crate) use mutirao_wire::ServiceMethod;
+use mutirao_wire::{InvalidInput, JobId, JobRef, Json, MAX_JSON_BYTES, ServiceName};
 
 /// A job, by id or key.
 #[derive(Args, Clone, Debug)]
@@ -74,9 +75,13 @@ pub(crate) fn shell_parser() -> impl TypedValueParser<Value = Shell> {
     PossibleValuesParser::new(["sh", "bash", "cmd"]).try_map(|name| Shell::parse(&name))
 }
 
-/// Whether a job runs `shell.run`.
-pub(crate) fn runs_command(job: &JobView) -> bool {
-    job.service.as_ref().zip(job.method.as_ref()).is_some_and(|(service, method)| is_shell(service, method))
+/// Resolves `--workdir`. A relative path other than `.` is made absolute if it exists locally.
+pub(crate) fn workdir(typed: &str) -> Result<String, &'static str> {
+    if typed == "." || !std::path::Path::new(typed).is_dir() {
+        return Ok(typed.to_owned());
+    }
+    let whole = std::path::absolute(typed).ok().and_then(|dir| dir.into_os_string().into_string().ok());
+    whole.ok_or("the current directory's path is not valid UTF-8; give --workdir a full path")
 }
 
 #[cfg(test)]

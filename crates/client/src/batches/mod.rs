@@ -15,7 +15,7 @@ use mutirao_wire::batch::{BatchChange, BatchQuery, sort_by_position};
 use mutirao_wire::{Capability, ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
 pub use open_marks::OpenBatches;
 pub use owners::current_user;
-pub use summary::{BatchSummary, MasterBatches, supports_batch};
+pub use summary::{BatchSummary, MasterBatches, jobs_of, supports_batch};
 pub(crate) use update::{BatchUpdate, discard_displaced};
 pub(crate) use warnings::UpdateWarnings;
 
@@ -26,6 +26,11 @@ use crate::{Client, Error};
 pub fn total(counts: &JobCounts) -> u64 {
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = *counts;
     [delayed, queued, running, ok, nok, cancelled, buried].into_iter().fold(0, u64::saturating_add)
+}
+
+/// The number of jobs that are waiting or running.
+pub fn unfinished(counts: &JobCounts) -> u64 {
+    counts.delayed.saturating_add(counts.queued).saturating_add(counts.running)
 }
 
 impl Client {

@@ -11,11 +11,13 @@ use mutirao_sorted::SliceOrder;
 use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, Part};
 use mutirao_wire::{
     Address, BatchName, BatchView, BatchesAnswer, Body, Capability, ErrorAnswer, ErrorCode, HelloAnswer, JobCounts,
-    JobStatus, NamesQuery, ServerId,
+    JobStatus, NamesQuery, RecordsQuery, ServerId, literal,
 };
 
+use super::unfinished;
 use crate::ask::AskError;
 use crate::connection::Connection;
+use crate::gather::{Gathered, PlacedJobs, gather_with_hello, matching};
 use crate::masters::OUTAGE_TIMEOUT;
 use crate::question::{all_pages, question};
 
@@ -36,7 +38,7 @@ pub struct MasterBatches {
 }
 
 /// The answers of all masters about a batch, starting with the connected master's. If the query was for several
-/// batches, the only valid method is [`BatchSummary::merged`].
+/// batches, the only valid methods are [`BatchSummary::merged`] and [`BatchSummary::views`].
 pub struct BatchSummary {
     pub(super) connection: Connection,
     /// The full names of other users' batches with the same name, which were removed from the answers.
@@ -57,6 +59,11 @@ fn has_lost_outputs(connection: &mut Connection, pages: &[BatchesAnswer]) -> boo
     let Some(batch) = batches.find(|batch| batch.is_outdated.is_some() && batch.counts.ok > 0) else { return false };
     let check = Body::Batch(Box::new(BatchQuery { wants_check: true, ..BatchQuery::first_page(&batch.name) }));
     question::<BatchAnswer>(connection, check, BATCH_EXTRA_TIME).is_ok_and(|(_, answer)| answer.lost > Some(0))
+}
+
+/// A batch's jobs, oldest first, each with the master where it has progressed furthest. Results are omitted.
+pub fn jobs_of(connection: &Connection, name: &BatchName) -> Result<Gathered<PlacedJobs>, AskError> {
+    matching(connection, &literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() }))
 }
 
 impl BatchSummary {
@@ -87,9 +94,7 @@ impl BatchSummary {
 
     /// Queries all masters for one batch, or for all batches. Fails only if no master answers.
     pub fn fetch(connection: &Connection, name: Option<&BatchName>) -> Result<BatchSummary, AskError> {
-        let ask = |other: &mut Connection| {
-            let (_, hello) = question::<HelloAnswer>(other, Body::Hello, Duration::ZERO)?;
-            other.timeout = connection.timeout;
+        let Gathered { found, unreachable: unavailable } = gather_with_hello(connection, |other, hello| {
             let page = |after| Body::Batches(Box::new(NamesQuery { name: name.cloned(), after }));
             let mut listing = all_pages::<BatchesAnswer>(other, Duration::ZERO, page)?;
             if has_lost_outputs(other, &listing.1) {
@@ -98,33 +103,12 @@ impl BatchSummary {
             let (lines, pages) = listing;
             let batches = pages.into_iter().flat_map(|page| page.batches).collect();
             let supports_batch = Capability::BatchRecords.is_in(&hello.dialects);
-            Ok(MasterBatches {
-                address: other.address().clone(),
-                id: hello.presence.server_id,
-                supports_batch,
-                lines,
-                batches,
-            })
-        };
-        let mut summary = BatchSummary {
-            connection: connection.duplicate(),
-            same_named: Vec::new(),
-            answers: Vec::new(),
-            unavailable: Vec::new(),
-        };
-        for (_, outcome) in connection.query_all(ask) {
-            match outcome {
-                // Skip duplicates: the user may have given a different address for a master than its peers use.
-                Ok(answer) if summary.answers.iter().any(|known| known.id == answer.id) => {}
-                Ok(answer) => summary.answers.push(answer),
-                Err(error) => summary.unavailable.push(error),
-            }
-        }
-        if summary.answers.is_empty() {
-            summary.unavailable.order_by_key(|error| (error.is_code(&ErrorCode::NotAMaster), !error.retry()));
-            return Err(summary.unavailable.remove(0));
-        }
-        summary.unavailable.retain(|error| !error.is_code(&ErrorCode::NotAMaster));
+            let address = other.address().clone();
+            Ok(MasterBatches { address, id: hello.presence.server_id.clone(), supports_batch, lines, batches })
+        })?;
+        let answers = found.into_iter().map(|master| master.answer).collect();
+        let connection = connection.duplicate();
+        let mut summary = BatchSummary { connection, same_named: Vec::new(), answers, unavailable };
         // A master that does not know the user's batch yet answers with another user's batch of that name.
         if let Some(name) = name
             && summary.all_views().any(|batch| batch.is_own == Some(true))
@@ -143,6 +127,34 @@ impl BatchSummary {
             answer.batches.iter().for_each(|batch| all.entry(&batch.name).or_default().push((answer, batch)));
         }
         all.into_values().filter_map(|views| self.merge(&views)).collect()
+    }
+
+    /// The progress of each batch in the whole cluster. The jobs of a batch that several masters hold are listed and
+    /// counted, which fails if a further master has become unavailable.
+    pub fn views(&self) -> Result<Vec<BatchView>, AskError> {
+        let mut batches = Vec::new();
+        for (mut batch, holders) in self.merged() {
+            if holders.len() > 1 {
+                let mut jobs = jobs_of(&self.connection, &batch.name)?;
+                if jobs.unreachable.len() > self.unavailable.len() {
+                    return Err(jobs.unreachable.remove(0));
+                }
+                let count = |status| jobs.found.iter().filter(|(_, job)| job.view.status == status).count() as u64;
+                batch.counts = JobCounts {
+                    delayed: count(JobStatus::Delayed),
+                    queued: count(JobStatus::Queued),
+                    running: count(JobStatus::Running),
+                    ok: count(JobStatus::Ok),
+                    nok: count(JobStatus::Nok),
+                    cancelled: count(JobStatus::Cancelled),
+                    buried: count(JobStatus::Buried),
+                };
+            }
+            let is_complete = batch.gaps == Gaps::default() && unfinished(&batch.counts) == 0;
+            batch.is_complete = holders.iter().all(|holder| holder.supports_batch).then_some(is_complete);
+            batches.push(batch);
+        }
+        Ok(batches)
     }
 
     fn merge<'c>(&self, views: &[(&'c MasterBatches, &BatchView)]) -> Option<(BatchView, Vec<&'c MasterBatches>)> {

@@ -100,6 +100,13 @@ pub struct CollectedJob<'a, T> {
     pub cause: Cause,
 }
 
+impl<T> CollectedJob<'_, T> {
+    /// A word for the job's status, followed by the reason if there is one.
+    pub fn with_reason(&self, status: &str) -> String {
+        self.reason.map_or_else(|| status.to_owned(), |reason| format!("{status}: {reason}"))
+    }
+}
+
 /// A callback that receives the latest outcomes and the running totals.
 type OutcomeHandler<'a, T> = dyn FnMut(&[CollectedJob<'_, T>], OutcomeCounts) -> io::Result<()> + 'a;
 

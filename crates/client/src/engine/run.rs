@@ -24,7 +24,6 @@ use crate::batches::{
 use crate::connection::Connection;
 use crate::files::amend::CheckpointInheritance;
 use crate::files::inputs::InputFiles;
-use crate::files::remote;
 use crate::files::upload::{FileSetHold, SharedInputs};
 
 /// A job as the caller supplies it, before the engine completes and submits it.
@@ -321,11 +320,9 @@ impl BatchRun {
         if let Some(inherited) = &self.plan.inherited {
             if self.variables.is_none() {
                 let set = inherited.upload(&mut self.master)?;
-                let holder = remote(&self.master, format!("/files/{set}"));
                 // Stop the master from deleting the variables' file set. That would happen if the first jobs expired
                 // before the last one is submitted.
-                let hold = (self.plan.total != Some(1))
-                    .then(|| holder.hold(true).and_then(|()| FileSetHold::renewing(holder)));
+                let hold = (self.plan.total != Some(1)).then(|| FileSetHold::take(&self.master, set.as_str()));
                 self.variables = Some((set, hold.transpose()?));
             }
             options.variables = self.variables.as_ref().map(|(set, _)| set.clone());

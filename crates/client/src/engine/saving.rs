@@ -111,8 +111,7 @@ pub fn save_folder(
     if matches!(job.status, CollectedStatus::Forgotten | CollectedStatus::Unknown) && folder.exists() {
         return Ok(());
     }
-    let failed = |error| io::Error::other(write_error(&folder, &error));
-    saved.make_dir(&folder).map_err(failed)?;
+    make_dir(&folder, saved)?;
     let mut outcome = Ok(());
     for stream in [Stream::Out, Stream::Err] {
         let path = folder.join(stream.as_str());
@@ -143,20 +142,16 @@ pub fn save_folder(
     }
     let code = if job.info.is_shell { job.result.and_then(exit_code).filter(|code| *code != 0) } else { None };
     let code = code.unwrap_or(u8::from(!job.status.is_ok()));
-    for (name, text) in [("command", job.info.text.clone()), ("status", status(job)), ("exit", code.to_string())] {
+    let status = job.with_reason(job.status.as_str());
+    for (name, text) in [("command", job.info.text.clone()), ("status", status), ("exit", code.to_string())] {
         replace(&folder.join(name), name, saved, |out| out.write_all((text + "\n").as_bytes()))?;
     }
     outcome
 }
 
-/// The status of a job with its reason.
-fn status(job: &CollectedJob<'_, JobDescription>) -> String {
-    job.reason.map_or_else(|| job.status.as_str().to_owned(), |reason| format!("{}: {reason}", job.status.as_str()))
-}
-
-/// The error message for a directory that cannot be written.
-pub fn write_error(path: &Path, error: &io::Error) -> String {
-    format!("cannot write to {}: {error}", path.display())
+/// Creates a directory for outputs. The error names it.
+pub fn make_dir(dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
+    saved.make_dir(dir).map_err(|error| io::Error::other(format!("cannot write to {}: {error}", dir.display())))
 }
 
 /// Saves the files that a job wrote, excluding its streams and result, in the subdirectory `within` of `dir`.

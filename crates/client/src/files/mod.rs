@@ -2,7 +2,7 @@
 //! back to plain files.
 //!
 //! ```text
-//!   inputs    finds the inputs of jobs;  upload: sends those that the master lacks
+//!   inputs    finds the inputs of jobs;  upload: makes file sets of them;  uploader: sends what a master lacks
 //!   outputs   lists and downloads a job's outputs;  sinks: writes them to hidden files
 //!   saved     decides what an output replaces;  journal: records saved outputs;  incidental: unintended inputs
 //!   merge     applies the jobs' changes to the current directory;  guests: those of them that get a warning
@@ -32,6 +32,7 @@ pub mod reproduce;
 pub mod saved;
 mod sinks;
 pub mod upload;
+mod uploader;
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -147,6 +148,11 @@ pub fn remote(master: &Connection, path: String) -> RemoteFolder {
     remote
 }
 
+/// Like [`remote`], for the file set with this name.
+fn remote_set(master: &Connection, set: &str) -> RemoteFolder {
+    remote(master, format!("/files/{set}"))
+}
+
 pub(crate) fn open_link(master: &Connection) -> io::Result<TransferLink> {
     TransferLink::open(
         master.address(),
@@ -169,7 +175,7 @@ pub fn max_file_bytes(master: &Connection) -> Option<u64> {
     let mut master = master.duplicate();
     master.connect().ok()?;
     // Every listing includes the limit, even for a set that does not exist.
-    remote(&master, format!("/files/{}", mutirao_auth::nonce())).list().ok()?.max_bytes
+    remote_set(&master, &mutirao_auth::nonce()).list().ok()?.max_bytes
 }
 
 /// Adds the name of the transfer and the master's address to an error.

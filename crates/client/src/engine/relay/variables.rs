@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use super::{SharedRelay, locked};
 use crate::engine::changes::InputChanges;
 use crate::engine::terminal::InheritedEnv;
-use crate::files::remote;
 use crate::files::upload::FileSetHold;
 
 #[derive(Default, Deserialize)]
@@ -45,9 +44,8 @@ impl InheritRequest {
                 Err(_) if master.connect().is_err_and(|error| error.is_unreachable()) => return Ok(None),
                 uploaded => uploaded?,
             };
-            let holder = remote(&master, format!("/files/{set}"));
-            holder.hold(true)?;
-            stored.insert(inherited.digest.clone(), (set, FileSetHold::renewing(holder)?));
+            let hold = FileSetHold::take(&master, set.as_str())?;
+            stored.insert(inherited.digest.clone(), (set, hold));
         }
         let set = stored.get(&inherited.digest).map(|(set, _)| set.as_str());
         let batch = self.batch.clone().and_then(BatchName::new);

@@ -1,5 +1,4 @@
 //! Suggests `--input` or `--output` when the error output of a command shows that it cannot reach the user's files.
-//! Also resolves `--workdir`.
 
 use std::path::Path;
 
@@ -8,15 +7,6 @@ use mutirao_files::TreePath;
 use mutirao_wire::shell::quoted;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Json, Stream};
-
-/// Resolves `--workdir`. A relative path other than `.` is made absolute if it exists locally.
-pub(crate) fn workdir(typed: &str) -> Result<String, &'static str> {
-    if typed == "." || !std::path::Path::new(typed).is_dir() {
-        return Ok(typed.to_owned());
-    }
-    let whole = std::path::absolute(typed).ok().and_then(|dir| dir.into_os_string().into_string().ok());
-    whole.ok_or("the current directory's path is not valid UTF-8; give --workdir a full path")
-}
 
 /// Error messages for a missing file. The first comes from the C library, via Python, R and most shells, and the second
 /// from dash.
@@ -30,7 +20,7 @@ const DENIED_NOTE: &str = "note: a --dataset is read-only, and jobs run in the a
 
 /// Suggests `--input` if a failed command could not find a file that exists in the current directory, and explains a
 /// permission error. `moved` lists the inputs that were sent without their directories.
-pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[TreePath]) -> Option<String> {
+pub fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[TreePath]) -> Option<String> {
     let (errors, _) = result.and_then(|result| command_result::stream_tail(result, Stream::Err)).unwrap_or_default();
     let error_text = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
     let Some(file) = missing_file(&error_text, Path::is_file) else {
@@ -52,7 +42,7 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[
 }
 
 /// Explains where a job finds an input that was sent without its parent directories, and how to keep its path.
-pub(super) fn flattened_input_note(input: &TreePath) -> String {
+pub fn flattened_input_note(input: &TreePath) -> String {
     let [path, last, top] =
         [input, &input.last(), &input.first()].map(|name| quoted(printable(&name.to_string()).as_bytes()));
     format!("the job gets {path} as {last}; to keep the path, send its directory with `--input {top}`")
