@@ -4,8 +4,8 @@
 //! No job depends on this file, so problems with it never stop a node. A corrupt file is renamed. An unreadable file,
 //! or one in a newer format, is left untouched, and this process then stores no credit.
 
+use std::io;
 use std::time::Duration;
-use std::{fs, io};
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
@@ -13,14 +13,13 @@ use mutirao_wire::credit::CreditTotals;
 use serde::{Deserialize, Serialize};
 
 use super::DataDir;
+use super::json_file::{self, LoadError};
 use super::writer::SnapshotWriter;
 
 pub(super) const FILE: &str = "favours.json";
-const FORMAT: u64 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct CreditFile {
-    format: u64,
     /// The totals, by the id of the other master.
     peers: SortedMap<String, StoredCredit>,
 }
@@ -30,12 +29,6 @@ struct StoredCredit {
     name: String,
     lent_ms: u64,
     borrowed_ms: u64,
-}
-
-/// The fields that are common to all format versions.
-#[derive(Deserialize)]
-struct CreditFileHeader {
-    format: u64,
 }
 
 /// Writes the lending credit on its own thread. Dropping the store writes what is queued, waiting at most half a
@@ -63,46 +56,28 @@ impl CreditStore {
 
     /// Queues the totals for writing without blocking. A failed write is logged and retried.
     pub fn save(&mut self, totals: Vec<CreditTotals>) {
-        if self.writer.is_none() {
-            let started = SnapshotWriter::start(self.dir.clone(), FILE, |dir, stored| dir.replace_json(FILE, stored));
-            let warn = |error: &io::Error| log::warn!("state: cannot start a thread to save {FILE}: {error}");
-            self.writer = started.inspect_err(warn).ok();
-        }
-        if let Some(writer) = &self.writer {
-            writer.save(to_stored(totals));
-        }
+        let write = |dir: &DataDir, file: &CreditFile| json_file::save(dir, FILE, file);
+        SnapshotWriter::save_lazily(&mut self.writer, &self.dir, FILE, write, to_stored(totals));
     }
 }
 
 /// The stored totals. A damaged file is renamed, with a warning, and counts as empty.
 pub(super) fn load(dir: &DataDir) -> io::Result<Vec<CreditTotals>> {
-    let damage = match dir.read(FILE).and_then(|bytes| bytes.map_or(Ok(Vec::new()), |bytes| parse(&bytes))) {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
-        other => return other,
-    };
-    let file = dir.join(FILE);
-    let aside = dir.join(&format!("{FILE}.damaged"));
-    fs::rename(&file, &aside).map_err(|error| io::Error::other(format!("{damage}; cannot rename it: {error}")))?;
-    log::warn!(
-        "{}: {damage}; renamed to {}; lending credit starts at zero (it counts the time lent to and borrowed \
-         from other masters)",
-        file.display(),
-        aside.display()
-    );
-    Ok(Vec::new())
+    let outcome = "; lending credit starts at zero (it counts the time lent to and borrowed from other masters)";
+    match read(dir) {
+        Err(LoadError::Damaged(damage)) => json_file::set_aside(dir, FILE, &damage, outcome)
+            .map(|()| Vec::new())
+            .map_err(|error| io::Error::other(format!("{damage}; cannot rename it: {error}"))),
+        other => other.map_err(io::Error::other),
+    }
 }
 
-/// Parses the file. Fails with `InvalidData` if it is corrupt.
-fn parse(bytes: &[u8]) -> io::Result<Vec<CreditTotals>> {
-    let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-    let CreditFileHeader { format } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
-    if format != FORMAT {
-        return Err(io::Error::other(format!("the file has format {format}; this version reads format {FORMAT}")));
-    }
-    let CreditFile { peers, .. } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
+fn read(dir: &DataDir) -> Result<Vec<CreditTotals>, LoadError> {
+    let Some(CreditFile { peers }) = json_file::load(dir, FILE)? else { return Ok(Vec::new()) };
+    let invalid_id = || LoadError::Damaged("a key of `peers` is not a valid id".to_owned());
     let to_credit = |(peer, totals): (String, StoredCredit)| {
         Ok(CreditTotals {
-            peer: ServerId::new(peer).ok_or_else(|| damaged("a key of `peers` is not a valid id".to_owned()))?,
+            peer: ServerId::new(peer).ok_or_else(invalid_id)?,
             name: totals.name,
             lent: Duration::from_millis(totals.lent_ms),
             borrowed: Duration::from_millis(totals.borrowed_ms),
@@ -118,11 +93,13 @@ fn to_stored(totals: Vec<CreditTotals>) -> CreditFile {
     let peers = totals.into_iter().map(|CreditTotals { peer, name, lent, borrowed, .. }| {
         (peer.to_string(), StoredCredit { name, lent_ms: millis(lent), borrowed_ms: millis(borrowed) })
     });
-    CreditFile { format: FORMAT, peers: peers.collect() }
+    CreditFile { peers: peers.collect() }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::Cipher;
 
@@ -130,10 +107,14 @@ mod tests {
 
     #[test]
     fn format_1_is_read_and_written() {
-        let totals = parse(FORMAT_1.as_bytes()).unwrap();
+        let base = tempfile::tempdir().unwrap();
+        let dir = DataDir::plain(base.path());
+        fs::write(dir.join(FILE), FORMAT_1).unwrap();
+        let totals = load(&dir).unwrap();
         let [beta] = totals.as_slice() else { panic!("{totals:?}") };
         assert_eq!((beta.name.as_str(), beta.lent.as_secs(), beta.borrowed.as_millis()), ("beta", 41 * 3600, 1500));
-        assert_eq!(serde_json::to_string(&to_stored(totals)).unwrap(), FORMAT_1);
+        json_file::save(&dir, FILE, &to_stored(totals)).unwrap();
+        assert_eq!(fs::read_to_string(dir.join(FILE)).unwrap(), format!("{FORMAT_1}\n"));
     }
 
     #[test]

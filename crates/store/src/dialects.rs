@@ -1,26 +1,22 @@
 //! Caches the protocol dialect of each peer in `dialects.json`. If the file is lost, one exchange of messages with each
 //! peer detects its dialect again.
 
-use std::fs;
 use std::io;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, Dialect, DialectMemory};
 use serde::{Deserialize, Serialize};
 
+use super::json_file::{self, FORMAT, LoadError};
 use super::{DataDir, StateDir};
 
 pub(super) const DIALECTS: &str = "dialects.json";
-
-/// The format version that this program writes and reads.
-const FORMAT: u64 = 1;
 
 /// Maps peer addresses to dialect names.
 pub(super) type DialectSnapshot = SortedMap<String, String>;
 
 #[derive(Serialize, Deserialize)]
 struct DialectsFile {
-    format: u64,
     dialects: DialectSnapshot,
 }
 
@@ -28,19 +24,14 @@ impl StateDir {
     /// The stored dialects; empty if there are none. A damaged file is renamed to `dialects.json.damaged`, with a
     /// warning.
     pub fn dialects(&self) -> DialectMemory {
-        let file = self.path().join(DIALECTS);
-        let what = match self.dir().read(DIALECTS) {
-            Ok(Some(text)) => match parse(&text) {
-                Ok(memory) => return memory,
-                Err(what) => what,
-            },
-            Ok(None) => return DialectMemory::default(),
+        let dir = self.dir();
+        let damage = match read(&dir) {
+            Ok(memory) => return memory,
+            Err(LoadError::OtherFormat(format)) => format!("format is {format}; this version reads format {FORMAT}"),
             Err(error) => error.to_string(),
         };
-        let aside = self.path().join(format!("{DIALECTS}.damaged"));
-        match fs::rename(&file, &aside) {
-            Ok(()) => log::warn!("{}: {what}; renamed to {} and ignored", file.display(), aside.display()),
-            Err(error) => log::warn!("{}: {what}; ignored; cannot rename it: {error}", file.display()),
+        if let Err(error) = json_file::set_aside(&dir, DIALECTS, &damage, " and ignored") {
+            log::warn!("{}: {damage}; ignored; cannot rename it: {error}", dir.join(DIALECTS).display());
         }
         DialectMemory::default()
     }
@@ -52,26 +43,23 @@ pub(super) fn snapshot(memory: &DialectMemory) -> DialectSnapshot {
 }
 
 pub(super) fn write(dir: &DataDir, dialects: &DialectSnapshot) -> io::Result<()> {
-    dir.replace_json(DIALECTS, &DialectsFile { format: FORMAT, dialects: dialects.clone() })
+    json_file::save(dir, DIALECTS, &DialectsFile { dialects: dialects.clone() })
 }
 
-fn parse(text: &[u8]) -> Result<DialectMemory, String> {
-    let content: DialectsFile = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-    if content.format != FORMAT {
-        return Err(format!("format is {}; this version reads format {FORMAT}", content.format));
-    }
+fn read(dir: &DataDir) -> Result<DialectMemory, LoadError> {
     let mut memory = DialectMemory::default();
-    for (address, dialect) in &content.dialects {
-        let address: Address = address.parse().map_err(|error| format!("{error}"))?;
-        let dialect =
-            Dialect::parse(dialect).ok_or_else(|| format!("unknown protocol dialect `{}`", dialect.escape_debug()))?;
-        memory.learn(&address, dialect);
+    for (address, dialect) in json_file::load::<DialectsFile>(dir, DIALECTS)?.iter().flat_map(|file| &file.dialects) {
+        let address = address.parse::<Address>().map_err(|error| LoadError::Damaged(error.to_string()))?;
+        let unknown = || LoadError::Damaged(format!("unknown protocol dialect `{}`", dialect.escape_debug()));
+        memory.learn(&address, Dialect::parse(dialect).ok_or_else(unknown)?);
     }
     Ok(memory)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn dir() -> (tempfile::TempDir, StateDir) {

@@ -9,10 +9,10 @@ use mutirao_wire::ServerId;
 use serde::{Deserialize, Serialize};
 
 use super::DataDir;
+use super::json_file::{self, LoadError};
 use super::writer::SnapshotWriter;
 
 pub(super) const FILE: &str = "hook.json";
-const FORMAT: u64 = 1;
 
 /// The kinds of things that a hook reports on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,7 +37,6 @@ pub struct StoredSubject {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct HookFile {
-    format: u64,
     /// The id of the master, which changes with `--fresh`.
     master: String,
     subjects: Vec<StoredSubject>,
@@ -54,18 +53,20 @@ impl HookStore {
     /// Opens the store, and returns what this master has saved. Fails if the thread cannot be started.
     pub fn open(dir: &DataDir, master: &ServerId) -> io::Result<(HookStore, Vec<StoredSubject>)> {
         let master = master.to_string();
-        let stored = load(dir).unwrap_or_else(|error| {
-            log::warn!("{}: {error}; --on-event may miss or repeat an event", dir.join(FILE).display());
+        let stored = json_file::load::<HookFile>(dir, FILE).unwrap_or_else(|error| {
+            if !matches!(error, LoadError::OtherFormat(_)) {
+                log::warn!("{}: {error}; --on-event may miss or repeat an event", dir.join(FILE).display());
+            }
             None
         });
-        let own = stored.filter(|file| file.format == FORMAT && file.master == master);
-        let writer = SnapshotWriter::start(dir.clone(), FILE, |dir, file| dir.replace_json(FILE, file))?;
+        let own = stored.filter(|file| file.master == master);
+        let writer = SnapshotWriter::start(dir.clone(), FILE, |dir, file| json_file::save(dir, FILE, file))?;
         Ok((HookStore { master, writer }, own.map(|file| file.subjects).unwrap_or_default()))
     }
 
     /// Queues the subjects for writing without blocking. A failed write is logged and retried.
     pub fn save(&self, subjects: Vec<StoredSubject>) {
-        self.writer.save(HookFile { format: FORMAT, master: self.master.clone(), subjects });
+        self.writer.save(HookFile { master: self.master.clone(), subjects });
     }
 
     /// Removes the file of a master that no longer has a hook, so that a later hook gets no stale events.
@@ -73,8 +74,4 @@ impl HookStore {
         // There usually is none.
         let _: io::Result<()> = fs::remove_file(dir.join(FILE));
     }
-}
-
-fn load(dir: &DataDir) -> io::Result<Option<HookFile>> {
-    Ok(dir.read(FILE)?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
 }

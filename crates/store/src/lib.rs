@@ -33,8 +33,8 @@
 //! Every JSON file is written under a temporary name, synced and renamed, so a reader finds either the old or the new
 //! file, complete.
 //!
-//! To store a new kind of data, read and write it through `DataDir`, and add it to the lists in `encryption::convert`,
-//! which backups also use.
+//! To store a new kind of data, read and write it through `json_file` or `DataDir`, and add it to the lists in
+//! `encryption::convert`, which backups also use.
 
 pub mod backup;
 pub mod course;
@@ -52,6 +52,7 @@ pub mod hook;
 mod identity;
 mod in_use_mark;
 pub mod jobs;
+mod json_file;
 mod log;
 pub mod pause;
 pub mod peers;

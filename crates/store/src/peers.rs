@@ -9,15 +9,13 @@ use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_wire::{Address, ServerId};
 use serde::{Deserialize, Serialize};
 
-use super::DataDir;
 use super::writer::SnapshotWriter;
+use super::{DataDir, json_file};
 
 pub(super) const FILE: &str = "peers.json";
-const FORMAT: u32 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct PeersFile {
-    format: u32,
     peers: Vec<StoredPeer>,
 }
 
@@ -39,46 +37,33 @@ pub struct PeersStore {
 impl PeersStore {
     /// Opens the store and loads its peers. An unreadable file is deleted with a warning.
     pub fn open(dir: &DataDir) -> (PeersStore, Vec<(Address, ExpectedMaster)>) {
-        let stored = load(dir).unwrap_or_else(|error| {
+        let stored = json_file::load::<PeersFile>(dir, FILE).unwrap_or_else(|error| {
             log::warn!(
                 "{}: {error}; deleting the file and forgetting which master was at each --peer",
                 dir.join(FILE).display()
             );
             // If this fails, the next save replaces the file.
             let _: io::Result<()> = std::fs::remove_file(dir.join(FILE));
-            Vec::new()
+            None
         });
-        (PeersStore { dir: dir.clone(), writer: None }, stored)
+        let to_expected = |StoredPeer { address, server_id, group }| {
+            Some((address.parse().ok()?, ExpectedMaster { server_id: server_id.and_then(ServerId::new), group }))
+        };
+        let expected = stored.into_iter().flat_map(|file| file.peers).filter_map(to_expected).collect();
+        (PeersStore { dir: dir.clone(), writer: None }, expected)
     }
 
     /// Queues the list for writing without blocking. A failed write is logged and retried.
     pub fn save(&mut self, expected: Vec<(Address, ExpectedMaster)>) {
-        if self.writer.is_none() {
-            let started = SnapshotWriter::start(self.dir.clone(), FILE, |dir, stored| dir.replace_json(FILE, stored));
-            let warn = |error: &io::Error| log::warn!("state: cannot start a thread to save {FILE}: {error}");
-            self.writer = started.inspect_err(warn).ok();
-        }
         let peer = |(address, ExpectedMaster { server_id, group }): (Address, ExpectedMaster)| StoredPeer {
             address: address.to_string(),
             server_id: server_id.map(|id| id.to_string()),
             group,
         };
-        if let Some(writer) = &self.writer {
-            writer.save(PeersFile { format: FORMAT, peers: expected.into_iter().map(peer).collect() });
-        }
+        let file = PeersFile { peers: expected.into_iter().map(peer).collect() };
+        let write = |dir: &DataDir, file: &PeersFile| json_file::save(dir, FILE, file);
+        SnapshotWriter::save_lazily(&mut self.writer, &self.dir, FILE, write, file);
     }
-}
-
-fn load(dir: &DataDir) -> io::Result<Vec<(Address, ExpectedMaster)>> {
-    let Some(bytes) = dir.read(FILE)? else { return Ok(Vec::new()) };
-    let PeersFile { format, peers } = serde_json::from_slice(&bytes)?;
-    if format != FORMAT {
-        return Err(io::Error::other(format!("the file has format {format}; this version reads format {FORMAT}")));
-    }
-    let to_expected = |StoredPeer { address, server_id, group }| {
-        Some((address.parse().ok()?, ExpectedMaster { server_id: server_id.and_then(ServerId::new), group }))
-    };
-    Ok(peers.into_iter().filter_map(to_expected).collect())
 }
 
 #[cfg(test)]

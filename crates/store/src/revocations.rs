@@ -6,35 +6,26 @@ use std::io;
 use mutirao_auth::Revocations;
 use serde::{Deserialize, Serialize};
 
-use super::DataDir;
+use super::{DataDir, json_file};
 
 pub(super) const FILE: &str = "revoked.json";
-const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
 struct RevocationsFile {
-    format: u32,
     tokens: Revocations,
 }
 
 /// Reads the list, which is empty if there is no file. A damaged file is an error, because ignoring it would make
 /// revoked tokens valid again.
 pub fn load(dir: &DataDir) -> io::Result<Revocations> {
-    let path = dir.join(FILE);
-    let why = match dir.read(FILE).map(|bytes| bytes.map(|bytes| serde_json::from_slice(&bytes))) {
-        Ok(None) => return Ok(Revocations::default()),
-        Ok(Some(Ok(RevocationsFile { format: FORMAT, tokens }))) => return Ok(tokens),
-        Ok(Some(Ok(RevocationsFile { format, .. }))) => format!("the file has format {format}; expected {FORMAT}"),
-        Ok(Some(Err(error))) => error.to_string(),
-        Err(error) => error.to_string(),
-    };
     let advice = "repair it, or delete it so that this node gets the revoked tokens from its peers";
-    Err(io::Error::other(format!("cannot read {}: {why}; {advice}", path.display())))
+    let stored = json_file::load(dir, FILE).map_err(|error| error.refuse_start(dir, FILE, advice))?;
+    Ok(stored.map(|RevocationsFile { tokens }| tokens).unwrap_or_default())
 }
 
 /// Replaces the list atomically and durably.
 pub fn save(dir: &DataDir, tokens: Revocations) -> io::Result<()> {
-    dir.replace_json(FILE, &RevocationsFile { format: FORMAT, tokens })
+    json_file::save(dir, FILE, &RevocationsFile { tokens })
 }
 
 #[cfg(test)]

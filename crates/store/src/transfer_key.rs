@@ -8,24 +8,21 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::DataDir;
+use super::{DataDir, json_file};
 
 pub(super) const FILE: &str = "passes.json";
-const FORMAT: u64 = 1;
 
 #[derive(Serialize, Deserialize)]
 struct TransferKeyFile {
-    format: u64,
     key: String,
 }
 
 /// Loads the key. Returns `None` if it is missing or unreadable.
 pub fn load(dir: &DataDir) -> Option<String> {
-    let stored: TransferKeyFile = serde_json::from_slice(&dir.read(FILE).ok()??).ok()?;
-    (stored.format == FORMAT).then_some(stored.key)
+    json_file::load(dir, FILE).ok()?.map(|TransferKeyFile { key }| key)
 }
 
 /// Stores a key durably.
 pub fn save(dir: &DataDir, key: &str) -> io::Result<()> {
-    dir.replace_json(FILE, &TransferKeyFile { format: FORMAT, key: key.to_owned() })
+    json_file::save(dir, FILE, &TransferKeyFile { key: key.to_owned() })
 }

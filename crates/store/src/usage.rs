@@ -14,14 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use super::DataDir;
 use super::history::HISTORY;
+use super::json_file::{self, LoadError};
 use super::writer::SnapshotWriter;
 
 pub(super) const FILE: &str = "usage.json";
-const FORMAT: u64 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct UsageFile {
-    format: u64,
     daily_from: u32,
     incomplete_until: Option<u32>,
     /// Day, kind, name, and the fields of [`Amounts`].
@@ -50,19 +49,17 @@ impl UsageStore {
     /// The file cannot be read or has a newer format, so it must not be overwritten; or the thread cannot be started.
     pub fn open(state: &DataDir) -> io::Result<(UsageStore, Option<StoredUsage>)> {
         let dir = history_dir(state);
-        let stored = match dir.read(FILE).and_then(|bytes| bytes.as_deref().map(parse).transpose()) {
-            Err(damage) if damage.kind() == io::ErrorKind::InvalidData => {
-                let aside = dir.join(&format!("{FILE}.damaged"));
-                std::fs::rename(dir.join(FILE), &aside)?;
-                let outcome = "usage is counted again from the jobs that are still stored";
-                log::warn!("{}: {damage}; renamed to {}; {outcome}", dir.join(FILE).display(), aside.display());
+        let stored = match read(&dir) {
+            Err(LoadError::Damaged(damage)) => {
+                let outcome = "; usage is counted again from the jobs that are still stored";
+                json_file::set_aside(&dir, FILE, &damage, outcome)?;
                 None
             }
-            other => other?,
+            other => other.map_err(io::Error::other)?,
         };
         let write = |dir: &DataDir, usage: &StoredUsage| {
             mutirao_os::create_dir(&dir.path)?;
-            dir.replace_json(FILE, &to_file(usage))
+            json_file::save(dir, FILE, &to_file(usage))
         };
         Ok((UsageStore(SnapshotWriter::start(dir, FILE, write)?), stored))
     }
@@ -82,19 +79,9 @@ pub(super) fn convert(from: &DataDir, to: &DataDir) -> io::Result<()> {
     history_dir(from).read(FILE)?.map_or(Ok(()), |content| history_dir(to).replace(FILE, content))
 }
 
-/// Parses the file. Fails with `InvalidData` if it is corrupt.
-fn parse(bytes: &[u8]) -> io::Result<StoredUsage> {
-    #[derive(Deserialize)]
-    struct Header {
-        format: u64,
-    }
-    let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-    let Header { format } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
-    if format != FORMAT {
-        return Err(io::Error::other(format!("the file has format {format}; this version reads format {FORMAT}")));
-    }
-    let file = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
-    from_file(file).ok_or_else(|| damaged("it has an invalid id or kind of account".to_owned()))
+fn read(dir: &DataDir) -> Result<Option<StoredUsage>, LoadError> {
+    let invalid = || LoadError::Damaged("it has an invalid id or kind of account".to_owned());
+    json_file::load(dir, FILE)?.map(|file| from_file(file).ok_or_else(invalid)).transpose()
 }
 
 fn from_file(file: UsageFile) -> Option<StoredUsage> {
@@ -136,7 +123,6 @@ fn to_file(StoredUsage { state, uncounted }: &StoredUsage) -> UsageFile {
         (job, worker.to_string(), mark.until_ms, mark.measured, mark.counted)
     });
     UsageFile {
-        format: FORMAT,
         daily_from: state.totals.daily_from,
         incomplete_until: state.totals.incomplete_until,
         totals,
@@ -160,13 +146,15 @@ mod tests {
 
     #[test]
     fn format_1_is_read_written_and_encrypted() {
-        let usage = parse(FORMAT_1.as_bytes()).unwrap();
-        assert_eq!(serde_json::to_string(&to_file(&usage)).unwrap(), FORMAT_1);
         let bases = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let plain = DataDir::plain(bases[0].path());
         let encrypted = DataDir { cipher: Cipher::temporary(), ..DataDir::plain(bases[1].path()) };
         [&plain, &encrypted].iter().for_each(|dir| fs::create_dir(dir.join(HISTORY)).unwrap());
-        fs::write(plain.join(HISTORY).join(FILE), FORMAT_1).unwrap();
+        let file = plain.join(HISTORY).join(FILE);
+        fs::write(&file, FORMAT_1).unwrap();
+        let usage = read(&history_dir(&plain)).unwrap().unwrap();
+        json_file::save(&history_dir(&plain), FILE, &to_file(&usage)).unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), format!("{FORMAT_1}\n"));
         crate::history::convert(&plain, &encrypted).unwrap();
         assert!(!fs::read(encrypted.join(HISTORY).join(FILE)).unwrap().starts_with(br#"{"format""#));
         assert_eq!(UsageStore::open(&encrypted).unwrap().1, Some(usage));

@@ -45,6 +45,9 @@ impl Writer {
     pub fn finish(self) {}
 }
 
+/// Replaces a file in the directory with a snapshot.
+type WriteFn<T> = fn(&DataDir, &T) -> io::Result<()>;
+
 /// A thread that writes the newest content of one small file. Dropping it writes what is queued, waiting at most half a
 /// second.
 #[derive(Debug)]
@@ -56,16 +59,21 @@ pub(super) struct SnapshotWriter<T> {
 
 impl<T: Send + 'static> SnapshotWriter<T> {
     /// Starts the thread. `name` is the file that `write` replaces.
-    pub(super) fn start(
-        dir: DataDir,
-        name: &str,
-        write: fn(&DataDir, &T) -> io::Result<()>,
-    ) -> io::Result<SnapshotWriter<T>> {
+    pub(super) fn start(dir: DataDir, name: &str, write: WriteFn<T>) -> io::Result<SnapshotWriter<T>> {
         let (newest, waiting) = bounded(1);
         let file = dir.join(name);
         let snapshots = waiting.clone();
         let body = move || write_all(&snapshots, |snapshot| write(&dir, snapshot), &file);
         Ok(SnapshotWriter { waiting, thread: WriterThread::start("store", "state", newest, body)? })
+    }
+
+    /// Like [`SnapshotWriter::save`], but starts the thread if `writer` has none. If that fails, the snapshot is
+    /// dropped with a warning, and the next call tries again.
+    pub(super) fn save_lazily(writer: &mut Option<Self>, dir: &DataDir, name: &str, write: WriteFn<T>, snapshot: T) {
+        match writer.take().map_or_else(|| SnapshotWriter::start(dir.clone(), name, write), Ok) {
+            Ok(started) => writer.insert(started).save(snapshot),
+            Err(error) => log::warn!("state: cannot start a thread to save {name}: {error}"),
+        }
     }
 
     /// Queues a snapshot without blocking, replacing any snapshot that is still queued.
