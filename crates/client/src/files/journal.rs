@@ -5,17 +5,14 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::Object;
-use mutirao_os::{create_scratch_dir, state_directory};
+use mutirao_os::state_directory;
 use serde::{Deserialize, Serialize};
 
-use crate::json_lines::{self, StoredPath};
-
-/// Above this size in bytes, the journal is compacted each time that its size crosses a power of two.
-const COMPACT_THRESHOLD: u64 = 1 << 20;
+use crate::json_lines::{self, Journal, StoredPath};
 
 /// The origin of the file at an output's path.
 #[derive(Clone, Copy, Deserialize, PartialEq, Serialize)]
@@ -71,9 +68,8 @@ pub(super) struct JournalState {
 }
 
 impl JournalState {
-    fn read(mut file: &File) -> io::Result<JournalState> {
+    fn read(file: &File) -> io::Result<JournalState> {
         let mut state = JournalState::default();
-        file.rewind()?;
         for line in json_lines::read(file) {
             let (StoredPath(path), change) = line?;
             state.apply(path, change);
@@ -99,19 +95,15 @@ impl JournalState {
 /// never reads it.
 #[derive(Default)]
 pub(super) struct SaveJournal {
-    file: Option<File>,
+    /// The open journal, and its path.
+    file: Option<(Journal, PathBuf)>,
     state: Option<JournalState>,
     has_failed: bool,
 }
 
 impl SaveJournal {
     pub(super) fn state(&mut self) -> &JournalState {
-        let read = || {
-            let file = File::open(location()?)?;
-            // Ignore errors, because some network file systems do not support locks.
-            let _: io::Result<()> = file.lock_shared();
-            JournalState::read(&file)
-        };
+        let read = || JournalState::read(&json_lines::open_to_read(&location()?)?);
         self.state.get_or_insert_with(|| read().unwrap_or_default())
     }
 
@@ -132,22 +124,10 @@ impl SaveJournal {
     }
 
     fn append(&mut self, path: &Path, change: &JournalChange) -> io::Result<()> {
-        let open = || {
-            let location = location()?;
-            location.parent().map_or(Ok(()), create_scratch_dir)?;
-            File::options().create(true).read(true).append(true).open(location)
-        };
-        // After an error the file is closed, which also unlocks it.
-        let mut file = self.file.take().map_or_else(open, Ok)?;
-        let _: io::Result<()> = file.lock();
-        let line = line(path, change)?;
-        file.write_all(&line)?;
-        let size = file.stream_position()?;
-        if size >= COMPACT_THRESHOLD && size - (1 << size.ilog2()) < line.len() as u64 {
-            compact(&file, path)?;
-        }
-        let _: io::Result<()> = file.unlock();
-        self.file = Some(file);
+        let open = || location().and_then(|location| Ok((Journal::open(&location)?, location)));
+        let (mut journal, location) = self.file.take().map_or_else(open, Ok)?;
+        journal.append_compacting(&location, &(StoredPath::from(path), change), |file| live_lines(file, path))?;
+        self.file = Some((journal, location));
         Ok(())
     }
 }
@@ -157,22 +137,12 @@ pub(super) fn location() -> io::Result<PathBuf> {
     Ok(base.join("saved").join(json_lines::name_for(&std::env::current_dir()?)))
 }
 
-fn line(path: &Path, change: &JournalChange) -> io::Result<Vec<u8>> {
-    json_lines::line(&(StoredPath::from(path), change))
-}
-
-/// Rewrites the journal if that at least halves its size. Entries whose files are missing are dropped, except for
-/// `newest`, whose file is about to be written.
-fn compact(mut file: &File, newest: &Path) -> io::Result<()> {
+/// The lines of a compacted journal. Entries whose files are missing are dropped, except for `newest`, whose file is
+/// about to be written.
+fn live_lines(file: &File, newest: &Path) -> io::Result<Vec<u8>> {
     let JournalState { mut entries, unsaved } = JournalState::read(file)?;
     entries.retain(|path, _| path == newest || path.symlink_metadata().is_ok());
-    let entries = entries.into_iter().map(|(path, entry)| line(&path, &JournalChange::Set(entry)));
-    let unsaved = unsaved.into_iter().map(|(path, unsaved)| line(&path, &JournalChange::Unsaved(unsaved)));
-    let lines = entries.chain(unsaved).collect::<io::Result<Vec<_>>>()?.concat();
-    if 2 * lines.len() as u64 <= file.metadata()?.len() {
-        // Windows cannot truncate a file through a handle that appends.
-        File::create(location()?)?;
-        file.write_all(&lines)?;
-    }
-    Ok(())
+    let entries = entries.into_iter().map(|(path, entry)| (StoredPath(path), JournalChange::Set(entry)));
+    let unsaved = unsaved.into_iter().map(|(path, unsaved)| (StoredPath(path), JournalChange::Unsaved(unsaved)));
+    json_lines::lines(entries.chain(unsaved))
 }

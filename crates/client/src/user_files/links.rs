@@ -9,23 +9,20 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Seek, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Mutex;
 
 use mutirao_files::Object;
 use mutirao_files::project::is_in_git;
-use mutirao_os::{FileStamp, create_scratch_dir, state_directory};
+use mutirao_os::{FileStamp, state_directory};
 use serde::{Deserialize, Serialize};
 
 use super::{canonical, canonical_parent, locked};
-use crate::json_lines::{self, StoredPath};
+use crate::json_lines::{self, Journal, StoredPath};
 
 /// The maximum number of symlinks in one path, as on Linux.
 const MAX_HOPS: usize = 40;
-
-/// Above this size in bytes, the records of deleted links are dropped each time that the size crosses a power of two.
-const COMPACT_THRESHOLD: u64 = 1 << 20;
 
 /// The places to which a job's link may lead. Both paths are canonical.
 #[derive(Clone, Deserialize, Serialize)]
@@ -87,22 +84,10 @@ fn read(file: &File) -> LinkRecords {
 /// Records that a job has returned the link that is about to be created at this canonical path.
 pub(super) fn record(path: &Path, text: Object, bounds: &LinkBounds) -> io::Result<()> {
     let location = location()?;
-    location.parent().map_or(Ok(()), create_scratch_dir)?;
-    let mut file = File::options().create(true).read(true).append(true).open(location)?;
-    // Ignore errors, because some network file systems do not support locks.
-    let _: io::Result<()> = file.lock();
-    let line = json_lines::line(&LinkRecord { path: path.into(), text, bounds: bounds.clone() })?;
-    let size = file.metadata()?.len() + line.len() as u64;
-    if size >= COMPACT_THRESHOLD && size - (1 << size.ilog2()) < line.len() as u64 {
-        file.rewind()?;
-        let live = read(&file).into_values().filter(|record| record.path.is_symlink());
-        let lines = live.map(|record| json_lines::line(&record)).collect::<io::Result<Vec<_>>>()?.concat();
-        if 2 * lines.len() as u64 <= size {
-            file.set_len(0)?;
-            file.write_all(&lines)?;
-        }
-    }
-    file.write_all(&line)
+    let new = LinkRecord { path: path.into(), text, bounds: bounds.clone() };
+    let live_lines =
+        |file: &File| json_lines::lines(read(file).values().filter(|record| record.path.is_symlink()).chain([&new]));
+    Journal::open(&location)?.append_compacting(&location, &new, live_lines)
 }
 
 /// The bounds of the link at this canonical path, if a job has returned it.
@@ -111,9 +96,7 @@ fn bounds_of(link: &Path) -> Option<LinkBounds> {
     let stamp = FileStamp::at(&location).ok()?;
     let mut loaded = locked(&LOADED);
     if loaded.as_ref().is_none_or(|(known, _)| *known != stamp) {
-        let file = File::open(location).ok()?;
-        let _: io::Result<()> = file.lock_shared();
-        *loaded = Some((stamp, read(&file)));
+        *loaded = Some((stamp, read(&json_lines::open_to_read(&location).ok()?)));
     }
     let text = Object::of(fs::read_link(link).ok()?.as_os_str().as_encoded_bytes());
     loaded.as_ref()?.1.get(&(link.to_owned(), text)).map(|record| record.bounds.clone())

@@ -4,8 +4,7 @@
 //! Logs are in `logs/DIRECTORY/` of the home trash, where `DIRECTORY` stands for the command's working directory. If
 //! that cannot be written, they are in the trash of the working directory. A running command holds a lock on its log.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::FileVersion;
 use super::directory::{DirEntry, OpenOptions};
 use super::trash::{self, LOGS, Trash};
-use crate::json_lines::{self, StoredPath};
+use crate::json_lines::{self, Journal, StoredPath};
 
 /// The kind of command that wrote a log.
 #[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
@@ -95,14 +94,14 @@ impl UndoLog {
     }
 
     /// Creates a log, and returns it locked. Fails if no trash can be written.
-    pub(super) fn create(id: &str, header: &UndoLogHeader) -> io::Result<File> {
+    pub(super) fn create(id: &str, header: &UndoLogHeader) -> io::Result<Journal> {
         let create_in = |trash: Trash| {
             let logs = trash.dir.entry(LOGS).private_dir()?;
             let entry = logs.entry(json_lines::name_for(&header.directory)).private_dir()?.entry(id);
-            let mut file = entry.open(OpenOptions::new().append(true).create_new(true))?;
+            let mut file = Journal(entry.open(OpenOptions::new().append(true).create_new(true))?);
             // Ignore errors, because some network file systems do not support locks.
-            let _: io::Result<()> = file.lock();
-            let written = file.write_all(&json_lines::line(&UndoLogLine::Header(header.clone()))?);
+            let _: io::Result<()> = file.0.lock();
+            let written = file.append(&UndoLogLine::Header(header.clone()));
             written.map(|()| file).inspect_err(|_| drop(entry.remove_file()))
         };
         let at_home = Trash::create_home().and_then(create_in);
@@ -153,12 +152,9 @@ impl UndoLog {
     }
 
     /// Opens and locks the log for appending. Fails with `WouldBlock` while its command is running.
-    pub(super) fn lock(&self) -> io::Result<File> {
-        let file = self.file()?.open(OpenOptions::new().append(true))?;
-        match file.try_lock() {
-            Err(fs::TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
-            _ => Ok(file),
-        }
+    pub(super) fn lock(&self) -> io::Result<Journal> {
+        let file = Journal(self.file()?.open(OpenOptions::new().append(true))?);
+        if file.try_lock() { Ok(file) } else { Err(io::ErrorKind::WouldBlock.into()) }
     }
 
     pub(super) fn lines(&self) -> io::Result<Vec<UndoLogLine>> {

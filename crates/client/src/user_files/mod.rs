@@ -23,8 +23,7 @@ pub mod undo;
 mod version;
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
@@ -40,7 +39,7 @@ use self::log::{LoggedAction, UndoLog, UndoLogHeader, UndoLogLine};
 pub use self::partial::{Destination, PartialFile};
 use self::trash::Trash;
 pub use self::version::{DirListingCache, FileVersion, canonical, canonical_parent};
-use crate::json_lines;
+use crate::json_lines::{self, Journal};
 
 /// Free disk space is checked each time that this many bytes have been moved to the trash.
 const EVICT_AFTER_BYTES: u64 = 8 << 20;
@@ -86,7 +85,7 @@ struct UndoRecorder {
     id: String,
     header: UndoLogHeader,
     /// The undo log file. `None` until the first line is written.
-    log: Option<File>,
+    log: Option<Journal>,
     has_warned: bool,
     /// A counter that gives each file moved to a trash a unique name.
     count: usize,
@@ -466,14 +465,14 @@ impl UserFiles {
 }
 
 impl UndoRecorder {
-    fn log(&mut self) -> io::Result<&mut File> {
+    fn log(&mut self) -> io::Result<&mut Journal> {
         let create = || UndoLog::create(&self.id, &self.header).inspect(|_| trash::expire(&self.header.directory));
         let file = self.log.take().map_or_else(create, Ok)?;
         Ok(self.log.insert(file))
     }
 
     fn append(&mut self, line: &UndoLogLine) -> io::Result<()> {
-        let written = self.log().and_then(|log| log.write_all(&json_lines::line(line)?));
+        let written = self.log().and_then(|log| log.append(line));
         written.map_err(|error| io::Error::new(error.kind(), format!("cannot write the undo log: {error}")))
     }
 

@@ -9,7 +9,6 @@
 //! several commands if it was resumed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -100,7 +99,7 @@ pub fn undo(target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoErr
     }
     let is_running =
         |error: io::Error| if error.kind() == ErrorKind::WouldBlock { UndoError::Running } else { error.into() };
-    let _locks = chosen.iter().map(|log| log.lock().map_err(is_running)).collect::<Result<Vec<File>, _>>()?;
+    let _locks = chosen.iter().map(|log| log.lock().map_err(is_running)).collect::<Result<Vec<_>, _>>()?;
     let mut changes = Vec::new();
     for log in &chosen {
         changes.extend(changes_to_revert(log, if is_redo { None } else { job.as_deref() })?);

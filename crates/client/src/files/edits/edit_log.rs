@@ -6,16 +6,16 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
 
-use mutirao_os::{CommitMode, create_scratch_dir, replace_private};
+use mutirao_os::{CommitMode, replace_private};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::record::LONG_RESUME_WINDOW;
 use crate::files::saved::SavedOutputs;
 use crate::files::{journal, note};
-use crate::json_lines::{self, StoredPath};
+use crate::json_lines::{self, Journal, StoredPath};
 use crate::user_files::FileVersion;
 use crate::user_files::undo::roll_back_killed;
 
@@ -81,7 +81,7 @@ pub(super) enum EditLogLine {
 pub(super) struct EditLog {
     path: PathBuf,
     /// The log file, opened when the first line is appended. A shared lock is held on it while it is open.
-    file: Option<File>,
+    file: Option<Journal>,
     has_failed: bool,
     pub jobs: HashMap<(u64, u32), EditJob>,
     pub runs: HashMap<String, EditRun>,
@@ -116,11 +116,7 @@ impl EditLog {
 
     /// Reads a log. One that has expired or is unreadable counts as empty.
     fn read(path: PathBuf) -> EditLog {
-        if mutirao_os::FileStamp::at(&path)
-            .is_ok_and(|stamp| stamp.modified.elapsed().is_ok_and(|age| age > LONG_RESUME_WINDOW))
-        {
-            let _: io::Result<()> = fs::remove_file(&path);
-        }
+        let _: io::Result<bool> = json_lines::expire(&path, LONG_RESUME_WINDOW);
         let lines = File::open(&path).into_iter().flat_map(json_lines::read).map_while(Result::ok);
         let mut log = EditLog { path, ..EditLog::default() };
         lines.for_each(|line| log.apply(line));
@@ -138,16 +134,8 @@ impl EditLog {
     }
 
     pub(super) fn add(&mut self, line: EditLogLine) {
-        let open = || {
-            self.path.parent().map_or(Ok(()), create_scratch_dir)?;
-            let file = File::options().create(true).read(cfg!(unix)).append(true).open(&self.path)?;
-            // Ignore errors: some network file systems have no locks. Windows refuses this lock, which would block all
-            // writers there anyway.
-            let _: io::Result<()> = file.lock_shared();
-            Ok(file)
-        };
-        let file = self.file.take().map_or_else(open, Ok);
-        match file.and_then(|mut file| file.write_all(&json_lines::line(&line)?).map(|()| file)) {
+        let file = self.file.take().map_or_else(|| Journal::open_shared(&self.path), Ok);
+        match file.and_then(|mut file| file.append(&line).map(|()| file)) {
             Ok(file) => self.file = Some(file),
             Err(error) if !std::mem::replace(&mut self.has_failed, true) => {
                 note(&format!(
@@ -186,10 +174,7 @@ impl EditLog {
 
     /// Drops the lines that no later command needs, unless another command is using the file.
     pub(super) fn compact(&mut self) {
-        let Some(file) = self.file.take() else { return };
-        if matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) {
-            return;
-        }
+        let Some(_locked) = self.file.take().filter(Journal::try_lock) else { return };
         let stored = EditLog::read(self.path.clone());
         let unfinished = stored.unfinished_runs();
         let EditLog { path, mut jobs, mut runs, .. } = stored;
@@ -202,15 +187,10 @@ impl EditLog {
             .map(EditLogLine::Run)
             .chain(jobs.into_values().map(EditLogLine::Job));
         // If compaction fails, the original file remains and is still valid.
-        let _: io::Result<()> =
-            lines.map(|line| json_lines::line(&line)).collect::<io::Result<Vec<_>>>().and_then(|lines| {
-                match path.parent().zip(path.file_name()) {
-                    Some((dir, name)) if !lines.is_empty() => {
-                        replace_private(dir, name, &lines.concat(), CommitMode::UNSYNCED)
-                    }
-                    _ => fs::remove_file(&path),
-                }
-            });
+        let _: io::Result<()> = json_lines::lines(lines).and_then(|lines| match path.parent().zip(path.file_name()) {
+            Some((dir, name)) if !lines.is_empty() => replace_private(dir, name, &lines, CommitMode::UNSYNCED),
+            _ => fs::remove_file(&path),
+        });
     }
 }
 

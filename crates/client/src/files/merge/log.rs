@@ -6,13 +6,11 @@
 //! resumed spans several.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use mutirao_files::TreePath;
 use mutirao_files::listing::{escape, unescape};
-use mutirao_os::create_scratch_dir;
 use mutirao_wire::batch::digest;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +18,7 @@ use crate::engine::record::LONG_RESUME_WINDOW;
 use crate::files::incidental::is_cache;
 use crate::files::inputs::InputFiles;
 use crate::files::journal;
-use crate::json_lines;
+use crate::json_lines::{self, Journal};
 use crate::user_files::FileVersion;
 
 /// One line of the merge log. Paths are escaped as in a listing.
@@ -59,7 +57,7 @@ struct LastChange {
 /// The state of one merging run, as recorded in its log.
 #[derive(Default)]
 pub(super) struct MergeLog {
-    file: Option<File>,
+    file: Option<Journal>,
     path: PathBuf,
     /// The version of each project file that was sent to the jobs.
     sent: BTreeMap<TreePath, FileVersion>,
@@ -80,8 +78,7 @@ impl MergeLog {
     pub(super) fn all(prefix: &str) -> impl Iterator<Item = MergeLog> {
         let entries = directory().and_then(fs::read_dir).into_iter().flatten().flatten();
         entries.filter_map(move |entry| {
-            if entry.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > LONG_RESUME_WINDOW) {
-                let _: io::Result<()> = fs::remove_file(entry.path());
+            if json_lines::expire(&entry.path(), LONG_RESUME_WINDOW).ok()? {
                 return None;
             }
             if entry.file_name().to_str()?.starts_with(prefix) { MergeLog::open(&entry.path()).ok() } else { None }
@@ -90,17 +87,15 @@ impl MergeLog {
 
     /// Starts or continues the log with this name. Fails if the state directory cannot be written.
     pub(super) fn start(name: &str) -> io::Result<MergeLog> {
-        let dir = directory()?;
-        create_scratch_dir(&dir)?;
-        let mut log = MergeLog::open(&dir.join(name))?;
+        let mut log = MergeLog::open(&directory()?.join(name))?;
         log.add(MergeLogLine::Started);
         Ok(log)
     }
 
     fn open(path: &Path) -> io::Result<MergeLog> {
-        let file = File::options().create(true).read(true).append(true).open(path)?;
+        let file = Journal::open(path)?;
         let mut log = MergeLog { path: path.to_owned(), ..MergeLog::default() };
-        for line in json_lines::read(&file) {
+        for line in json_lines::read(&file.0) {
             log.apply(line?);
         }
         Ok(MergeLog { file: Some(file), ..log })
@@ -144,7 +139,7 @@ impl MergeLog {
     }
 
     fn add(&mut self, line: MergeLogLine) {
-        if let Some(Err(error)) = self.file.as_mut().map(|file| file.write_all(&json_lines::line(&line)?)) {
+        if let Some(Err(error)) = self.file.as_mut().map(|file| file.append(&line)) {
             warn_unrecorded(&error);
             self.file = None;
         }
