@@ -79,13 +79,15 @@ pub(crate) fn mount_kind(path: &Path) -> MountKind {
     }
 }
 
+/// The magic number of the file system that holds `path` or its nearest existing parent, as in `statfs(2)`.
 #[cfg(target_os = "linux")]
-fn filesystem_type(path: &Path) -> u32 {
+pub fn filesystem_type(path: &Path) -> u32 {
     path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()).map_or(0, |system| system.f_type as u32)
 }
 
+/// Always 0, because only Linux has magic numbers of file systems.
 #[cfg(not(target_os = "linux"))]
-fn filesystem_type(_path: &Path) -> u32 {
+pub fn filesystem_type(_path: &Path) -> u32 {
     0
 }
 

@@ -1,5 +1,5 @@
 //! Operating system services for both clients and nodes: clocks, the state directory, file stamps, atomic file
-//! replacement, permissions, inherited signals, and the program's name.
+//! replacement, inotify, permissions, inherited signals, and the program's name.
 //!
 //! This crate depends on `primitives`. Code that only an event loop needs is in `runtime`, and process trees are in
 //! `process`.
@@ -7,6 +7,7 @@
 mod clocks;
 mod directories;
 pub mod fingerprints;
+pub mod inotify;
 mod permissions;
 mod program;
 mod removal;
@@ -18,8 +19,8 @@ mod versions;
 
 pub use clocks::{now, wall_clock};
 pub use directories::{
-    MissingVariable, create_dir, create_scratch_dir, disk_space, is_on_cluster_filesystem, is_on_network,
-    local_directory, needs_ticket, no_state_directory, state_directory, sync_dir,
+    MissingVariable, create_dir, create_scratch_dir, disk_space, filesystem_type, is_on_cluster_filesystem,
+    is_on_network, local_directory, needs_ticket, no_state_directory, state_directory, sync_dir,
 };
 pub use permissions::{copy_extended_attributes, is_write_protected, user_id};
 pub use program::{InvokedName, PROGRAM};

@@ -8,9 +8,14 @@
 //! There is no watch outside Linux, on file systems that other machines may change, and beyond the limit on watches.
 //! If events are lost, a watch is lost for good, because it no longer knows which files are open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ffi::OsStr;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use std::{fs, thread};
 
-pub(super) use system::{ChangeMonitor, ChangeWatch};
+use mutirao_os::inotify::{self, ATTRIB, CLOSE_NOWRITE, CLOSE_WRITE, Inotify, InotifyEvent, NAME_CHANGES, OPEN};
 
 use crate::TreePath;
 
@@ -18,306 +23,233 @@ use crate::TreePath;
 /// everything below it, so the empty path asks for a full scan.
 pub(super) type Suspects = BTreeMap<TreePath, bool>;
 
-#[cfg(target_os = "linux")]
-mod system {
-    use std::collections::{HashMap, HashSet};
-    use std::ffi::OsStr;
-    use std::mem::MaybeUninit;
-    use std::os::fd::OwnedFd;
-    use std::os::unix::ffi::OsStrExt;
-    use std::path::Path;
-    use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-    use std::time::Duration;
-    use std::{fs, thread};
+/// overlayfs reports that a file is closed even if it is still mapped.
+const OVERLAY: u32 = 0x794c_7630;
 
-    use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    use rustix::fs::FsWord;
-    use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-    use rustix::io::Errno;
+/// The file systems that only this kernel changes: ext4, XFS, Btrfs, ZFS, F2FS, tmpfs and overlayfs.
+const LOCAL: [u32; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0x0102_1994, OVERLAY];
 
-    use super::Suspects;
-    use crate::TreePath;
+/// The pause between two reads of the event queue, which lets events accumulate.
+const READ_INTERVAL: Duration = Duration::from_millis(2);
 
-    /// overlayfs reports that a file is closed even if it is still mapped.
-    const OVERLAY: u32 = 0x794c_7630;
+/// How often an idle reader checks whether its queue is still in use.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// The file systems that only this kernel changes: ext4, XFS, Btrfs, ZFS, F2FS, tmpfs and overlayfs.
-    const LOCAL: [u32; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0x0102_1994, OVERLAY];
+/// What the events have shown about one run's directory.
+#[derive(Default)]
+struct Findings {
+    suspects: Suspects,
+    /// The open files, each with the number of times that it is open.
+    open: HashMap<TreePath, u32>,
+    /// On overlayfs, the files that were ever open for writing. `None` on other file systems.
+    maybe_mapped: Option<HashSet<TreePath>>,
+}
 
-    /// The pause between two reads of the event queue, which lets events accumulate.
-    const READ_INTERVAL: Duration = Duration::from_millis(2);
-
-    /// How often an idle reader checks whether its queue is still in use.
-    const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
-
-    const NAME_CHANGES: ReadFlags =
-        ReadFlags::CREATE.union(ReadFlags::DELETE).union(ReadFlags::MOVED_FROM).union(ReadFlags::MOVED_TO);
-
-    /// What the events have shown about one run's directory.
-    #[derive(Default)]
-    struct Findings {
-        suspects: Suspects,
-        /// The open files, each with the number of times that it is open.
-        open: HashMap<TreePath, u32>,
-        /// On overlayfs, the files that were ever open for writing. `None` on other file systems.
-        maybe_mapped: Option<HashSet<TreePath>>,
-    }
-
-    impl Findings {
-        fn record(&mut self, name: &TreePath, event: ReadFlags, child: Option<&OsStr>) {
-            if let Some(child) = child {
-                if event.intersects(NAME_CHANGES) {
-                    self.suspects.insert(name.child(child), true);
-                }
-                return;
+impl Findings {
+    fn record(&mut self, name: &TreePath, event: u32, child: Option<&OsStr>) {
+        if let Some(child) = child {
+            if event & NAME_CHANGES != 0 {
+                self.suspects.insert(name.child(child), true);
             }
-            // The worker moves the whole directory into the sandbox of a resident process, and back. If another
-            // directory takes its place, the inode shows that.
-            if name.is_empty() && event.contains(ReadFlags::MOVE_SELF) {
-                return;
-            }
-            if event == ReadFlags::OPEN {
-                *self.open.entry(name.clone()).or_default() += 1;
-            } else if event == ReadFlags::CLOSE_WRITE || event == ReadFlags::CLOSE_NOWRITE {
-                match self.open.get_mut(name) {
-                    Some(count @ 2..) => *count -= 1,
-                    _ => _ = self.open.remove(name),
-                }
-            }
-            if let (Some(mapped), ReadFlags::CLOSE_WRITE) = (&mut self.maybe_mapped, event) {
-                mapped.insert(name.clone());
-            }
-            if !event.intersects(ReadFlags::OPEN | ReadFlags::CLOSE_NOWRITE) {
-                *self.suspects.entry(name.clone()).or_default() |= !event.contains(ReadFlags::ATTRIB);
+            return;
+        }
+        // The worker moves the whole directory into the sandbox of a resident process, and back. If another
+        // directory takes its place, the inode shows that.
+        if name.is_empty() && event & inotify::MOVE_SELF != 0 {
+            return;
+        }
+        if event == OPEN {
+            *self.open.entry(name.clone()).or_default() += 1;
+        } else if event == CLOSE_WRITE || event == CLOSE_NOWRITE {
+            match self.open.get_mut(name) {
+                Some(count @ 2..) => *count -= 1,
+                _ => _ = self.open.remove(name),
             }
         }
-    }
-
-    #[derive(Default)]
-    struct QueueState {
-        /// For each inotify watch, the id of its [`ChangeWatch`] and the watched entry.
-        entries: HashMap<i32, (u64, TreePath)>,
-        /// The findings of each [`ChangeWatch`] that is not lost.
-        findings: HashMap<u64, Findings>,
-        next_id: u64,
-        /// The number of watches that have been promised to all [`ChangeWatch`]es.
-        reserved: usize,
-    }
-
-    /// An inotify instance. All directories share one, because a user may have only a few.
-    struct EventQueue {
-        events: OwnedFd,
-        /// The number of events that the kernel's queue holds.
-        capacity: usize,
-        /// Half of the watches that all programs of the user may have.
-        max_watches: usize,
-        state: Mutex<QueueState>,
-    }
-
-    impl EventQueue {
-        /// Creates the instance, and a thread that keeps its queue from overflowing during a run.
-        fn start() -> Option<Arc<EventQueue>> {
-            let limit = |name| fs::read_to_string(format!("/proc/sys/fs/inotify/{name}")).ok()?.trim().parse().ok();
-            let queue = Arc::new(EventQueue {
-                capacity: limit("max_queued_events")?,
-                max_watches: limit("max_user_watches")? / 2,
-                events: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?,
-                state: Mutex::default(),
-            });
-            let weak = Arc::downgrade(&queue);
-            let follow = move || {
-                while let Some(queue) = weak.upgrade() {
-                    let _: Result<_, _> = poll(&mut [PollFd::new(&queue.events, PollFlags::IN)], Some(&IDLE_TIMEOUT));
-                    drop(queue.current_state());
-                    thread::sleep(READ_INTERVAL);
-                }
-            };
-            thread::Builder::new().name("changes".to_owned()).spawn(follow).ok().and(Some(queue))
+        if let (Some(mapped), CLOSE_WRITE) = (&mut self.maybe_mapped, event) {
+            mapped.insert(name.clone());
         }
-
-        fn state(&self) -> MutexGuard<'_, QueueState> {
-            self.state.lock().unwrap_or_else(PoisonError::into_inner)
-        }
-
-        /// The state, including all events that happened before this call.
-        fn current_state(&self) -> MutexGuard<'_, QueueState> {
-            let mut state = self.state();
-            let QueueState { entries, findings, .. } = &mut *state;
-            let mut buffer = [MaybeUninit::uninit(); 16 << 10];
-            let mut reader = inotify::Reader::new(&self.events, &mut buffer);
-            let mut count = 0;
-            // Stop after one queue's worth, because a busy job could otherwise hold the lock for ever.
-            while count <= self.capacity || !reader.is_buffer_empty() {
-                count += 1;
-                match reader.next() {
-                    Err(Errno::AGAIN) => break,
-                    Ok(event) if !event.events().contains(ReadFlags::QUEUE_OVERFLOW) => {
-                        if let Some((id, name)) = entries.get(&event.wd())
-                            && let Some(findings) = findings.get_mut(id)
-                        {
-                            let child = event.file_name().map(|child| OsStr::from_bytes(child.to_bytes()));
-                            findings.record(name, event.events(), child);
-                        }
-                    }
-                    _ => findings.clear(),
-                }
-            }
-            state
-        }
-    }
-
-    /// The source of a worker's [`ChangeWatch`]es. It uses no resources until the first one is needed.
-    #[derive(Default)]
-    pub(in crate::worker) struct ChangeMonitor(OnceLock<Option<Arc<EventQueue>>>);
-
-    impl ChangeMonitor {
-        /// The queue, if it can report the changes of this many entries in `dir`, and whether `dir` is on overlayfs.
-        fn queue_for(&self, dir: &Path, entries: usize) -> Option<(&Arc<EventQueue>, bool)> {
-            let kind = rustix::fs::statfs(dir).ok()?.f_type;
-            let kind = LOCAL.into_iter().find(|known| *known as FsWord == kind)?;
-            let queue = self.0.get_or_init(EventQueue::start).as_ref()?;
-            (entries <= queue.max_watches).then_some((queue, kind == OVERLAY))
-        }
-
-        /// Whether this many entries in `dir` can be watched, if other watches make room.
-        pub(in crate::worker) fn supports(&self, dir: &Path, entries: usize) -> bool {
-            self.queue_for(dir, entries).is_some()
-        }
-
-        /// An empty watch with room for this many entries in `dir`. `None` if that is not supported, or if other
-        /// watches have taken the room.
-        pub(in crate::worker) fn watch(&self, dir: &Path, entries: usize) -> Option<ChangeWatch> {
-            let (queue, is_overlay) = self.queue_for(dir, entries)?;
-            let mut state = queue.state();
-            state.reserved = Some(state.reserved + entries).filter(|all| *all <= queue.max_watches)?;
-            state.next_id += 1;
-            let id = state.next_id;
-            state.findings.insert(id, Findings { maybe_mapped: is_overlay.then(HashSet::new), ..Findings::default() });
-            Some(ChangeWatch { queue: Arc::clone(queue), id, watches: HashMap::new(), reserved: entries })
-        }
-
-        /// Calls `work` while nobody reads the event queue. Its argument is the capacity of the queue.
-        #[cfg(test)]
-        pub(in crate::worker) fn while_stalled(&self, work: impl FnOnce(usize)) {
-            let queue = self.0.get().unwrap().as_ref().unwrap();
-            let _state = queue.state();
-            work(queue.capacity);
-        }
-    }
-
-    /// Watches the entries of one run's directory.
-    pub(in crate::worker) struct ChangeWatch {
-        queue: Arc<EventQueue>,
-        id: u64,
-        watches: HashMap<TreePath, i32>,
-        /// This watch's part of [`QueueState::reserved`].
-        reserved: usize,
-    }
-
-    impl ChangeWatch {
-        /// Watches an entry that was just created, and clears it of suspicion. If that fails, the watch is lost.
-        pub(in crate::worker) fn add(&mut self, name: &TreePath, path: &Path, is_dir: bool) {
-            // The kernel merges an event into an equal one before it, which would hide that a file is open twice. The
-            // directory's event for each `open` and `close` separates them.
-            let common = WatchFlags::ATTRIB
-                | WatchFlags::MOVE_SELF
-                | WatchFlags::DELETE_SELF
-                | WatchFlags::OPEN
-                | WatchFlags::CLOSE
-                | WatchFlags::DONT_FOLLOW;
-            let more = if is_dir { WatchFlags::from_bits_retain(NAME_CHANGES.bits()) } else { WatchFlags::MODIFY };
-            let mut state = self.queue.current_state();
-            if self.watches.len() == self.reserved && state.reserved < self.queue.max_watches {
-                self.reserved += 1;
-                state.reserved += 1;
-            }
-            if self.watches.len() < self.reserved
-                && let Some(findings) = state.findings.get_mut(&self.id)
-                && let Ok(watch) = inotify::add_watch(&self.queue.events, path, common | more)
-            {
-                findings.suspects.remove(name);
-                state.entries.insert(watch, (self.id, name.clone()));
-                self.watches.insert(name.clone(), watch);
-            } else {
-                state.findings.remove(&self.id);
-            }
-        }
-
-        /// Stops watching an entry, which makes it a suspect.
-        pub(in crate::worker) fn remove(&mut self, name: &TreePath) {
-            let Some(watch) = self.watches.remove(name) else { return };
-            let mut state = self.queue.current_state();
-            state.entries.remove(&watch);
-            // This fails if the entry has been deleted, which has removed its watch.
-            let _: Result<(), _> = inotify::remove_watch(&self.queue.events, watch);
-            if let Some(findings) = state.findings.get_mut(&self.id) {
-                findings.open.remove(name);
-                findings.maybe_mapped.iter_mut().for_each(|mapped| _ = mapped.remove(name));
-                findings.suspects.insert(name.clone(), true);
-            }
-        }
-
-        /// The suspects since the last call with `forget`. `None` if the watch is lost.
-        pub(in crate::worker) fn suspects(&self, forget: bool) -> Option<Suspects> {
-            let mut state = self.queue.current_state();
-            let findings = state.findings.get_mut(&self.id)?;
-            let mut all = if forget { std::mem::take(&mut findings.suspects) } else { findings.suspects.clone() };
-            let in_use = findings.open.keys().chain(findings.maybe_mapped.iter().flatten());
-            all.extend(in_use.map(|name| (name.clone(), true)));
-            Some(all)
-        }
-    }
-
-    impl Drop for ChangeWatch {
-        fn drop(&mut self) {
-            self.queue.state().findings.remove(&self.id);
-            // Each removal is an event, so read the queue in between.
-            for some in Vec::from_iter(self.watches.values()).chunks(256) {
-                let mut state = self.queue.current_state();
-                for watch in some {
-                    state.entries.remove(watch);
-                    let _: Result<(), _> = inotify::remove_watch(&self.queue.events, **watch);
-                }
-            }
-            self.queue.state().reserved -= self.reserved;
+        if event & (OPEN | CLOSE_NOWRITE) == 0 {
+            *self.suspects.entry(name.clone()).or_default() |= event & ATTRIB == 0;
         }
     }
 }
 
-#[cfg(not(target_os = "linux"))]
-mod system {
-    use std::path::Path;
+#[derive(Default)]
+struct QueueState {
+    /// For each inotify watch, the id of its [`ChangeWatch`] and the watched entry.
+    entries: HashMap<i32, (u64, TreePath)>,
+    /// The findings of each [`ChangeWatch`] that is not lost.
+    findings: HashMap<u64, Findings>,
+    next_id: u64,
+    /// The number of watches that have been promised to all [`ChangeWatch`]es.
+    reserved: usize,
+}
 
-    use super::Suspects;
-    use crate::TreePath;
+/// An inotify instance. All directories share one, because a user may have only a few.
+struct EventQueue {
+    events: Inotify,
+    /// The number of events that the kernel's queue holds.
+    capacity: usize,
+    /// Half of the watches that all programs of the user may have.
+    max_watches: usize,
+    state: Mutex<QueueState>,
+}
 
-    /// Provides no watches, so every directory is scanned.
-    #[derive(Default)]
-    pub(in crate::worker) struct ChangeMonitor(());
+impl EventQueue {
+    /// Creates the instance, and a thread that keeps its queue from overflowing during a run.
+    fn start() -> Option<Arc<EventQueue>> {
+        let limit = |name| fs::read_to_string(format!("/proc/sys/fs/inotify/{name}")).ok()?.trim().parse().ok();
+        let queue = Arc::new(EventQueue {
+            capacity: limit("max_queued_events")?,
+            max_watches: limit("max_user_watches")? / 2,
+            events: Inotify::new()?,
+            state: Mutex::default(),
+        });
+        let weak = Arc::downgrade(&queue);
+        let follow = move || {
+            while let Some(queue) = weak.upgrade() {
+                queue.events.stays_empty(IDLE_TIMEOUT);
+                drop(queue.current_state());
+                thread::sleep(READ_INTERVAL);
+            }
+        };
+        thread::Builder::new().name("changes".to_owned()).spawn(follow).ok().and(Some(queue))
+    }
 
-    impl ChangeMonitor {
-        pub(in crate::worker) fn supports(&self, _: &Path, _: usize) -> bool {
-            false
+    fn state(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The state, including all events that happened before this call.
+    fn current_state(&self) -> MutexGuard<'_, QueueState> {
+        let mut state = self.state();
+        let QueueState { entries, findings, .. } = &mut *state;
+        // Stop after one queue's worth, because a busy job could otherwise hold the lock for ever.
+        self.events.drain(self.capacity, |event| match event {
+            InotifyEvent::Seen { watch, mask, child } => {
+                if let Some((id, name)) = entries.get(&watch)
+                    && let Some(findings) = findings.get_mut(id)
+                {
+                    findings.record(name, mask, child);
+                }
+            }
+            InotifyEvent::Lost => findings.clear(),
+        });
+        state
+    }
+}
+
+/// The source of a worker's [`ChangeWatch`]es. It uses no resources until the first one is needed.
+#[derive(Default)]
+pub(super) struct ChangeMonitor(OnceLock<Option<Arc<EventQueue>>>);
+
+impl ChangeMonitor {
+    /// The queue, if it can report the changes of this many entries in `dir`, and whether `dir` is on overlayfs.
+    fn queue_for(&self, dir: &Path, entries: usize) -> Option<(&Arc<EventQueue>, bool)> {
+        let kind = mutirao_os::filesystem_type(dir);
+        if !LOCAL.contains(&kind) {
+            return None;
         }
+        let queue = self.0.get_or_init(EventQueue::start).as_ref()?;
+        (entries <= queue.max_watches).then_some((queue, kind == OVERLAY))
+    }
 
-        pub(in crate::worker) fn watch(&self, _: &Path, _: usize) -> Option<ChangeWatch> {
-            None
+    /// Whether this many entries in `dir` can be watched, if other watches make room.
+    pub(super) fn supports(&self, dir: &Path, entries: usize) -> bool {
+        self.queue_for(dir, entries).is_some()
+    }
+
+    /// An empty watch with room for this many entries in `dir`. `None` if that is not supported, or if other
+    /// watches have taken the room.
+    pub(super) fn watch(&self, dir: &Path, entries: usize) -> Option<ChangeWatch> {
+        let (queue, is_overlay) = self.queue_for(dir, entries)?;
+        let mut state = queue.state();
+        state.reserved = Some(state.reserved + entries).filter(|all| *all <= queue.max_watches)?;
+        state.next_id += 1;
+        let id = state.next_id;
+        state.findings.insert(id, Findings { maybe_mapped: is_overlay.then(HashSet::new), ..Findings::default() });
+        Some(ChangeWatch { queue: Arc::clone(queue), id, watches: HashMap::new(), reserved: entries })
+    }
+
+    /// Calls `work` while nobody reads the event queue. Its argument is the capacity of the queue.
+    #[cfg(all(test, target_os = "linux"))]
+    pub(super) fn while_stalled(&self, work: impl FnOnce(usize)) {
+        let queue = self.0.get().unwrap().as_ref().unwrap();
+        let _state = queue.state();
+        work(queue.capacity);
+    }
+}
+
+/// Watches the entries of one run's directory.
+pub(super) struct ChangeWatch {
+    queue: Arc<EventQueue>,
+    id: u64,
+    watches: HashMap<TreePath, i32>,
+    /// This watch's part of [`QueueState::reserved`].
+    reserved: usize,
+}
+
+impl ChangeWatch {
+    /// Watches an entry that was just created, and clears it of suspicion. If that fails, the watch is lost.
+    pub(super) fn add(&mut self, name: &TreePath, path: &Path, is_dir: bool) {
+        // The kernel merges an event into an equal one before it, which would hide that a file is open twice. The
+        // directory's event for each `open` and `close` separates them.
+        let uses = OPEN | CLOSE_WRITE | CLOSE_NOWRITE;
+        let changes = if is_dir { NAME_CHANGES } else { inotify::MODIFY };
+        let mask = uses | changes | ATTRIB | inotify::MOVE_SELF | inotify::DELETE_SELF | inotify::DONT_FOLLOW;
+        let mut state = self.queue.current_state();
+        if self.watches.len() == self.reserved && state.reserved < self.queue.max_watches {
+            self.reserved += 1;
+            state.reserved += 1;
+        }
+        if self.watches.len() < self.reserved
+            && let Some(findings) = state.findings.get_mut(&self.id)
+            && let Some(watch) = self.queue.events.add(path, mask)
+        {
+            findings.suspects.remove(name);
+            state.entries.insert(watch, (self.id, name.clone()));
+            self.watches.insert(name.clone(), watch);
+        } else {
+            state.findings.remove(&self.id);
         }
     }
 
-    pub(in crate::worker) enum ChangeWatch {}
-
-    impl ChangeWatch {
-        pub(in crate::worker) fn add(&mut self, _: &TreePath, _: &Path, _: bool) {
-            match *self {}
+    /// Stops watching an entry, which makes it a suspect.
+    pub(super) fn remove(&mut self, name: &TreePath) {
+        let Some(watch) = self.watches.remove(name) else { return };
+        let mut state = self.queue.current_state();
+        state.entries.remove(&watch);
+        self.queue.events.remove(watch);
+        if let Some(findings) = state.findings.get_mut(&self.id) {
+            findings.open.remove(name);
+            findings.maybe_mapped.iter_mut().for_each(|mapped| _ = mapped.remove(name));
+            findings.suspects.insert(name.clone(), true);
         }
+    }
 
-        pub(in crate::worker) fn remove(&mut self, _: &TreePath) {
-            match *self {}
-        }
+    /// The suspects since the last call with `forget`. `None` if the watch is lost.
+    pub(super) fn suspects(&self, forget: bool) -> Option<Suspects> {
+        let mut state = self.queue.current_state();
+        let findings = state.findings.get_mut(&self.id)?;
+        let mut all = if forget { std::mem::take(&mut findings.suspects) } else { findings.suspects.clone() };
+        let in_use = findings.open.keys().chain(findings.maybe_mapped.iter().flatten());
+        all.extend(in_use.map(|name| (name.clone(), true)));
+        Some(all)
+    }
+}
 
-        pub(in crate::worker) fn suspects(&self, _: bool) -> Option<Suspects> {
-            match *self {}
+impl Drop for ChangeWatch {
+    fn drop(&mut self) {
+        self.queue.state().findings.remove(&self.id);
+        // Each removal is an event, so read the queue in between.
+        for some in Vec::from_iter(self.watches.values()).chunks(256) {
+            let mut state = self.queue.current_state();
+            for watch in some {
+                state.entries.remove(watch);
+                self.queue.events.remove(**watch);
+            }
         }
+        self.queue.state().reserved -= self.reserved;
     }
 }

@@ -5,8 +5,10 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use mutirao_os::FileStamp;
+use mutirao_os::inotify::{ATTRIB, CLOSE_WRITE, Inotify, MODIFY, MOVE_SELF, NAME_CHANGES};
 
 use super::contents::walk;
 
@@ -62,31 +64,23 @@ fn entry_hash(path: &Path, value: u64) -> u64 {
 /// Uses inotify to avoid checking every file of an environment after each job.
 #[derive(Debug, Default)]
 pub(super) struct ChangeWatcher {
-    #[cfg(target_os = "linux")]
-    events: Option<std::os::fd::OwnedFd>,
+    events: Option<Inotify>,
 }
 
 impl ChangeWatcher {
     /// Whether `top` still has the `expected` fingerprint.
-    #[cfg(target_os = "linux")]
     pub(super) fn is_unchanged(&mut self, top: &Path, expected: u64) -> bool {
-        use rustix::fs::inotify::{self, CreateFlags, WatchFlags as On};
-        if self.events.as_ref().is_some_and(|events| rustix::io::ioctl_fionread(events) == Ok(0)) {
+        if self.events.as_ref().is_some_and(|events| events.stays_empty(Duration::ZERO)) {
             return true;
         }
-        let writes = On::MODIFY | On::CLOSE_WRITE | On::ATTRIB | On::CREATE | On::DELETE | On::MOVE | On::MOVE_SELF;
-        self.events = inotify::init(CreateFlags::CLOEXEC).ok();
-        // If the user has run out of inotify watches, fall back to scanning all files on every check.
-        let watch = |dir: &Path| drop(self.events.take_if(|events| inotify::add_watch(&*events, dir, writes).is_err()));
+        let writes = MODIFY | CLOSE_WRITE | ATTRIB | NAME_CHANGES | MOVE_SELF;
+        self.events = Inotify::new();
+        // Without inotify, or if the user has run out of watches, fall back to scanning all files on every check.
+        let watch = |dir: &Path| _ = self.events.take_if(|events| events.add(dir, writes).is_none());
         let is_same = fingerprint(top, watch).is_ok_and(|found| found == expected);
         if !is_same {
             self.events = None;
         }
         is_same
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    pub(super) fn is_unchanged(&mut self, top: &Path, expected: u64) -> bool {
-        fingerprint(top, |_| {}).is_ok_and(|found| found == expected)
     }
 }
