@@ -199,7 +199,7 @@ fn methods(offer: &ServiceOffer) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode, redirect};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode, redirect};
     use mutirao_wire::{CallAnswer, ErrorAnswer, ErrorCode, Place, ServerId, ServiceName};
 
     use super::*;

@@ -296,7 +296,7 @@ mod tests {
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpStream;
 
-    use mutirao_client::scripted::peer;
+    use mutirao_testing::scripted::peer;
     use mutirao_wire::{GroupId, Member, RaftId, ServerId};
 
     use super::*;

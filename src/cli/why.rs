@@ -377,7 +377,7 @@ fn unless_refused<T>(outcome: Result<T, AskError>) -> Result<Option<T>, AskError
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{ErrorAnswer, ErrorCode, LeasesAnswer};
 
     use super::*;

@@ -449,7 +449,7 @@ mod tests {
             method: target.method.clone(),
             priority: 7,
             attempts: Some(2),
-            ..mutirao_client::scripted::submit(None)
+            ..mutirao_testing::scripted::submit(None)
         }
     }
 

@@ -7,7 +7,7 @@
 //!   client         Client: jobs, calls, events;  values: its shared values;  retry: a job, with changes
 //!   engine         runs a batch, however it was submitted;  command_result: parses a command's result
 //!   files          uploads the inputs of jobs, and saves their outputs
-//!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's records
+//!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's journals
 //!   batches        summaries and updates of whole batches
 //!   job_output     writes the output of a running job, each byte once;  write_with: a function as a writer
 //!   lock           a lease as a lock
@@ -36,6 +36,7 @@ pub mod masters;
 pub mod question;
 mod read_position;
 pub mod retry;
+#[cfg(test)]
 pub mod scripted;
 pub mod stalls;
 pub mod traffic;

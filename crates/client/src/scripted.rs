@@ -1,4 +1,4 @@
-//! Scripted fake nodes for the tests of this crate and its dependents. Production code does not use them.
+//! Scripted fake nodes. This crate compiles them only for its tests; other tests get them from `mutirao-testing`.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -107,8 +107,8 @@ mod tests {
     use std::io::{BufRead, Write};
     use std::sync::{Arc, Mutex};
 
-    use mutirao_client::scripted::peer;
     use mutirao_sorted::SortedSet;
+    use mutirao_testing::scripted::peer;
 
     use super::*;
 

@@ -65,22 +65,11 @@ impl NodeLogLine {
 
 /// Converts a time such as `2026-11-21T23:55:09.839Z` into milliseconds since 1970.
 fn parse_timestamp(stamp: &str) -> Option<u64> {
-    let (date, time) = stamp.strip_suffix('Z')?.split_once('T')?;
-    let numbers =
-        |text: &str, between: char| -> Option<Vec<u64>> { text.split(between).map(|part| part.parse().ok()).collect() };
-    let (whole, millis) = time.split_once('.')?;
-    let ([year, month, day], [hour, minute, second]) = (&numbers(date, '-')?[..], &numbers(whole, ':')?[..]) else {
-        return None;
-    };
-    let fits = (1970..=9999).contains(year) && (1..=12).contains(month) && (1..=31).contains(day);
-    if !fits || *hour > 23 || *minute > 59 || *second > 60 || millis.len() != 3 {
+    // `jiff` accepts many more forms than a node writes.
+    if stamp.len() != "2026-11-21T23:55:09.839Z".len() || !stamp.ends_with('Z') {
         return None;
     }
-    // Treat March as the first month, so that a leap day falls at the end of the year.
-    let (year, month) = if *month > 2 { (*year, month - 3) } else { (year - 1, month + 9) };
-    let days = year * 365 + year / 4 - year / 100 + year / 400 + (month * 153 + 2) / 5 + day - 1;
-    let days = days.checked_sub(719_468)?;
-    Some((((days * 24 + hour) * 60 + minute) * 60 + second) * 1000 + millis.parse::<u64>().ok()?)
+    stamp.parse::<jiff::Timestamp>().ok()?.as_millisecond().try_into().ok()
 }
 
 #[cfg(test)]

@@ -390,7 +390,7 @@ fn the_client_depends_on_no_node_crate() {
     ];
     let mut others = transitive_dependencies("batch");
     others.retain(|name| !allowed.contains(&name.as_str()));
-    assert_eq!(Vec::from_iter(others), ["batch", "cli-support", "client"]);
+    assert_eq!(Vec::from_iter(others), ["batch", "cli-support", "client", "testing"]);
 }
 
 #[test]

@@ -254,7 +254,7 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
 
     use super::*;

@@ -446,7 +446,7 @@ fn row(cells: &JobRow, width: u16, columns: &[(usize, usize)]) -> String {
 #[cfg(test)]
 pub(crate) mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{Durability, ErrorAnswer, JobId, ServerId};
 
     use super::*;

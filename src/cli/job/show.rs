@@ -257,7 +257,7 @@ fn for_terminal(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{
         Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobView, Json, ServiceName,
     };

@@ -304,7 +304,7 @@ fn event_line(event: &Event, counts: Option<LoanWorkerCounts>, format: LoanOutpu
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{Epoch, EventKind};
 
     use super::*;

@@ -72,7 +72,7 @@ pub(crate) fn slot_time(time: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{ServerId, decode};
 
     use super::*;

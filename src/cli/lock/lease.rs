@@ -210,7 +210,7 @@ fn row(lease: &Lease) -> [String; 5] {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::ErrorAnswer;
 
     use super::*;

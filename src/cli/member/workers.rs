@@ -140,7 +140,7 @@ fn row(worker: &WorkerView, since: Duration) -> [String; 8] {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
     use mutirao_wire::{Body, ServiceName, WorkersAnswer};
 
     use super::*;

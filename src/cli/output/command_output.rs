@@ -216,7 +216,7 @@ pub(crate) mod tests {
 
     const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
-    pub(crate) use mutirao_client::scripted::job;
+    pub(crate) use mutirao_testing::scripted::job;
 
     #[test]
     fn a_list_that_is_too_long_for_a_line_has_several_pages() {

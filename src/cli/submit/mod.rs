@@ -486,7 +486,7 @@ fn format_result(args: &SubmitArgs, outcome: Result<NodeReply, AskError>, stream
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_client::scripted::{ScriptStep, ScriptedNode, redirect};
+    use mutirao_testing::scripted::{ScriptStep, ScriptedNode, redirect};
     use mutirao_wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView};
 
     use super::*;

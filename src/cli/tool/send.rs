@@ -147,7 +147,7 @@ mod tests {
     use std::net::TcpStream;
     use std::time::Duration;
 
-    use mutirao_client::scripted::peer;
+    use mutirao_testing::scripted::peer;
     use mutirao_wire::Address;
 
     use super::*;
