@@ -3,11 +3,12 @@
 //! A borrower requests slots with WANT, gets them in an OFFER, starts a job with RUN, and gets its result in ENDED.
 //!
 //! Each such attempt ends in exactly one [`SlotNotice::Finished`], [`SlotNotice::Unfit`] or [`SlotNotice::Lost`],
-//! unless the node has called [`SlotLoans::cancel_attempt`] first. The module `wants` decides what to request from
-//! lenders, and `explain` describes that to users.
+//! unless the node has called [`SlotLoans::cancel_attempt`] first. The module `search` decides which masters to
+//! ask, `wants` what to request from them, and `explain` describes that to users.
 
 mod explain;
 mod locale;
+mod search;
 mod software;
 mod time_left;
 mod wants;
@@ -31,8 +32,8 @@ use mutirao_wire::slots::{
 use mutirao_wire::time::Time;
 use mutirao_wire::traffic::TransferProgress;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, abridge, quote};
+use search::LenderSearch;
 pub use software::OfferedPython;
-use wants::LenderSearch;
 
 use super::links::SlotPartner;
 use super::{FileRoute, ReadyQueueInfo, SlotLoans, SlotNotice};
@@ -138,6 +139,10 @@ pub(super) struct SlotBorrower {
     /// Borrowed workers whose use an operator has ended, each with the time until which it gets no jobs.
     released: SortedMap<ServerId, Time>,
     search: LenderSearch,
+    /// Whether the slot requests may have changed since they were last sent.
+    wants_changed: bool,
+    /// Until this time, this master's own workers may still be reconnecting after its restart.
+    workers_expected_by: Time,
     locale: Option<Json>,
 }
 
@@ -337,7 +342,7 @@ impl SlotLoans {
         let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.take()) else { return };
         self.abandon_attempts(id, &listed, "no longer has the job", now);
         self.borrowing.lenders.entry(id.clone()).and_modify(|lender| lender.silent_since = None);
-        self.borrowing.search.wants_changed = true;
+        self.borrowing.wants_changed = true;
     }
 
     fn abandon_attempts(&mut self, id: &ServerId, except: &SortedSet<Attempt>, why: &str, now: Time) {
@@ -656,7 +661,7 @@ impl SlotLoans {
                 None => _ = self.borrowing.lenders.remove(&id),
             }
         }
-        self.borrowing.search.wants_changed |= self.borrowing.released.values().any(|until| *until <= now);
+        self.borrowing.wants_changed |= self.borrowing.released.values().any(|until| *until <= now);
         self.borrowing.released.retain(|_, until| *until > now);
     }
 }
