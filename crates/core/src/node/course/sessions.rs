@@ -1,7 +1,21 @@
-//! Sessions of course protocol workers: registration, heartbeats and move commands. A worker stays in the farm for the
-//! lifetime of its connection. Registering on a new connection replaces the old session.
+//! Registers the workers of the course protocol, and keeps their sessions alive.
 //!
-//! A *move command* tells a worker to go to another master.
+//! | term | meaning |
+//! |---|---|
+//! | party | a node's identity in this protocol: its `node_id`, its `node_label` and its team's `group_label` |
+//! | session | a worker's membership of the farm, which lasts as long as the connection on which it has registered |
+//! | home | the master that owns a worker, also while it is lent |
+//! | epoch | the version number of a worker's assignment. It grows with each move, to a borrower or back home. |
+//! | committed loan | an offer of a worker that the borrower has confirmed, so that the worker is told to move |
+//! | move command | the message that tells a worker to go to another master |
+//!
+//! A registration takes three steps, which `Node::admit` joins:
+//!
+//! 1. `register_local`, or `register_borrowed` in `borrowing`, refuses it or returns an [`AcceptedRegistration`].
+//! 2. `end_old_sessions` removes the sessions that it replaces.
+//! 3. `open_session` adds the worker to the farm, and answers.
+//!
+//! From then on, `check_sessions` sends heartbeats and enforces deadlines.
 
 use mutirao_loans::course::{
     CourseLoanRecord, CourseRequester, CourseSession, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, REQUEST_TIMEOUT,
@@ -18,6 +32,7 @@ use crate::node::subjects::DialectHandler;
 /// The maximum number of connected workers of generation 2026/2.
 const MAX_SESSIONS: usize = 1024;
 
+/// The answer to a registration, which is accepted unless there is a `refusal`.
 pub(super) fn registered(assignment_epoch: u64, refusal: Option<String>) -> Payload {
     Payload::Registered { accepted: refusal.is_none(), assignment_epoch, reason: refusal }
 }
@@ -31,77 +46,79 @@ pub(super) struct AcceptedRegistration {
 }
 
 impl AcceptedRegistration {
-    fn is_same_as(&self, session: &CourseSession) -> bool {
+    /// Whether the worker has only repeated the registration that opened this session.
+    fn repeats(&self, session: &CourseSession) -> bool {
         let loan_id = self.record.as_ref().map(|record| record.loan.loan_id);
         session.party == self.requester.party && session.epoch == self.epoch && session.loan_id == loan_id
     }
 }
 
 impl DialectHandler<'_> {
-    /// Handles `register_worker`. Returns `None` if the registration is refused.
+    /// Handles `register_worker`, with which a worker registers at its home. One that returns from a loan names it in
+    /// `returned_loan`, and still has that loan's `epoch`. Returns `None` after answering with a refusal.
     pub(super) fn register_local(
         &mut self,
         requester: CourseRequester,
         home: &Master,
         epoch: u64,
-        proof: Option<Uuid>,
+        returned_loan: Option<Uuid>,
         now: Time,
     ) -> Option<AcceptedRegistration> {
-        let link = requester.reply.link;
         let party = requester.party.clone();
-        let worker = requester.party.server_id();
-        let stored = self.course.state();
-        let refusal = self.home_mismatch(&party, home).or_else(|| self.identity_conflict(&party));
-        let known = stored.epoch_of(&party);
-        let open = stored.open_loan(&worker).cloned();
-        if refusal.is_some() {
-            self.course.answer(requester, registered(known, refusal), now);
+        let stored_epoch = self.course.state().epoch_of(&party);
+        if let Some(refusal) = self.home_mismatch(&party, home).or_else(|| self.identity_conflict(&party)) {
+            self.course.answer(requester, registered(stored_epoch, Some(refusal)), now);
             return None;
         }
-        let at_home = epoch.saturating_add(u64::from(proof.is_some()));
-        match open.map(|record| (record.state, record.loan)) {
-            // The worker has not read the redirect that sends it to its borrower. Any loan id that it sends must be
-            // left over from the previous loan.
+        // Returning home is a move, so it starts the next epoch.
+        let new_epoch = epoch.saturating_add(u64::from(returned_loan.is_some()));
+        let open_loan = self.course.state().open_loan(&party.server_id()).map(|it| (it.state, it.loan.clone()));
+        match open_loan {
+            // The worker is lent, but has not read its move command: it names no loan, or still the previous one.
             Some((LoanState::Committed, loan))
-                if proof.is_none() || (at_home == known && proof != Some(loan.loan_id)) =>
+                if returned_loan.is_none_or(|id| id != loan.loan_id && new_epoch == stored_epoch) =>
             {
-                self.course.answer(requester, registered(known, Some("redirect_pending".to_owned())), now);
-                let order = self.envelope(party, Payload::Redirect { loan: Box::new(loan) });
-                self.course.send(link, order);
+                let link = requester.reply.link;
+                self.course.answer(requester, registered(stored_epoch, Some("redirect_pending".to_owned())), now);
+                let move_command = self.envelope(party, Payload::Redirect { loan: Box::new(loan) });
+                self.course.send(link, move_command);
                 return None;
             }
-            Some((LoanState::Committed, loan)) if (proof, epoch) != (Some(loan.loan_id), loan.assignment_epoch) => {
+            // The worker has returned from its loan.
+            Some((LoanState::Committed, loan))
+                if (returned_loan, epoch) == (Some(loan.loan_id), loan.assignment_epoch) =>
+            {
+                self.close_lent(&loan, false);
+            }
+            Some((LoanState::Committed, loan)) => {
                 let detail =
                     format!("expected the loan_id {} and assignment_epoch {}", loan.loan_id, loan.assignment_epoch);
                 self.course.answer(requester, Payload::error("invalid_state", &detail), now);
                 return None;
             }
-            Some((LoanState::Committed, loan)) => self.close_lent(&loan, false),
-            _ if at_home < known => {
-                self.course.answer(requester, Payload::error("stale_epoch", &format!("expected epoch {known}")), now);
+            _ if new_epoch < stored_epoch => {
+                let detail = format!("expected epoch {stored_epoch}");
+                self.course.answer(requester, Payload::error("stale_epoch", &detail), now);
                 return None;
             }
-            Some((_, offer)) if at_home > known => {
-                self.end_offer(
-                    offer.loan_id,
-                    LoanState::Cancelled,
-                    "the worker was reassigned after the offer was made",
-                    now,
-                );
+            Some((_, offer)) if new_epoch > stored_epoch => {
+                let why = "the worker was reassigned after the offer was made";
+                self.end_offer(offer.loan_id, LoanState::Cancelled, why, now);
             }
             _ => {}
         }
-        let entry = WorkerEpoch { party, epoch: at_home, is_native: false };
+        let entry = WorkerEpoch { party, epoch: new_epoch, is_native: false };
+        // An edit is written to disk, so avoid one that changes nothing.
         if !self.course.state().workers.contains(&entry) {
             self.course.edit().set_epoch(entry);
         }
         let own = self.own_master(&home.address());
         self.warn_of_mismatch(home, &own, now);
-        Some(AcceptedRegistration { requester, epoch: at_home, record: None })
+        Some(AcceptedRegistration { requester, epoch: new_epoch, record: None })
     }
 
-    /// The reason to refuse a worker that belongs to another master or team, or `None` to accept it. If this master's
-    /// name is not its course protocol label, it accepts every worker.
+    /// The reason to refuse a worker that belongs to another master or team. Only a master whose name is its
+    /// `node_label` checks that; any other accepts every worker.
     fn home_mismatch(&self, worker: &Party, home: &Master) -> Option<String> {
         let own = Some(self.own_party()).filter(|own| own.node_label == self.own.identity.name)?;
         if home.party.node_id != own.node_id && home.party.node_label != own.node_label {
@@ -110,8 +127,8 @@ impl DialectHandler<'_> {
         (worker.group_label != own.group_label).then(|| format!("group_label mismatch: this is {}", own.group_label))
     }
 
-    /// The refusal for a worker whose identity conflicts with another's, or for which there is no capacity. An identity
-    /// is free again once its worker is neither connected nor lent.
+    /// The reason to refuse a worker that shares either its id or its label with another, or for which there is no
+    /// room. If both are equal, it is the same worker. They are free again once it is neither connected nor lent.
     pub(super) fn identity_conflict(&self, party: &Party) -> Option<String> {
         let worker = party.server_id();
         let lent = self.course.state().lent.iter().filter(|it| it.state.is_open());
@@ -134,18 +151,18 @@ impl DialectHandler<'_> {
         if claimed != known {
             let text = format!(
                 "a message names {claimed}, but that master is known here as {known}. Other programs compare \
-                 these as text and refuse the \
-                 message; give all nodes the same manifests"
+                 these as text and refuse the message; give all nodes the same manifests"
             );
             self.outbox.log_limited(LogLevel::Warn, "messages that differ from the manifest", text, now);
         }
     }
 
-    /// Ends any previous session of this worker or on this link. Returns whether a new session must be opened.
+    /// Ends any previous session of this worker or on this link. Does nothing and returns false if the link has closed
+    /// meanwhile, or the registration is only a repetition.
     pub(super) fn end_old_sessions(&mut self, admission: &AcceptedRegistration, now: Time) -> bool {
         let link = admission.requester.reply.link;
         if self.outbox.links.get(link).is_none()
-            || self.course.sessions.get(&link).is_some_and(|it| admission.is_same_as(it))
+            || self.course.sessions.get(&link).is_some_and(|it| admission.repeats(it))
         {
             return false;
         }
@@ -160,9 +177,9 @@ impl DialectHandler<'_> {
     pub(super) fn open_session(&mut self, admission: AcceptedRegistration, now: Time) -> bool {
         let link = admission.requester.reply.link;
         let Some(host) = self.outbox.links.get(link).map(|link| link.remote.ip()) else { return false };
-        let is_open = self.course.sessions.get(&link).is_some_and(|it| admission.is_same_as(it));
+        let is_repeated = self.course.sessions.get(&link).is_some_and(|it| admission.repeats(it));
         let AcceptedRegistration { requester, epoch, record } = admission;
-        if is_open {
+        if is_repeated {
             self.course.answer(requester, registered(epoch, None), now);
             return true;
         }
@@ -173,28 +190,22 @@ impl DialectHandler<'_> {
         let has_joined =
             self.farm.enrol(link, host, (party.server_id(), party.node_label.clone()), owner, Some(sum_range()), now);
         if has_joined {
-            let last_seen = now;
-            let next_heartbeat = now + HEARTBEAT_INTERVAL;
-            let backoff_until = now;
             let session = CourseSession {
                 party,
                 epoch,
                 loan_id,
-                last_seen,
-                next_heartbeat,
+                last_seen: now,
+                next_heartbeat: now + HEARTBEAT_INTERVAL,
                 heartbeats: 0,
                 attempt: None,
-                backoff_until,
+                backoff_until: now,
                 move_command: None,
             };
             self.course.sessions.insert(link, session);
             self.course.schedule_check(now);
         }
-        self.course.answer(
-            requester,
-            registered(epoch, (!has_joined).then(|| "this master has too many workers".to_owned())),
-            now,
-        );
+        let refusal = (!has_joined).then(|| "this master has too many workers".to_owned());
+        self.course.answer(requester, registered(epoch, refusal), now);
         has_joined
     }
 
@@ -205,16 +216,20 @@ impl DialectHandler<'_> {
         }
     }
 
+    /// Ends the session, and also closes its connection.
     pub(super) fn close_session(&mut self, link: LinkId, why: &str, now: Time) {
         self.end_session(link, why, now);
         self.outbox.close(link);
     }
 
+    /// For each session, does the first thing that is due: drops a silent worker, takes back an overdue task, sends a
+    /// heartbeat, or repeats a move command.
     pub(super) fn check_sessions(&mut self, now: Time) {
         for link in self.course.sessions.keys().copied().collect::<Vec<_>>() {
             let Some(session) = self.course.sessions.get_mut(&link) else { continue };
-            // Do not time out a busy worker: it may not read its socket until its task is done.
-            if session.last_seen + HEARTBEAT_TIMEOUT <= now && session.attempt.is_none() {
+            // A busy worker may not read its socket until its task is done, so it is neither timed out nor moved.
+            let is_idle = session.attempt.is_none();
+            if is_idle && session.last_seen + HEARTBEAT_TIMEOUT <= now {
                 self.close_session(link, "the worker has not answered three heartbeats", now);
             } else if let Some((attempt, _)) = session.attempt.take_if(|(_, due)| *due <= now) {
                 session.last_seen = now;
@@ -222,17 +237,15 @@ impl DialectHandler<'_> {
             } else if session.next_heartbeat <= now {
                 session.next_heartbeat = now + HEARTBEAT_INTERVAL;
                 session.heartbeats += 1;
-                let to = session.party.clone();
-                let sequence = session.heartbeats;
-                let assignment_epoch = session.epoch;
-                let beat = self.envelope(to, Payload::Heartbeat { sequence, assignment_epoch });
-                self.course.send(link, beat);
-            } else if let Some((order, due)) =
-                session.move_command.as_mut().filter(|(_, due)| *due <= now && session.attempt.is_none())
+                let heartbeat = Payload::Heartbeat { sequence: session.heartbeats, assignment_epoch: session.epoch };
+                let worker = session.party.clone();
+                let heartbeat = self.envelope(worker, heartbeat);
+                self.course.send(link, heartbeat);
+            } else if is_idle && let Some((command, due)) = session.move_command.as_mut().filter(|(_, due)| *due <= now)
             {
                 *due = now + REQUEST_TIMEOUT;
-                let order = order.clone();
-                self.course.send(link, order);
+                let command = command.clone();
+                self.course.send(link, command);
             }
         }
     }
