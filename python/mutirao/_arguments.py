@@ -37,7 +37,8 @@ _MAX_BUFFERS = 128
 # So many objects at the beginning of a large argument are searched for a column.
 _MAX_SEARCHED = 500
 
-# How many large parts are remembered by their beginnings.
+# The large objects of a call are pickled in the order in which the executor first saw them, so that calls with the same
+# objects get the same bytes. That order is forgotten once it has more than this many objects.
 _MAX_RANKS = 100_000
 
 # How many contents are remembered beyond those of one call, and how many bytes of them.

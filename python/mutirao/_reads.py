@@ -315,7 +315,8 @@ class Reads:
                 found.append(Access(kind, path, now, time.time()))
             elif kind == "name" and is_outside and stamp == MISSING != now:
                 found.append(Access("write", path, now, time.time()))
-            # Looking for an output is no dependency, but reading its former content is.
+            # A path that the call also writes is a dependency only if the call has read content that was there before,
+            # or has listed it and it still exists. Merely testing whether its own output exists does not count.
             elif not is_output or (kind == "read" and stamp != MISSING) or (kind == "list" and now != MISSING):
                 found.append(Access(kind, path, stamp, time.time()))
         return found

@@ -39,7 +39,8 @@ class Output:
     def add(self, event: Fields) -> None:
         self._begin(event["ATTEMPT"])
         data = base64.b64decode(event["DATA_BASE64"]) if "DATA_BASE64" in event else event["DATA"].encode()
-        # After a lost connection there may be a gap. What follows it is then taken from the result.
+        # `AT` is the offset of this data in the attempt's output. If it lies beyond what was shown, a lost connection
+        # has dropped some output. The data is then skipped, and `complete` prints the rest from the job's result.
         repeated = sum(self._shown.values()) - event.get("AT", sum(self._shown.values()))
         if repeated >= 0:
             self._show(event["STREAM"], data[repeated:])

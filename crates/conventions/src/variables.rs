@@ -37,8 +37,9 @@ pub fn variable_checksums() -> Vec<u32> {
     names.filter(|name| is_lab_setting(name)).take(128).map(checksum).collect()
 }
 
-/// Whether a variable of this name may be a setting that a lab's workers have, and that its guests lack. Lower-case
-/// names are taken to be a script's own.
+/// Whether an environment variable may be part of how a lab has configured its workers, such as `DATA_ROOT`. A job that
+/// reads one may behave differently on another lab's worker. Names with lower-case letters are taken to be a script's
+/// own variables.
 pub fn is_lab_setting(name: &str) -> bool {
     name.starts_with(|letter: char| letter.is_ascii_uppercase())
         && !name.contains(|letter: char| letter.is_ascii_lowercase())

@@ -94,7 +94,8 @@ pub struct Checkout {
     output_paths: Vec<TreePath>,
     /// Watches all of `placed`. Without it, the whole directory is scanned before and after each run.
     watch: Option<ChangeWatch>,
-    /// How many entries have been scanned before runs for lack of a watch.
+    /// The total number of entries that were scanned to reuse this directory while it had no `watch`. Once that has
+    /// cost as much as creating a new, watched directory, this one is replaced.
     scanned: u64,
     /// The stamp that has changed last among the inputs.
     newest: Option<FileStamp>,

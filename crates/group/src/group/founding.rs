@@ -36,7 +36,8 @@ pub(super) enum FoundingStep {
     },
 }
 
-/// The search for a group.
+/// What a master without a group remembers while it decides whether to join one, found one or wait: whom it has
+/// nominated as founder, and how long it still waits for other masters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct GroupSearch {
     own_id: ServerId,

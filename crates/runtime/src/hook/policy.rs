@@ -107,7 +107,8 @@ struct KindState {
     failures: u32,
 }
 
-/// What shows that a job of a batch has ended between two observations.
+/// The counters of a batch at one moment. Comparing two tallies shows whether a job has ended in between, even if the
+/// batch was never seen running.
 #[derive(Clone, Copy)]
 struct BatchTally {
     /// The finished jobs, including the expired ones.

@@ -57,8 +57,9 @@ pub struct SetupSpec {
     /// The datasets common to all jobs of the run, as named in `PARAMS`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datasets: Option<Vec<String>>,
-    /// File patterns that select which dependency outputs the setup gets: the `TAKE` patterns common to all jobs of the
-    /// run. Set only if the jobs' patterns differ.
+    /// Patterns that select which outputs of the job's dependencies the setup gets. One setup serves many jobs, so if
+    /// placeholders give each job its own `TAKE` patterns, this lists those without placeholders. `None` means that the
+    /// setup gets the same outputs as the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub take: Option<Vec<String>>,
     /// Whether a later run with the same inputs reuses the setup's result instead of running it again.

@@ -371,7 +371,7 @@ declare! {
         pub worker: ServerId = "WORKER_UUID",
         /// `NAME` of the worker.
         pub name: String = "NAME" as NodeName,
-        /// `COUNT` of the slots.
+        /// `COUNT`: how many slots of this worker are offered.
         pub count: u32 = "COUNT",
         /// `METHODS`: the requested methods that the worker may run.
         pub methods: Vec<QualifiedMethod> = "METHODS",
@@ -390,7 +390,7 @@ declare! {
     pub struct UnusedSlots {
         /// `WORKER_UUID`.
         pub worker: ServerId = "WORKER_UUID",
-        /// `COUNT` of the slots.
+        /// `COUNT`: how many of the offered slots are returned.
         pub count: u32 = "COUNT",
         /// `NEEDS`, as in the offer.
         pub needs: Needs = "NEEDS" as NestedNeeds,

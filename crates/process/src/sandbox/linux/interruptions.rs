@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 /// The longest expected time between sending a signal and detecting that it has interrupted a system call.
 const MAX_SIGNAL_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum number of handlers, and of signal windows, that are tracked. Beyond it, the tracker errs towards
-/// suspecting a signal.
+/// Limits the two tables of an [`InterruptionTracker`]: the signal handlers that processes have installed, and the
+/// intervals in which a signal may arrive. If one is full, the tracker may blame a signal wrongly, but misses none.
 const MAX_ENTRIES: usize = 1024;
 
 /// A pid and a signal number.
