@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use mutirao_cli_support::{CliResult, ProgramName};
 
+use super::output::command_output::CommandOutput;
 use super::{
     admin, app, batch, call, class, demo, doctor, each, help, history, job, lab, loan, lock, make, member, node, path,
     proxy, queue, setting, status, submit, tool, top, trash, undo, value, why,
@@ -268,6 +269,11 @@ pub(super) enum ToolCommand {
     Describe(help::HelpCommand),
 }
 
+/// Prints the report of a command that has succeeded, and returns the exit code.
+fn print(report: impl Into<CommandOutput>) -> u8 {
+    report.into().print()
+}
+
 impl RootCommand {
     /// Whether the command waits for its own child processes, which other code must then not reap.
     #[cfg(target_os = "linux")]
@@ -279,13 +285,13 @@ impl RootCommand {
     /// Runs the command, and returns the exit code.
     pub(super) fn run(self, invoked_as: ProgramName) -> CliResult {
         match self {
-            RootCommand::Up(args) => Ok(lab::finish(lab::up::up(&args))),
-            RootCommand::Down(args) if args.leave => Ok(lab::finish(lab::leave::run(&args))),
-            RootCommand::Down(_) => Ok(lab::finish(lab::up::down())),
-            RootCommand::Invite(args) => Ok(lab::finish(lab::invite::run(&args))),
-            RootCommand::Join(args) => Ok(lab::finish(lab::join::run(&args))),
-            RootCommand::Master(args) => Ok(node::run::run(*args)),
-            RootCommand::Worker(args) => Ok(node::worker::run(*args)),
+            RootCommand::Up(args) => lab::up::up(&args).map(print),
+            RootCommand::Down(args) if args.leave => lab::leave::run(&args).map(print),
+            RootCommand::Down(_) => lab::up::down().map(print),
+            RootCommand::Invite(args) => lab::invite::run(&args).map(print),
+            RootCommand::Join(args) => lab::join::run(&args).map(print),
+            RootCommand::Master(args) => node::run::run(*args),
+            RootCommand::Worker(args) => node::worker::run(*args),
             RootCommand::Demo(args) => args.run(),
             RootCommand::Status(args) => status::run(&args),
             RootCommand::Top(args) => top::run(&args),
@@ -327,18 +333,18 @@ impl RootCommand {
                 member::drain::run(member::drain::ControlCommand::Release(args))
             }
             RootCommand::Proxy(args) => match args.command {
-                None => Ok(proxy::run(&args.start)),
+                None => proxy::run(&args.start),
                 Some(ProxyCommand::Backend(command)) => proxy::backend::run(command),
                 Some(ProxyCommand::Export(args)) => proxy::export::run(&args),
             },
-            RootCommand::Admin(AdminCommand::Setup(args)) => Ok(admin::setup::run(&args)),
+            RootCommand::Admin(AdminCommand::Setup(args)) => args.create().map(print),
             RootCommand::Admin(AdminCommand::Secret { file }) => admin::token::secret(&file),
             RootCommand::Admin(AdminCommand::Token(args)) => admin::token::run(args),
             RootCommand::Admin(AdminCommand::Revoke(args)) => admin::token::run_revoke(args),
             RootCommand::Admin(AdminCommand::Cert(args)) => Ok(admin::cert::run(&args)),
-            RootCommand::Admin(AdminCommand::Backup(args)) => Ok(admin::backup::backup(&args)),
-            RootCommand::Admin(AdminCommand::Restore(args)) => Ok(admin::backup::restore(&args)),
-            RootCommand::Admin(AdminCommand::Salvage(args)) => Ok(admin::salvage::run(&args)),
+            RootCommand::Admin(AdminCommand::Backup(args)) => admin::backup::backup(&args),
+            RootCommand::Admin(AdminCommand::Restore(args)) => admin::backup::restore(&args).map(print),
+            RootCommand::Admin(AdminCommand::Salvage(args)) => admin::salvage::salvage(&args).map(print),
             RootCommand::Admin(AdminCommand::TestEvent(args)) => super::node::test_event::run(&args),
             RootCommand::Class(ClassCommand::Check(args)) => class::check::run(args),
             RootCommand::Class(ClassCommand::Partner(args)) => class::partner::run(args),
@@ -352,7 +358,7 @@ impl RootCommand {
                 class::course::finish(class::course::generate::compare(args))
             }
             RootCommand::Class(ClassCommand::Supervisor(args) | ClassCommand::Collector(args)) => {
-                Ok(class::supervisor::run(args))
+                class::supervisor::run(args)
             }
             RootCommand::Class(ClassCommand::Record(args)) => class::record::run(&args),
             RootCommand::Class(ClassCommand::Replay(args)) => class::replay::run(args),

@@ -20,12 +20,13 @@ pub struct CommandError {
     code: u8,
     cause: String,
     hints: Vec<String>,
+    is_before_any_change: bool,
 }
 
 impl CommandError {
     /// An error with one of the codes in [`exit`].
     pub fn new(code: u8, cause: impl Display) -> CommandError {
-        CommandError { code, cause: cause.to_string(), hints: Vec::new() }
+        CommandError { code, cause: cause.to_string(), hints: Vec::new(), is_before_any_change: false }
     }
 
     /// The command line, environment or configuration file is invalid, and nothing was started.
@@ -40,13 +41,25 @@ impl CommandError {
         self
     }
 
+    /// Makes the message end by saying that nothing was changed.
+    #[must_use]
+    pub fn before_any_change(self) -> CommandError {
+        CommandError { is_before_any_change: true, ..self }
+    }
+
+    /// What has happened, for a command in which this error is only one step's.
+    pub fn cause(&self) -> &str {
+        &self.cause
+    }
+
     pub fn exit_code(&self) -> u8 {
         self.code
     }
 
-    /// The cause and the hints, as one sentence.
+    /// The cause and the hints as one sentence, and then whether nothing was changed.
     pub fn message(&self) -> String {
-        self.hints.iter().fold(self.cause.clone(), |message, hint| format!("{message}; {hint}"))
+        let message = self.hints.iter().fold(self.cause.clone(), |message, hint| format!("{message}; {hint}"));
+        if self.is_before_any_change { message + ". Nothing was changed" } else { message }
     }
 
     /// The error as it is printed, with its newline and without control characters.
@@ -76,6 +89,8 @@ mod tests {
     fn hints_follow_the_cause_and_other_errors_are_failures() {
         let error = CommandError::usage("no inputs").with_hint("nothing was sent").with_hint("see --help");
         assert_eq!((error.exit_code(), &*error.message()), (exit::USAGE, "no inputs; nothing was sent; see --help"));
+        let error = CommandError::usage("no port").before_any_change();
+        assert_eq!((error.cause(), &*error.message()), ("no port", "no port. Nothing was changed"));
         assert_eq!(CommandError::from(io::Error::other("no disk")).exit_code(), exit::FAILURE);
     }
 }

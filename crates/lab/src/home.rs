@@ -51,6 +51,24 @@ impl LabHome {
         LabHome(self.0.join("neighbours").join(fingerprint))
     }
 
+    /// The places for the labs that this machine has left, oldest first. The list is endless, and only its first
+    /// entries exist.
+    pub fn former_labs(&self) -> impl Iterator<Item = LabHome> {
+        (1..).map(|number| LabHome(self.0.with_extension(format!("before-{number}"))))
+    }
+
+    /// Moves the lab's files to the first free one of [`LabHome::former_labs`]. Returns a line that says where they are.
+    pub fn move_aside(&self) -> LabResult<String> {
+        let aside = self.former_labs().find(|place| !place.0.exists()).expect("the numbers are unlimited");
+        aside.create()?;
+        for entry in fs::read_dir(&self.0)?.collect::<Result<Vec<_>, _>>()? {
+            if !["seed", "command.lock"].iter().any(|kept| entry.file_name() == *kept) {
+                fs::rename(entry.path(), aside.0.join(entry.file_name()))?;
+            }
+        }
+        Ok(format!("This machine's previous data was moved to {}.\n", aside.0.display()))
+    }
+
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }

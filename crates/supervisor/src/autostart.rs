@@ -52,7 +52,7 @@ fn unit_path(home: &LabHome) -> Option<PathBuf> {
 const WAIT_FOR_MOUNT_SCRIPT: &str = r#"until [ -x "$0" ] && [ -d "${2#*=}" ]; do sleep 5; done; exec "$0" "$@""#;
 
 /// Starts a supervisor unless one is running. Returns a message that says whether it survives logouts and reboots.
-pub fn start(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResult<String> {
+pub(crate) fn start(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResult<String> {
     let survives = install_and_start(home, machine, cli)?;
     if mutirao_os::needs_ticket(&home.0) || mutirao_os::needs_ticket(&machine.program) {
         return Ok(
@@ -123,7 +123,7 @@ fn unit_command([program, arguments @ ..]: [String; 3]) -> String {
     Vec::from_iter(args.map(|word| format!("\"{}\"", escaped(word)))).join(" ")
 }
 
-pub fn install_unit(home: &LabHome, machine: &MachineConfig) -> Option<()> {
+pub(crate) fn install_unit(home: &LabHome, machine: &MachineConfig) -> Option<()> {
     let lingers = || loginctl_flag(&["show-user", &machine.user, "--property=Linger"]);
     let may_linger = || run_program(&["loginctl", "--no-ask-password", "enable-linger"], b"").is_ok();
     (systemctl(&["show-environment"]) && (lingers() || may_linger())).then_some(())?;

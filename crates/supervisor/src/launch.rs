@@ -38,7 +38,7 @@ pub(crate) fn processes() -> System {
 
 /// Kills a background supervisor so that one from another executable can take over. A graceful stop would stop its
 /// nodes too.
-pub fn kill_supervisor(home: &LabHome, machine: &MachineConfig) {
+pub(crate) fn kill_supervisor(home: &LabHome, machine: &MachineConfig) {
     let [_, arguments @ ..] = command_line(home, machine).map(std::ffi::OsString::from);
     for (id, process) in processes().processes() {
         if process.cmd().ends_with(&arguments) && shares_directory(home, id.as_u32()) && process.kill() {

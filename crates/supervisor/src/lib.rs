@@ -11,6 +11,8 @@
 //!
 //! ```text
 //!   machine      the machine's configuration and node command lines;  credential_options: their credentials
+//!   change       how a command changes that configuration;  gpus: which GPUs the worker offers
+//!   other_hosts  labs of other host names in the same home directory;  backup: saves and restores a master
 //!   planner      decides when processes start and stop;  driver: does the I/O;  periodic: background tasks
 //!   supervised   the node's side of supervision;  watchdog: when a node restarts a dead supervisor
 //!   readiness    how `up` waits for a node;  waiting: the jobs that postpone a restart
@@ -23,18 +25,22 @@
 //!
 //! Errors that callers handle have their own types. All others are messages for the user.
 
-pub mod autostart;
+mod autostart;
+pub mod backup;
+pub mod change;
 pub mod clones;
 pub mod credential_options;
 mod driver;
-pub mod launch;
+pub mod gpus;
+mod launch;
 pub mod lifetime;
 pub mod local_disk;
 mod log_file;
 pub mod machine;
+pub mod other_hosts;
 mod periodic;
 mod planner;
-pub mod readiness;
+mod readiness;
 pub mod slurm;
 pub mod ssh;
 pub mod supervised;

@@ -11,6 +11,7 @@ use mutirao_lab::home::{LabFile, LabHome};
 use mutirao_lab::profile::MAX_ADDRESSES;
 use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{MemberRole, parse_name};
+use mutirao_process::sandbox::SandboxSupport;
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_transport::tls::server_name;
 use mutirao_wire::stable_text::format_stable;
@@ -174,6 +175,10 @@ impl MachineConfig {
         SocketAddr::new(ip, value(&self.master, "port").unwrap_or(9101))
     }
 
+    pub(crate) fn set_port(&mut self, port: u16) {
+        self.master.insert("port".to_owned(), vec![port.to_string()]);
+    }
+
     /// The address that local programs use to reach this machine's master.
     pub fn local_address(&self) -> Address {
         let mut socket = self.bind();
@@ -278,6 +283,11 @@ impl MachineConfig {
         let options = options.into_iter().map(|(option, value)| format!("--{option}={value}"));
         Ok([node.as_str().to_owned()].into_iter().chain(self.node_options(node)).chain(options).collect())
     }
+}
+
+/// Probes which sandboxing features would be available to a worker run by the current OS user.
+pub fn sandbox() -> SandboxSupport {
+    SandboxSupport::probe(LabHome::find().ok().map(|home| home.0).as_slice())
 }
 
 /// The IP addresses of this machine that other machines could connect to.

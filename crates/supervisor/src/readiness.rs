@@ -28,7 +28,7 @@ pub(crate) fn startup_poll_interval(age: Duration) -> Duration {
 
 /// Why a node is not ready. In both cases, the supervisor keeps trying.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub enum NotReady {
+pub(crate) enum NotReady {
     /// The node exited with the new options. Its error message is in the log.
     #[error("the {} failed to start", .0.as_str())]
     Failed(MemberRole),
@@ -87,7 +87,7 @@ impl StartupWait {
 /// Waits until a node runs with the options of `machine`, or has reported which jobs are delaying its restart.
 ///
 /// Fails with [`NotReady`], with [`lifetime::NeverServed`], or because a file cannot be read.
-pub fn wait(home: &LabHome, machine: &MachineConfig, node: MemberRole) -> LabResult<()> {
+pub(crate) fn wait(home: &LabHome, machine: &MachineConfig, node: MemberRole) -> LabResult<()> {
     let mut wait = StartupWait::new(node, home.path("log"), mutirao_os::now());
     loop {
         if let Some(result) = wait.handle(status(home, machine, node)?, mutirao_os::now()) {

@@ -27,14 +27,14 @@ fn allowlisted_env() -> impl Iterator<Item = (String, String)> {
 }
 
 /// Recaptures the variables that locate the lab directory, which may have been copied to another account.
-pub fn capture_account(machine: &mut MachineConfig) {
+pub(crate) fn capture_account(machine: &mut MachineConfig) {
     let is_account = |name: &str| ["HOME", "USER", "LOGNAME", "XDG_STATE_HOME"].contains(&name);
     machine.environment.retain(|name, _| !is_account(name));
     machine.environment.extend(allowlisted_env().filter(|(name, _)| is_account(name)));
 }
 
 /// Stores the `named` variables. Also captures the terminal's variables, unless `keep_stored` is set.
-pub fn capture(machine: &mut MachineConfig, named: &[(String, String)], keep_stored: bool) {
+pub(crate) fn capture(machine: &mut MachineConfig, named: &[(String, String)], keep_stored: bool) {
     if !keep_stored {
         machine.environment.retain(|name, _| machine.named_variables.contains(name));
     }

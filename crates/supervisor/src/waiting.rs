@@ -25,11 +25,11 @@ use crate::machine::MachineConfig;
 pub(crate) const DRAINABLE_LOCK: &str = "patient-worker";
 
 /// While this file exists, a stopping worker does not wait for its jobs.
-pub const SKIP_DRAIN_FILE: &str = "hurry";
+pub(crate) const SKIP_DRAIN_FILE: &str = "hurry";
 
 const MAX_LISTED: usize = 8;
 
-pub fn skip_drain(home: &LabHome) -> std::io::Result<()> {
+pub(crate) fn skip_drain(home: &LabHome) -> std::io::Result<()> {
     fs::write(home.path(SKIP_DRAIN_FILE), "")
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn write_reason(home: &LabHome, node: MemberRole, revision: &str, tex
     home.write(&format!("{}.waiting", node.as_str()), &format!("{revision} {text}"))
 }
 
-pub fn clear_reason(home: &LabHome, node: MemberRole) {
+pub(crate) fn clear_reason(home: &LabHome, node: MemberRole) {
     home.remove(&format!("{}.waiting", node.as_str()));
 }
 
@@ -60,7 +60,11 @@ pub(crate) fn describe_jobs(jobs: Vec<String>) -> String {
 }
 
 /// Describes the jobs running on the selected workers of a master. Fails if the master does not answer.
-pub fn running_jobs(home: &LabHome, master: &str, is_selected: &dyn Fn(&str) -> bool) -> LabResult<Option<String>> {
+pub(crate) fn running_jobs(
+    home: &LabHome,
+    master: &str,
+    is_selected: &dyn Fn(&str) -> bool,
+) -> LabResult<Option<String>> {
     let credentials = Credentials {
         login: Some(TokenSource::Fixed(TokenFile::read(&home.path("client.token"))?.0)),
         certificates: Some(Certificates::files().authority(home.path("ca.pem")).load()?),
@@ -76,12 +80,12 @@ pub fn running_jobs(home: &LabHome, master: &str, is_selected: &dyn Fn(&str) -> 
     Ok(Some(if ids.is_empty() { "other masters' jobs".to_owned() } else { describe_jobs(ids) }))
 }
 
-pub fn worker_id(home: &LabHome, machine: &MachineConfig) -> Option<String> {
+pub(crate) fn worker_id(home: &LabHome, machine: &MachineConfig) -> Option<String> {
     let identity = fs::read(machine.state_dir(home, MemberRole::Worker)?.join("identity.json")).ok()?;
     Some(serde_json::from_slice::<serde_json::Value>(&identity).ok()?["server_id"].as_str()?.to_owned())
 }
 
-pub fn has_legacy_worker(home: &LabHome) -> bool {
+pub(crate) fn has_legacy_worker(home: &LabHome) -> bool {
     home.is_running("worker") && !home.is_running(DRAINABLE_LOCK)
 }
 

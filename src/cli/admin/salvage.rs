@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use mutirao_builders::StartError;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_os::PROGRAM;
 use mutirao_store::jobs::{self, LogGap, SalvageReport};
 use mutirao_store::{StateDir, default_base};
+use mutirao_supervisor::backup::LocalLabMaster;
 
 use crate::cli::credentials::read_seal_key;
-use crate::cli::lab::backup::LocalLabMaster;
-use crate::cli::node::run::NodeRunError;
-use crate::cli::{exit, path};
+use crate::cli::node::run::start_error;
+use crate::cli::path;
 
 /// The maximum number of ids or names in one line of the report.
 const MAX_LISTED: usize = 20;
@@ -30,31 +30,19 @@ pub(crate) struct SalvageArgs {
     seal_key_file: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &SalvageArgs) -> u8 {
-    match salvage(args) {
-        Ok(text) => {
-            println!("{text}");
-            exit::OK
-        }
-        Err(failure) => exit::error(failure.exit_code(), failure),
-    }
-}
-
-fn salvage(args: &SalvageArgs) -> Result<String, NodeRunError> {
-    let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(NodeRunError::Options)?;
+/// Returns the report.
+pub(crate) fn salvage(args: &SalvageArgs) -> CliResult<String> {
+    let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(CommandError::usage)?;
     let lab = LocalLabMaster::find();
     let base = match (&args.data_dir, lab) {
         (None, Some(lab)) => lab.dir,
-        (given, _) => given.clone().map_or_else(default_base, Ok).map_err(StartError::State)?,
+        (given, _) => given.clone().map_or_else(default_base, Ok).map_err(start_error)?,
     };
-    let no_master = || NodeRunError::StateDir {
-        text: format!("{} has no state of a master; give its directory with --data-dir", base.display()),
-        code: exit::FAILURE,
-    };
+    let no_master = || format!("{} has no state of a master; give its directory with --data-dir", base.display());
     let mut dir = StateDir::find_only_master(&base).map_err(super::backup::locking_error)?.ok_or_else(no_master)?;
-    dir.unlock(key.as_ref(), false).map_err(StartError::from)?;
-    let master = dir.identity().map_err(StartError::State)?.ok_or_else(no_master)?;
-    Ok(match jobs::salvage(&dir.dir(), &master).map_err(StartError::State)? {
+    dir.unlock(key.as_ref(), false).map_err(start_error)?;
+    let master = dir.identity().map_err(start_error)?.ok_or_else(no_master)?;
+    Ok(match jobs::salvage(&dir.dir(), &master).map_err(start_error)? {
         Some(report) => describe(&report),
         None => format!("the job log in {} is intact; nothing was changed", dir.path().display()),
     })

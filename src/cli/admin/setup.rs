@@ -12,16 +12,14 @@
 //! are kept, and the report lists every other file whose edits are lost.
 
 use std::cell::RefCell;
-use std::fs::{self, DirBuilder};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{env, io};
+use std::{env, fs, io};
 
 use clap::Args;
 use mutirao_auth::{TokenRequest, TokenRole};
-use mutirao_cli_support::ProgramName;
 use mutirao_cli_support::option_types::AdvertiseArg;
-use mutirao_lab::LabResult;
+use mutirao_cli_support::{CliResult, ProgramName};
 use mutirao_lab::certificates::write_new;
 use mutirao_lab::keys::ClusterKeys;
 use mutirao_sorted::{SortedMap, SortedSet};
@@ -35,7 +33,6 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use crate::cli::credentials::read_token;
-use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 
 const INSTALL: &str = include_str!("../../../packaging/install.sh");
@@ -111,13 +108,9 @@ struct SetupMachine {
 /// The cluster's machines, keyed by the name of their directory.
 type Machines = SortedMap<String, SetupMachine>;
 
-/// Generates any missing files, and prints installation instructions.
-pub(crate) fn run(args: &SetupArgs) -> u8 {
-    args.create().map_or_else(CommandOutput::error, CommandOutput::from).print()
-}
-
 impl SetupArgs {
-    fn create(&self) -> LabResult<String> {
+    /// Generates any missing files, and returns installation instructions.
+    pub(crate) fn create(&self) -> CliResult<String> {
         let dir = std::path::absolute(&self.dir)?;
         let mut machines = stored_machines(&dir)?;
         let earlier = machines.keys().next().map(|name| dir.join(name));
@@ -148,7 +141,7 @@ impl SetupArgs {
         Ok(report + &cluster.write_for_admin(expires)?)
     }
 
-    fn add_named(&self, machines: &mut Machines) -> LabResult<()> {
+    fn add_named(&self, machines: &mut Machines) -> CliResult<()> {
         let masters = self.masters.iter().flat_map(|named| [(named, SetupRole::Master), (named, SetupRole::Worker)]);
         let workers = self.worker.iter().map(|named| (named, SetupRole::Worker));
         let proxies = self.proxy.iter().map(|named| (named, SetupRole::Proxy));
@@ -175,7 +168,7 @@ impl SetupArgs {
 }
 
 /// Loads the machines that previous runs set up in `dir`.
-fn stored_machines(dir: &Path) -> LabResult<Machines> {
+fn stored_machines(dir: &Path) -> CliResult<Machines> {
     let mut machines = Machines::new();
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(machines),
@@ -210,7 +203,7 @@ struct ClusterWriter {
 
 impl ClusterWriter {
     /// Writes a machine's directory. Returns the earliest expiry of its tokens and certificates, as a Unix time.
-    fn write_machine(&self, name: &str, machine: &SetupMachine, index: usize) -> LabResult<Duration> {
+    fn write_machine(&self, name: &str, machine: &SetupMachine, index: usize) -> CliResult<Duration> {
         let file = |file: &str| Path::new(name).join(file);
         let host = machine.address.host.to_string();
         // A worker prefers the master of its own machine. The other workers are spread over the masters.
@@ -247,7 +240,7 @@ impl ClusterWriter {
 
     /// Writes the cluster's CA certificates to `file`, keeping any extra ones that it already has, such as a
     /// neighbour's.
-    fn put_ca_bundle(&self, file: &Path) -> LabResult<()> {
+    fn put_ca_bundle(&self, file: &Path) -> CliResult<()> {
         let common = self.dir.join("ca.pem");
         let path = self.dir.join(file);
         let mut text = read(&common)?;
@@ -271,7 +264,7 @@ impl ClusterWriter {
 
     /// Writes a master's certificate and key if needed. Returns the earlier of the certificate's and the CA's expiry
     /// times.
-    fn put_certificate(&self, folder: &Path, host: &str) -> LabResult<Duration> {
+    fn put_certificate(&self, folder: &Path, host: &str) -> CliResult<Duration> {
         let files = ["cert.pem", "cert.key"].map(|file| folder.join(file));
         let present = files.iter().filter(|file| self.dir.join(file).exists()).count();
         if present == 1 && self.replaced.is_none() {
@@ -286,12 +279,12 @@ impl ClusterWriter {
     }
 
     /// Writes a token if needed. Returns the expiry time of the token in `folder`, which may be from a previous run.
-    fn put_token(&self, folder: &Path, role: TokenRole, host: &str) -> LabResult<Duration> {
+    fn put_token(&self, folder: &Path, role: TokenRole, host: &str) -> CliResult<Duration> {
         let ttl = Duration::from_secs(86_400) * self.days;
         let request = literal!(TokenRequest { subject: Some(format!("{host:.64}")), ttl, ..TokenRequest::new(role) });
         let file = folder.join("token");
         self.renew(&file, &format!("{}\n", self.keys.secret.issue(&request)?.expose()))?;
-        let (_, claims) = read_token("the token", &self.dir.join(file)).map_err(|error| error.0)?;
+        let (_, claims) = read_token("the token", &self.dir.join(file))?;
         Ok(Duration::from_secs(claims.expires))
     }
 
@@ -338,7 +331,7 @@ data-dir = "/var/lib/mutirao"
     }
 
     /// Writes `admin.env`, the environment for the administrator's commands. Returns the final part of the report.
-    fn write_for_admin(&self, expires: Duration) -> LabResult<String> {
+    fn write_for_admin(&self, expires: Duration) -> CliResult<String> {
         let masters: Vec<String> = self.masters.iter().map(Address::to_string).collect();
         let variables = format!(
             "export NODE_TO={}\nexport NODE_SECRET_FILE={}\nexport NODE_TLS_CA={}\n",
@@ -369,7 +362,7 @@ data-dir = "/var/lib/mutirao"
     }
 
     /// The commands that install the directory `name` on its machine.
-    fn commands(&self, name: &str, machine: &SetupMachine) -> LabResult<String> {
+    fn commands(&self, name: &str, machine: &SetupMachine) -> CliResult<String> {
         let roles = ROLES.iter().filter(|(role, _)| machine.roles.contains(role));
         let roles: Vec<&str> = roles.map(|(_, name)| *name).collect();
         let host = machine.address.host.to_string();
@@ -389,7 +382,7 @@ data-dir = "/var/lib/mutirao"
 
     /// Like [`ClusterWriter::renew`], for a file that rarely changes. A replacement is noted in the report, in case
     /// someone had edited the file.
-    fn put(&self, file: &Path, text: &str) -> LabResult<()> {
+    fn put(&self, file: &Path, text: &str) -> CliResult<()> {
         if self.renew(file, text)? {
             let path = quoted_path(&self.dir.join(file));
             *self.notes.borrow_mut() += &format!("{path} was replaced. If you had edited it, edit it again.\n");
@@ -399,7 +392,7 @@ data-dir = "/var/lib/mutirao"
 
     /// Like [`ClusterWriter::write_if_missing`], but with `--renew`, an existing file with different content is first
     /// moved aside. Returns whether that happened.
-    fn renew(&self, file: &Path, text: &str) -> LabResult<bool> {
+    fn renew(&self, file: &Path, text: &str) -> CliResult<bool> {
         let path = self.dir.join(file);
         let differs = || fs::read(&path).is_ok_and(|present| present != text.as_bytes());
         let replaced = self.replaced.as_ref().filter(|_| differs());
@@ -413,7 +406,7 @@ data-dir = "/var/lib/mutirao"
     }
 
     /// Writes a private file under the directory of the cluster, unless it exists.
-    fn write_if_missing(&self, file: &Path, text: &str) -> LabResult<()> {
+    fn write_if_missing(&self, file: &Path, text: &str) -> CliResult<()> {
         let path = self.dir.join(file);
         if !path.exists() {
             create_private_dir(path.parent().unwrap_or(&self.dir))?;
@@ -462,8 +455,5 @@ fn read(path: &Path) -> Result<String, String> {
 }
 
 fn create_private_dir(path: &Path) -> Result<(), String> {
-    let mut builder = DirBuilder::new();
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.recursive(true).create(path).map_err(|error| format!("cannot create {}: {error}", path.display()))
+    mutirao_os::create_scratch_dir(path).map_err(|error| format!("cannot create {}: {error}", path.display()))
 }

@@ -124,7 +124,7 @@ pub(crate) fn run_revoke(args: RevokeArgs) -> CliResult {
     // member.
     let name = args.file.as_deref().filter(|file| !file.is_file() || read_any_token("FILE", file).is_err());
     if let Some(name) = name.and_then(Path::to_str).filter(|name| lab::invite::is_known_name(name)) {
-        return Ok(lab::finish(lab::invite::revoke(name, args.keep_jobs, &args.request)));
+        return lab::invite::revoke(name, args.keep_jobs, &args.request).map(CommandOutput::print);
     }
     revoke(args).map_err(CommandError::usage)
 }

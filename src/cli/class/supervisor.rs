@@ -7,13 +7,14 @@ use clap::Args;
 use mutirao_builders::setup::listen;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, parse_port};
-use mutirao_cli_support::options::{OptionError, check};
+use mutirao_cli_support::options::check;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_http::AllowedSites;
 use mutirao_runtime as runtime;
 
 use crate::cli::node::console::Console;
 use crate::cli::node::options::{LogLevelArg, OutputArg};
-use crate::cli::node::run::NodeRunError;
+use crate::cli::node::run::{console_error, start_error};
 use crate::cli::{credentials, exit, path};
 
 const EXAMPLES: &str = "\
@@ -54,28 +55,22 @@ pub(crate) struct SupervisorArgs {
     tls_key: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: SupervisorArgs) -> u8 {
-    serve(args).unwrap_or_else(|failure| exit::error(failure.exit_code(), failure))
-}
-
-fn serve(args: SupervisorArgs) -> Result<u8, NodeRunError> {
+pub(crate) fn run(args: SupervisorArgs) -> CliResult {
     let host = args.host.0;
     let risk = "anybody who reaches this address can send and read reports";
     let open = !host.to_canonical().is_loopback();
     check(!open || args.insecure, || format!("--host {host}: {risk}; add --insecure if you trust this network"))
-        .map_err(NodeRunError::Options)?;
+        .map_err(CommandError::usage)?;
     let certificates =
-        credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(NodeRunError::Options)?;
-    let stop = interrupts(false).map_err(NodeRunError::Console)?;
-    let listener = listen((host, args.port).into())?;
-    let unusable =
-        |error| NodeRunError::Options(OptionError(format!("cannot write to the directory for the reports: {error}")));
+        credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(CommandError::usage)?;
+    let stop = interrupts(false).map_err(console_error)?;
+    let listener = listen((host, args.port).into()).map_err(start_error)?;
+    let unusable = |error| CommandError::usage(format!("cannot write to the directory for the reports: {error}"));
     let files = args.out.as_deref().map(runtime::class::open_files).transpose().map_err(unusable)?;
     let address = listener.local_addr().to_string();
     // Use the debug level. Other levels suppress lines that differ only in a number, such as lines about two different
     // addresses.
-    let console =
-        Console::start(OutputArg::None, LogLevelArg::Debug, false, &address).map_err(NodeRunError::Console)?;
+    let console = Console::start(OutputArg::None, LogLevelArg::Debug, false, &address).map_err(console_error)?;
     let page = if host.is_unspecified() { &format!("localhost:{}", listener.local_addr().port()) } else { &address };
     log::info!("listening for reports on {address}; the page is http://{page}/");
     if open {
@@ -85,5 +80,5 @@ fn serve(args: SupervisorArgs) -> Result<u8, NodeRunError> {
     let sites = AllowedSites { hosts, origins: Vec::new(), local_names: open };
     let ended = runtime::class::run(listener, sites, certificates, files, &stop);
     console.finish();
-    Ok(ended.map_or_else(|error| exit::error(exit::FAILURE, format!("cannot serve {address}: {error}")), |()| exit::OK))
+    ended.map(|()| exit::OK).map_err(|error| format!("cannot serve {address}: {error}").into())
 }

@@ -104,7 +104,7 @@ pub(crate) fn run(args: &DoctorArgs) -> u8 {
     all.push(DoctorFinding {
         node: target.clone(),
         check: "guests",
-        ..findings::sandbox(&crate::cli::lab::health::sandbox())
+        ..findings::sandbox(&mutirao_supervisor::machine::sandbox())
     });
     let machine_findings = crate::cli::lab::health::findings().into_iter();
     all.extend(machine_findings.map(|finding| DoctorFinding { node: target.clone(), check: "machine", ..finding }));
@@ -282,7 +282,7 @@ impl Doctor {
     fn check_node(&self, at: &Address, sample: usize) {
         let target = at.clone();
         self.spawn(move |doctor| {
-            for finding in crate::cli::lab::gpus::findings(doctor.timeout * 2) {
+            for finding in crate::cli::lab::health::gpus(doctor.timeout * 2) {
                 doctor.report(&target, "gpus", finding);
             }
         });

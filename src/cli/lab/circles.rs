@@ -1,24 +1,24 @@
 //! The circle-related behaviour and output of `join`, `invite --list`, `admin revoke` and `doctor`.
 
-use mutirao_cli_support::ProgramName;
+use mutirao_cli_support::{CliResult, ProgramName};
 use mutirao_lab::circles::{self, CircleView, MemberView, PairState};
 use mutirao_lab::home::LabHome;
 use mutirao_lab::invitation::IssuedInvitations;
+use mutirao_lab::now;
 use mutirao_lab::roster::LabRoster;
-use mutirao_lab::{LabResult, now};
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::SandboxSupport;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::guests::NeighbourView;
 
-use super::usage;
+use super::refusal;
 use crate::cli::doctor::findings::{DoctorFinding, ok, warning};
 
 /// The maximum number of names listed in one finding.
 const MAX_NAMED: usize = 8;
 
 /// Warns about each `--trust-circle` name that matches none of this master's circles, since it may be a typo.
-pub(super) fn warn_of_unknown(home: &LabHome, trusted: &[String]) -> LabResult<()> {
+pub(super) fn warn_of_unknown(home: &LabHome, trusted: &[String]) -> CliResult<()> {
     let known = circles::overview(home)?;
     for name in trusted.iter().flat_map(|names| names.split(',')) {
         if known.iter().all(|circle| circle.name != name.trim_start_matches('@')) {
@@ -35,7 +35,7 @@ pub(super) fn warn_of_unknown(home: &LabHome, trusted: &[String]) -> LabResult<(
 pub(super) fn join_message(circle: &CircleView) -> String {
     let CircleView { name, founder, own_name, .. } = circle;
     let program = ProgramName::invocation();
-    let sandbox_note = match super::health::sandbox() {
+    let sandbox_note = match mutirao_supervisor::machine::sandbox() {
         SandboxSupport::Complete | SandboxSupport::WithoutNamespaces(_) => {
             "Their commands run here only in a sandbox.".to_owned()
         }
@@ -92,7 +92,7 @@ pub(super) enum CircleRevocation {
 
 /// Revokes the circle or circle member with this name. If an invited member or neighbour has the same name, revokes
 /// nothing and returns `Invited`.
-pub(super) fn revoke(home: &LabHome, name: &str) -> LabResult<CircleRevocation> {
+pub(super) fn revoke(home: &LabHome, name: &str) -> CliResult<CircleRevocation> {
     let all = circles::overview(home)?;
     let is_invited = home.load::<LabRoster>()?.without_circles().names().any(|(known, _)| known == name)
         || home
@@ -120,13 +120,13 @@ pub(super) fn revoke(home: &LabHome, name: &str) -> LabResult<CircleRevocation> 
                 Some(member) => member.name.clone(),
                 None => format!("@{}", circle.name),
             });
-            Err(usage(format!("{name} is ambiguous; expected {}", Vec::from_iter(names).join(" or "))))?
+            Err(refusal(format!("{name} is ambiguous; expected {}", Vec::from_iter(names).join(" or "))))?
         }
     };
     Ok(CircleRevocation::Done(report))
 }
 
-fn leave(home: &LabHome, circle: &CircleView) -> LabResult<String> {
+fn leave(home: &LabHome, circle: &CircleView) -> CliResult<String> {
     circles::leave(home, circle)?;
     let _lock = home.lock_for_edit()?;
     let mut issued: IssuedInvitations = home.load()?;
@@ -138,7 +138,7 @@ fn leave(home: &LabHome, circle: &CircleView) -> LabResult<String> {
     })
 }
 
-fn remove(home: &LabHome, circle: &CircleView, member: &MemberView) -> LabResult<String> {
+fn remove(home: &LabHome, circle: &CircleView, member: &MemberView) -> CliResult<String> {
     circles::remove(home, circle, &member.lab)?;
     let mut report = format!("removed {} from the circle, for all its members", member.name);
     if let (PairState::Invited, Some(name)) = (member.state, &member.neighbour) {
@@ -159,7 +159,7 @@ fn remove(home: &LabHome, circle: &CircleView, member: &MemberView) -> LabResult
 
 /// Prevents circles from reintroducing the revoked neighbours in `ended`. Returns a note for each of those neighbours
 /// that remains in a circle that this lab founded.
-pub(super) fn keep_revoked(home: &LabHome, ended: &LabRoster) -> LabResult<String> {
+pub(super) fn keep_revoked(home: &LabHome, ended: &LabRoster) -> CliResult<String> {
     circles::refuse(home, ended, None)?;
     let founded = circles::overview(home)?.into_iter().filter(|circle| circle.is_founder);
     let staying = founded.flat_map(|circle| circle.members).filter(|member| ended.is_invited(&member.lab));

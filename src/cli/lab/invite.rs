@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce, parse_user_name};
-use mutirao_cli_support::{ProgramName, credentials};
+use mutirao_cli_support::{CliResult, ProgramName, credentials};
 use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_lab::admission::{AdmissionRequest, DAY};
 use mutirao_lab::circles::{CircleView, create_circle, former_circles, invitation_key, overview, parse_circle_name};
@@ -14,7 +14,7 @@ use mutirao_lab::home::LabHome;
 use mutirao_lab::invitation::{Invitation, IssuedInvitation, IssuedInvitations};
 use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{LabRoster, MemberRole, parse_name};
-use mutirao_lab::{LabResult, now, renewal};
+use mutirao_lab::{now, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_supervisor::machine::MachineConfig;
@@ -24,7 +24,7 @@ use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, 
 use serde_json::json;
 
 use super::circles::{self, CircleRevocation};
-use super::usage;
+use super::refusal;
 use crate::cli::admin::token::parse_ttl;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
@@ -105,10 +105,10 @@ impl InviteArgs {
 }
 
 /// Loads the lab directory and the machine configuration. Fails unless this machine is a lab master.
-fn require_master() -> LabResult<(LabHome, MachineConfig)> {
+fn require_master() -> CliResult<(LabHome, MachineConfig)> {
     let home = LabHome::find()?;
     let machine: MachineConfig = home.load()?;
-    super::login_node::reject_if_on_other_node(&home, "invite")?;
+    mutirao_supervisor::other_hosts::reject_if_on_other_node(&home, "invite").map_err(refusal)?;
     match machine.role {
         _ if !machine.exists() => Err(format!("this machine has no lab yet; `{PROGRAM} up` starts one"))?,
         MemberRole::Master => Ok((home, machine)),
@@ -116,9 +116,9 @@ fn require_master() -> LabResult<(LabHome, MachineConfig)> {
     }
 }
 
-pub(crate) fn run(args: &InviteArgs) -> LabResult<CommandOutput> {
+pub(crate) fn run(args: &InviteArgs) -> CliResult<CommandOutput> {
     if args.receive {
-        return ssh::receive(super::CLI).map(|()| CommandOutput::default());
+        return Ok(ssh::receive(super::CLI).map(|()| CommandOutput::default())?);
     }
     let (home, machine) = require_master()?;
     let style = OutputStyle::for_stdout(args.json);
@@ -131,7 +131,7 @@ pub(crate) fn run(args: &InviteArgs) -> LabResult<CommandOutput> {
         Err(format!("the master of this machine is not running, so nobody could join; `{PROGRAM} up` starts it"))?;
     }
     if !(1..=3650 * DAY).contains(&args.ttl.as_secs()) {
-        Err(usage("--ttl: expected 1 s to 3650 days"))?;
+        Err(refusal("--ttl: expected 1 s to 3650 days"))?;
     }
     let address = machine.addresses().remove(0);
     if address.is_loopback() {
@@ -145,7 +145,7 @@ pub(crate) fn run(args: &InviteArgs) -> LabResult<CommandOutput> {
             eprintln!("note: this master runs another executable than the hosts get; `{PROGRAM} up` switches it too");
         }
         let installer = SshInstaller::new(&home, &machine, args.role(), args.confine)?;
-        let invite = || Ok(issue(&home, &machine, args, SSH_TTL)?.0);
+        let invite = || Ok(issue(&home, &machine, args, SSH_TTL).map_err(|error| error.cause().to_owned())?.0);
         return Ok(super::ssh::run(&installer, &args.ssh, &invite, style));
     }
     let (invitation, IssuedInvitation { role, name, expires, .. }) = issue(&home, &machine, args, args.ttl)?;
@@ -165,7 +165,7 @@ fn issue(
     machine: &MachineConfig,
     args: &InviteArgs,
     ttl: Duration,
-) -> LabResult<(Invitation, IssuedInvitation)> {
+) -> CliResult<(Invitation, IssuedInvitation)> {
     let _lock = home.lock_for_edit()?;
     let roster: LabRoster = home.load()?;
     let mut issued: IssuedInvitations = home.load()?;
@@ -174,9 +174,9 @@ fn issue(
     let role = args.role().unwrap_or(MemberRole::Worker);
     let given = args.neighbour.clone().or(args.client.clone()).or(args.user.clone());
     let name = given.unwrap_or_else(|| format!("invitation-{id:.6}"));
-    roster.check_name(&name, role).map_err(|why| usage(format!("{why}; choose another name")))?;
+    roster.check_name(&name, role).map_err(|why| refusal(format!("{why}; choose another name")))?;
     if role == MemberRole::User && name == machine.job_owner() {
-        Err(usage(format!("{name} is the name under which this account submits jobs; choose another name")))?;
+        Err(refusal(format!("{name} is the name under which this account submits jobs; choose another name")))?;
     }
     // Expired invitations are kept for a while, so that a latecomer is told why it is refused.
     issued.invitations.retain(|_, entry| now() < entry.expires + 30 * DAY);
@@ -221,7 +221,7 @@ fn list(
 
 /// Whether this is the name of a current or former member, neighbour, circle or invitation in this machine's lab.
 pub(crate) fn is_known_name(name: &str) -> bool {
-    let lookup = || -> LabResult<bool> {
+    let lookup = || -> CliResult<bool> {
         let (home, _) = require_master()?;
         let roster: LabRoster = home.load()?;
         Ok(roster.members.values().any(|it| it.name == name)
@@ -234,7 +234,7 @@ pub(crate) fn is_known_name(name: &str) -> bool {
 
 /// Tells a master to leave its consensus group. If the group merely removed it, the master would rejoin, because the
 /// lab's previous secret is still accepted for a while.
-fn request_leave(profile: &mut MemberProfile, id: &str, request: &RequestArgs) -> LabResult<()> {
+fn request_leave(profile: &mut MemberProfile, id: &str, request: &RequestArgs) -> CliResult<()> {
     profile.request(Some(id), &AdmissionRequest::default())?;
     let address = profile.routes.get(id).ok_or("that master cannot be reached")?.parse()?;
     let mut connection = credentials::connection(&address, request.to.timeout.0);
@@ -243,7 +243,7 @@ fn request_leave(profile: &mut MemberProfile, id: &str, request: &RequestArgs) -
 }
 
 /// Revokes everything with this name. It is safe to repeat after an error.
-pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> LabResult<CommandOutput> {
+pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> CliResult<CommandOutput> {
     let (home, machine) = require_master()?;
     let name = &*match circles::revoke(&home, name)? {
         CircleRevocation::Done(report) => return Ok(request.style().text_or_json(report, &json!({"REVOKED": name}))),

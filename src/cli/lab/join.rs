@@ -4,28 +4,28 @@
 //! this machine, because its key is derived from the invitation and a stored random seed.
 
 use std::ffi::OsString;
-use std::{fs, io};
+use std::io;
 
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
-use mutirao_cli_support::ProgramName;
+use mutirao_cli_support::{CliResult, ProgramName};
 use mutirao_lab::admission::{AdmissionAnswer, AdmissionRequest};
 use mutirao_lab::clones::{may_be_shared, record_origin};
 use mutirao_lab::home::LabHome;
 use mutirao_lab::invitation::Invitation;
 use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{Inviter, LabRoster, MemberRole, RosterMember};
-use mutirao_lab::{CredentialError, LabResult, circles, neighbours, renewal};
+use mutirao_lab::{CredentialError, circles, neighbours, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::SandboxSupport;
+use mutirao_supervisor::change::MachineChange;
 use mutirao_supervisor::clones;
-use mutirao_supervisor::machine::MachineConfig;
+use mutirao_supervisor::machine::{MachineConfig, sandbox};
 use mutirao_wire::Address;
 
-use super::health::sandbox;
 use super::invite::IPV6_HINT;
-use super::up::{MachineChange, UpArgs};
-use super::usage;
+use super::refusal;
+use super::up::{UpArgs, apply_options, commit};
 
 /// Options of `node join`.
 #[derive(Args, Debug)]
@@ -51,13 +51,13 @@ pub(crate) fn is_legacy_member_join(arguments: &[OsString]) -> bool {
     words().any(|word| is_address(word) || options.contains(&word)) && !words().any(is_invitation)
 }
 
-pub(crate) fn run(args: &JoinArgs) -> LabResult<String> {
+pub(crate) fn run(args: &JoinArgs) -> CliResult<String> {
     let text = if args.invitation == "-" { io::stdin().lines().next().transpose()? } else { None };
     let text = text.as_deref().unwrap_or(&args.invitation).split_whitespace().last().unwrap_or_default();
-    let invitation = text.trim_matches('\'').parse::<Invitation>().map_err(|why| usage(why.to_string()))?;
+    let invitation = text.trim_matches('\'').parse::<Invitation>().map_err(refusal)?;
     let mut change = MachineChange::begin()?;
     if !args.up.master.is_empty() {
-        Err(usage(
+        Err(refusal(
             "--master cannot be used with an invitation; to use another address, put it before the `/` of the \
              invitation",
         ))?;
@@ -68,11 +68,11 @@ pub(crate) fn run(args: &JoinArgs) -> LabResult<String> {
         MemberRole::Neighbour => join_as_neighbour(&mut change, &args.up, &invitation, &own)?,
         _ => join_as_member(&mut change, &args.up, &invitation, &own)?,
     };
-    change.commit(&args.up, &message)
+    commit(change, &args.up, &message)
 }
 
 /// Derives this machine's private key for an invitation.
-fn key_for(home: &LabHome, invitation: &Invitation) -> LabResult<String> {
+fn key_for(home: &LabHome, invitation: &Invitation) -> CliResult<String> {
     if home.read("seed")?.is_empty() {
         home.write("seed", &(nonce() + &nonce()))?;
     }
@@ -85,11 +85,11 @@ fn redeem(
     change: &MachineChange,
     invitation: &Invitation,
     previous: Option<&MemberProfile>,
-) -> LabResult<(MemberProfile, AdmissionAnswer)> {
+) -> CliResult<(MemberProfile, AdmissionAnswer)> {
     let key = key_for(&change.home, invitation)?;
     let mut profile = MemberProfile { fingerprint: invitation.fingerprint.clone(), key, ..MemberProfile::default() };
     profile.masters.insert(String::new(), invitation.addresses());
-    let addresses = change.machine.addresses().into_iter().filter(|_| invitation.role == MemberRole::Master);
+    let addresses = change.after.addresses().into_iter().filter(|_| invitation.role == MemberRole::Master);
     let introduction = if invitation.role == MemberRole::Neighbour {
         neighbours::identity_request(&change.home)?
     } else {
@@ -97,7 +97,7 @@ fn redeem(
     };
     let request = AdmissionRequest {
         invitation: invitation.secret.clone(),
-        name: change.machine.display_name(),
+        name: change.after.display_name(),
         previous_key: previous.map(|profile| profile.key.clone()).filter(|key| !key.is_empty()),
         addresses: addresses.map(|address| address.to_string()).collect(),
         accepts_connection: change.home.load::<LabRoster>()?.inbound_name(&invitation.fingerprint).is_some(),
@@ -122,7 +122,7 @@ fn join_as_member(
     args: &UpArgs,
     invitation: &Invitation,
     own: &MemberProfile,
-) -> LabResult<String> {
+) -> CliResult<String> {
     let role = invitation.role;
     let before = change.before.clone();
     let is_same_lab = own.fingerprint == invitation.fingerprint;
@@ -139,18 +139,18 @@ fn join_as_member(
         ))?;
     }
     if starts_fresh {
-        change.machine = before.without_lab();
+        change.after = before.without_lab();
         change.before = MachineConfig::default();
     }
-    change.machine.role = role;
+    change.after.role = role;
     if role == MemberRole::Master {
         change.avoid_taken_port();
     }
     // Only enable forwarding by default for a new worker. A worker that rejoins keeps its previous setting.
     if role == MemberRole::Worker && (starts_fresh || !before.exists() || before.role < MemberRole::Worker) {
-        change.machine.worker.entry("forward".to_owned()).or_insert(vec!["true".to_owned()]);
+        change.after.worker.entry("forward".to_owned()).or_insert(vec!["true".to_owned()]);
     }
-    change.prepare(&args.given)?;
+    apply_options(change, &args.given)?;
     let replaces_own = is_same_lab && !may_be_shared(&change.home);
     let (mut profile, answer) = redeem(change, invitation, replaces_own.then_some(own))?;
     let mut message = String::new();
@@ -158,22 +158,22 @@ fn join_as_member(
         message += &format!("Joined the lab {} as the {} {}.\n", answer.lab, role.as_str(), answer.name);
     }
     if starts_fresh || !is_same_lab && !own.key.is_empty() {
-        message += &move_aside(&change.home)?;
+        message += &change.home.move_aside()?;
     }
     if role == MemberRole::User {
         message +=
             "Your commands run in a sandbox, so send their files with --input. The lab's members can see your jobs.\n";
     }
-    if role >= MemberRole::Worker && !change.machine.uses_sandbox() {
+    if role >= MemberRole::Worker && !change.after.uses_sandbox() {
         let unless = if sandbox().unavailable_reason().is_none() { ", unless you add --confine" } else { "" };
         message += &format!("The lab's users can run any command here as your account{unless}.\n");
     }
-    if role == MemberRole::Worker && change.machine.worker.get("forward").is_some_and(|values| *values == ["true"]) {
+    if role == MemberRole::Worker && change.after.worker.get("forward").is_some_and(|values| *values == ["true"]) {
         message += "The worker opens a port to forward large inputs within the lab, unless you add --forward=false.\n";
     }
-    change.machine.up_options.remove("name");
-    change.machine.name.clone_from(&answer.name);
-    change.machine.inviter.clone_from(&answer.master);
+    change.after.up_options.remove("name");
+    change.after.name.clone_from(&answer.name);
+    change.after.inviter.clone_from(&answer.master);
     let lock = change.home.lock_for_edit()?;
     renewal::store(&change.home, role, &mut profile, answer)?;
     drop(lock);
@@ -183,25 +183,12 @@ fn join_as_member(
         record_origin(&change.home)?;
         // Discard the worker id, because clones of this disk may share it. With a multi-use invitation, they may even
         // share the key.
-        clones::forget_worker_id(&change.home, &change.machine)?;
+        clones::forget_worker_id(&change.home, &change.after)?;
         if role == MemberRole::Worker && !before.is_up {
-            clones::check(&change.home, &mut change.machine)?;
+            clones::check(&change.home, &mut change.after)?;
         }
     }
     Ok(message)
-}
-
-/// Moves the files of the previous lab out of the way. Returns a message that says where they are.
-pub(super) fn move_aside(home: &LabHome) -> LabResult<String> {
-    let mut places = (1..).map(|number| LabHome(home.0.with_extension(format!("before-{number}"))));
-    let aside = places.find(|place| !place.0.exists()).expect("the numbers are unlimited");
-    aside.create()?;
-    for entry in fs::read_dir(&home.0)?.collect::<Result<Vec<_>, _>>()? {
-        if !["seed", "command.lock"].iter().any(|kept| entry.file_name() == *kept) {
-            fs::rename(entry.path(), aside.0.join(entry.file_name()))?;
-        }
-    }
-    Ok(format!("This machine's previous data was moved to {}.\n", aside.0.display()))
 }
 
 fn join_as_neighbour(
@@ -209,26 +196,26 @@ fn join_as_neighbour(
     args: &UpArgs,
     invitation: &Invitation,
     own: &MemberProfile,
-) -> LabResult<String> {
+) -> CliResult<String> {
     if own.fingerprint == invitation.fingerprint {
         Err(format!(
             "this invitation is for another lab to use, but this machine belongs to the lab that created it. It \
              was not used. To become a neighbour instead, type `{PROGRAM} down --leave` and join again"
         ))?;
     }
-    if change.machine.role != MemberRole::Master {
+    if change.after.role != MemberRole::Master {
         Err(format!(
             "this invitation connects two labs, so type it on a master of yours. It was not used. To lend only \
              this machine, type `{PROGRAM} down --leave` and join again"
         ))?;
     }
     change.avoid_taken_port();
-    change.prepare(&args.given)?;
+    apply_options(change, &args.given)?;
     let theirs = change.home.neighbour_dir(&invitation.fingerprint);
     let (mut profile, answer) = redeem(change, invitation, Some(&theirs.load()?))?;
     change.create_lab_if_new()?;
     if let Some(offered) = &answer.circle {
-        renewal::renew_own(&change.home, &change.machine.user, &change.machine.addresses())?;
+        change.renew_own_credentials()?;
         return Ok(super::circles::join_message(&circles::join(&change.home, profile, &invitation.secret, offered)?));
     }
     let _lock = change.home.lock_for_edit()?;

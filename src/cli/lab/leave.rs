@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_cli_support::{ProgramName, credentials};
+use mutirao_cli_support::{CliResult, ProgramName, credentials};
 use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_lab::admission::AdmissionRequest;
 use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_lab::{CredentialError, LabResult, clones, renewal};
 use mutirao_os::PROGRAM;
+use mutirao_supervisor::change::MachineChange;
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
 
-use super::join::move_aside;
-use super::up::MachineChange;
+use super::refusal;
 use crate::cli::credentials::CredentialArgs;
 
 /// Options of `node down`.
@@ -29,26 +29,26 @@ pub(crate) struct LeaveArgs {
     force: bool,
 }
 
-pub(crate) fn run(args: &LeaveArgs) -> LabResult<String> {
+pub(crate) fn run(args: &LeaveArgs) -> CliResult<String> {
     let mut change = MachineChange::begin()?;
     let home = &change.home.clone();
-    let role = change.machine.role;
-    if !change.machine.exists() {
-        super::login_node::reject_if_on_other_node(home, "down --leave")?;
+    let role = change.after.role;
+    if !change.after.exists() {
+        mutirao_supervisor::other_hosts::reject_if_on_other_node(home, "down --leave").map_err(refusal)?;
         return Ok("this machine is not in a lab".to_owned());
     }
     // A machine cloned from a disk image must not end the membership of the original machine.
     let is_member = role != MemberRole::Master || clones::original_master(home)?.is_none();
     if role != MemberRole::Master {
         change.check_clone()?;
-    } else if is_member && let Err(error) = retire_master(home, &change.machine, args.force) {
+    } else if is_member && let Err(error) = retire_master(home, &change.after, args.force) {
         if !args.force {
             Err(format!("{error}. Nothing was changed; --force leaves anyway"))?;
         }
         eprintln!("warning: {error}");
     }
-    let name = change.machine.name.clone();
-    mutirao_supervisor::shut_down(home, change.machine.clone())?;
+    let name = change.after.name.clone();
+    mutirao_supervisor::shut_down(home, change.after.clone())?;
     let program = ProgramName::invocation();
     if role != MemberRole::Master && clones::may_be_shared(home) {
         eprintln!(
@@ -64,8 +64,8 @@ pub(crate) fn run(args: &LeaveArgs) -> LabResult<String> {
     // Also remove the seed from which keys are derived. Otherwise, rejoining with the same multi-use invitation would
     // derive the key that was just revoked.
     ["seed", "token", "client.token"].into_iter().for_each(|file| home.remove(file));
-    let kept = move_aside(home)?;
-    home.save(&change.machine.without_lab())?;
+    let kept = home.move_aside()?;
+    home.save(&change.after.without_lab())?;
     Ok(format!("This machine has left its lab. {kept}`{program} up` starts a new lab, and `{program} join` joins one."))
 }
 

@@ -7,22 +7,16 @@
 //!   ssh                prints what `invite --ssh` has done
 //!   leave              leaves the lab;  routes: records a master's new address
 //!   circles            the circle-related parts of these commands and of `doctor`
-//!   stored             lets all other commands find the lab;  login_node: detects a lab on another login node
-//!   presence           lists absent members;  backup: the lab-specific parts of backup and restore
-//!   gpus               the GPU-related parts of `up`, `join` and `doctor`
+//!   stored             lets all other commands find the lab
+//!   presence           lists absent members
 //!   health             local checks for `doctor`;  revoked_jobs: the jobs of a revoked member
 //! ```
-//!
-//! Errors are messages for the user.
 
-pub(super) mod backup;
 pub(super) mod circles;
-pub(super) mod gpus;
 pub(super) mod health;
 pub(super) mod invite;
 pub(super) mod join;
 pub(super) mod leave;
-pub(super) mod login_node;
 pub(super) mod options;
 pub(super) mod presence;
 mod revoked_jobs;
@@ -31,10 +25,10 @@ mod ssh;
 pub(super) mod stored;
 pub(super) mod up;
 
-use mutirao_lab::LabResult;
-use mutirao_supervisor::CliHooks;
+use std::fmt::Display;
 
-use super::output::command_output::CommandOutput;
+use mutirao_cli_support::CommandError;
+use mutirao_supervisor::CliHooks;
 
 pub(super) const CLI: CliHooks = CliHooks {
     option_variables: options::variables,
@@ -42,16 +36,7 @@ pub(super) const CLI: CliHooks = CliHooks {
     apply_lifetime: super::node::lifetime::apply,
 };
 
-/// Prints the report or the error of a command, and returns the exit code.
-pub(super) fn finish(outcome: LabResult<impl Into<CommandOutput>>) -> u8 {
-    match outcome.map_err(|error| error.downcast::<super::node::run::NodeRunError>()) {
-        Ok(report) => report.into().print(),
-        Err(Ok(failure)) => super::exit::error(failure.exit_code(), format!("{failure}. Nothing was changed")),
-        Err(Err(error)) => CommandOutput::error(error).print(),
-    }
-}
-
-/// Creates a usage error.
-fn usage(text: impl Into<String>) -> super::node::run::NodeRunError {
-    super::node::run::NodeRunError::Options(mutirao_cli_support::options::OptionError(text.into()))
+/// An error in the command line, which a command finds before it changes anything.
+fn refusal(cause: impl Display) -> CommandError {
+    CommandError::usage(cause).before_any_change()
 }

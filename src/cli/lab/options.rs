@@ -9,13 +9,14 @@ use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use mutirao_cli_support::CliResult;
 use mutirao_lab::LabResult;
 use mutirao_lab::roster::{MemberRole, parse_name};
 use mutirao_os::PROGRAM;
 use mutirao_supervisor::WorkerOptions;
 use mutirao_supervisor::machine::{MachineConfig, OptionValues};
 
-use super::usage;
+use super::refusal;
 use crate::cli::node::options::{NodeOptions, RunArgs, complete};
 use crate::cli::node::worker::WorkerArgs;
 use crate::cli::node::{run, worker};
@@ -163,12 +164,12 @@ impl GivenNodeOptions {
     }
 
     /// Applies these options to a machine's configuration. Fails if an option applies to none of its nodes.
-    pub(super) fn apply(&self, machine: &mut MachineConfig) -> LabResult<()> {
+    pub(super) fn apply(&self, machine: &mut MachineConfig) -> CliResult<()> {
         for name in self.0.get("unset").into_iter().flatten() {
             if name == "env" {
                 mutirao_supervisor::variables::forget_named(machine);
             } else if !has_option(&add_options(Command::new("up")), name) {
-                Err(usage(format!("--unset {name}: expected the name of an option, such as lend-hours")))?;
+                Err(refusal(format!("--unset {name}: expected the name of an option, such as lend-hours")))?;
             }
             for values in [&mut machine.master, &mut machine.worker, &mut machine.up_options] {
                 values.remove(name);
@@ -186,7 +187,7 @@ impl GivenNodeOptions {
                 (true, true) => vec![&mut machine.master, &mut machine.worker],
                 (true, false) => vec![&mut machine.master],
                 (false, true) => vec![&mut machine.worker],
-                (false, false) => Err(usage(format!("--{name} has no effect on a {}", machine.role.as_str())))?,
+                (false, false) => Err(refusal(format!("--{name} has no effect on a {}", machine.role.as_str())))?,
             };
             for target in targets {
                 target.insert(name.clone(), values.clone());
@@ -197,7 +198,7 @@ impl GivenNodeOptions {
 }
 
 /// Validates a machine's options as its nodes would, before any node is stopped or an invitation is redeemed.
-pub(super) fn check(machine: &MachineConfig) -> LabResult<()> {
+pub(super) fn check(machine: &MachineConfig) -> CliResult<()> {
     // Use a temporary secret, because some options require one and a joining machine has none yet.
     let scratch = tempfile::tempdir()?;
     let secret = scratch.path().join("secret");
@@ -208,7 +209,7 @@ pub(super) fn check(machine: &MachineConfig) -> LabResult<()> {
         words
             .extend((*node == MemberRole::Worker).then(|| format!("--master={}", crate::cli::node_args::DEFAULT_NODE)));
         let mut setup = resolve(*node, words)?.setup;
-        run::check_services(&setup)?;
+        run::check_services(&setup).map_err(refusal)?;
         if machine.nodes().contains(node)
             && let Some(warning) = setup.limit_slots()
         {
@@ -219,7 +220,8 @@ pub(super) fn check(machine: &MachineConfig) -> LabResult<()> {
 }
 
 pub(super) fn parse_worker(words: Vec<String>) -> LabResult<WorkerOptions> {
-    let NodeOptions { mut setup, lifetime, .. } = resolve(MemberRole::Worker, words)?;
+    let NodeOptions { mut setup, lifetime, .. } =
+        resolve(MemberRole::Worker, words).map_err(|error| error.cause().to_owned())?;
     if let Some(warning) = setup.limit_slots() {
         log::warn!("{warning}");
     }
@@ -227,12 +229,12 @@ pub(super) fn parse_worker(words: Vec<String>) -> LabResult<WorkerOptions> {
 }
 
 /// Parses a node's command line, ignoring environment variables.
-fn resolve(node: MemberRole, words: Vec<String>) -> LabResult<NodeOptions> {
+fn resolve(node: MemberRole, words: Vec<String>) -> CliResult<NodeOptions> {
     let matches = definitions(node).mut_args(|arg| arg.env(None::<&str>)).try_get_matches_from(words)?;
-    Ok(match node {
-        MemberRole::Master => run::options(RunArgs::from_arg_matches(&matches)?)?,
-        _ => worker::options(WorkerArgs::from_arg_matches(&matches)?)?,
-    })
+    match node {
+        MemberRole::Master => run::options(RunArgs::from_arg_matches(&matches)?).map_err(refusal),
+        _ => worker::options(WorkerArgs::from_arg_matches(&matches)?).map_err(refusal),
+    }
 }
 
 #[cfg(test)]
@@ -242,7 +244,7 @@ mod tests {
     fn up(machine: &mut MachineConfig, line: &str) -> Result<(), String> {
         let matches = add_options(Command::new("up")).try_get_matches_from(line.split(' ')).unwrap();
         let applied = GivenNodeOptions::from_arg_matches(&matches).unwrap().apply(machine);
-        applied.and_then(|()| check(machine)).map_err(|error| error.to_string())
+        applied.and_then(|()| check(machine)).map_err(|error| error.message())
     }
 
     #[test]

@@ -1,20 +1,21 @@
 //! `node up --master ADDRESS`: tells this machine the new address of a master that has moved.
 
+use mutirao_cli_support::CliResult;
 use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::{LabRoster, MemberRole};
-use mutirao_lab::{LabResult, routes};
+use mutirao_lab::routes;
 use mutirao_os::PROGRAM;
 use mutirao_supervisor::machine::MachineConfig;
 
-use super::usage;
+use super::refusal;
 use crate::cli::node_args::AddressList;
 
 /// Records the master addresses given by `--master`. Fails unless each belongs to a master of this machine's lab, or of
 /// a neighbour that the lab connects to.
-pub(super) fn learn(home: &LabHome, machine: &MachineConfig, typed: &[AddressList]) -> LabResult<()> {
+pub(super) fn learn(home: &LabHome, machine: &MachineConfig, typed: &[AddressList]) -> CliResult<()> {
     for address in typed.iter().flat_map(|named| &named.0) {
         if !machine.exists() {
-            Err(usage(format!(
+            Err(refusal(format!(
                 "--master: this machine is not in a lab; `{PROGRAM} invite` on the master prints the join command"
             )))?;
         }

@@ -7,11 +7,12 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{env, fs, process};
+use std::{env, fs, io, process};
 
 use mutirao_builders::setup::{last_written_text, listen};
 use mutirao_builders::{Setup, StartError, StatePlace};
 use mutirao_cli_support::options::OptionError;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_core::WorkerExitReason;
 use mutirao_os::PROGRAM;
 use mutirao_runtime::in_process::run_with_link;
@@ -32,79 +33,59 @@ use super::remote_peers;
 use crate::cli::exit;
 use crate::cli::lab::{CLI, stored};
 
-/// Why a node could not start, or why it failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum NodeRunError {
-    #[error("{0}")]
-    Options(OptionError),
-    #[error(transparent)]
-    Start(#[from] StartError),
-    /// The state directory cannot be opened. `text` includes suggested commands to fix that.
-    #[error("{text}")]
-    StateDir { text: String, code: u8 },
-    #[error("port taken: your lab listens on port {0}; pick another --port, or stop the lab with `{PROGRAM} down`")]
-    PortUsedByLab(u16),
-    #[error("the node did not start, because it cannot set up its terminal output: {0}")]
-    Console(std::io::Error),
-    #[error(transparent)]
-    NeverServed(NeverServed),
+/// Gives an error of a starting or failing node its exit code. `?` alone would report each as a general failure.
+pub(crate) fn start_error(error: impl Into<StartError>) -> CommandError {
+    let error = error.into();
+    let code = match error {
+        StartError::Run(RunError::Config(_)) => exit::USAGE,
+        StartError::PortTaken(_) => exit::PORT_TAKEN,
+        StartError::State(StateError::InUse { .. } | StateError::InUseElsewhere { .. }) => exit::STATE_IN_USE,
+        StartError::State(_) | StartError::Seal(_) | StartError::Run(RunError::Group(_)) => exit::STATE_UNUSABLE,
+        _ => exit::FAILURE,
+    };
+    CommandError::new(code, error)
 }
 
-impl NodeRunError {
-    pub(crate) fn exit_code(&self) -> u8 {
-        match self {
-            NodeRunError::Options(_) | NodeRunError::Start(StartError::Run(RunError::Config(_))) => exit::USAGE,
-            NodeRunError::Start(StartError::PortTaken(_)) | NodeRunError::PortUsedByLab(_) => exit::PORT_TAKEN,
-            NodeRunError::Start(StartError::State(StateError::InUse { .. } | StateError::InUseElsewhere { .. })) => {
-                exit::STATE_IN_USE
-            }
-            NodeRunError::Start(StartError::State(_) | StartError::Seal(_) | StartError::Run(RunError::Group(_))) => {
-                exit::STATE_UNUSABLE
-            }
-            NodeRunError::StateDir { code, .. } => *code,
-            NodeRunError::Start(_) | NodeRunError::Console(_) | NodeRunError::NeverServed(_) => exit::FAILURE,
-        }
-    }
+pub(crate) fn console_error(error: io::Error) -> CommandError {
+    format!("the node did not start, because it cannot set up its terminal output: {error}").into()
 }
 
 /// Runs a node until it is told to stop.
-pub(crate) fn run(args: RunArgs) -> u8 {
+pub(crate) fn run(args: RunArgs) -> CliResult {
     run_with(args.config.clone(), options(args))
 }
 
 /// Runs a node and returns the exit code. `config` is the configuration file's path, used in errors about options.
-pub(crate) fn run_with(config: Option<PathBuf>, options: Result<NodeOptions, NodeRunError>) -> u8 {
-    match options.and_then(run_node) {
-        Ok(Stop::Graceful) => exit::OK,
-        Ok(Stop::Forced) => exit::INTERRUPTED,
-        Err(failure) => exit::error(failure.exit_code(), with_sources(&failure.to_string(), config.as_deref())),
+pub(crate) fn run_with(config: Option<PathBuf>, options: Result<NodeOptions, OptionError>) -> CliResult {
+    match options.map_err(CommandError::usage).and_then(run_node) {
+        Ok(Stop::Graceful) => Ok(exit::OK),
+        Ok(Stop::Forced) => Ok(exit::INTERRUPTED),
+        Err(error) => Err(CommandError::new(error.exit_code(), with_sources(&error.message(), config.as_deref()))),
     }
 }
 
 /// Merges the options of all sources.
-pub(crate) fn options(args: RunArgs) -> Result<NodeOptions, NodeRunError> {
-    let file = args.config.as_deref().map(read_file).transpose().map_err(NodeRunError::Options)?;
-    NodeOptions::resolve(args.or(file.unwrap_or_default()), None).map_err(NodeRunError::Options)
+pub(crate) fn options(args: RunArgs) -> Result<NodeOptions, OptionError> {
+    let file = args.config.as_deref().map(read_file).transpose()?;
+    NodeOptions::resolve(args.or(file.unwrap_or_default()), None)
 }
 
 /// Runs a master or a worker, depending on the options.
-fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
+fn run_node(mut options: NodeOptions) -> CliResult<Stop> {
     let is_worker = options.setup.config.worker.is_some();
-    let in_use = |error: Box<dyn std::error::Error>| NodeRunError::StateDir {
-        text: error.to_string(),
-        code: exit::STATE_IN_USE,
-    };
+    let in_use = |error| CommandError::new(exit::STATE_IN_USE, error);
     let (supervised, _instance_locks) = SupervisedNode::claim(is_worker, CLI).map_err(in_use)?.unzip();
     let allocated = AllocatedWorker::find();
     options.setup.protocols.is_lab = supervised.is_some() || allocated.is_some();
-    let tls = supervisor_tls(&options)?;
-    check_services(&options.setup)?;
+    let tls = supervisor_tls(&options).map_err(CommandError::usage)?;
+    check_services(&options.setup).map_err(CommandError::usage)?;
     let bind = options.setup.config.bind;
     let listener = listen(bind).map_err(|error| match error {
         StartError::PortTaken(BindError::Taken(_)) if supervised.is_none() && stored::listens_on(bind.port()) => {
-            NodeRunError::PortUsedByLab(bind.port())
+            CommandError::new(exit::PORT_TAKEN, format!("port taken: your lab listens on port {}", bind.port()))
+                .with_hint(format!("pick another --port, or stop the lab with `{PROGRAM} down`"))
         }
-        error => error.into(),
+        error => start_error(error),
     })?;
     let bound = listener.local_addr();
     options.set_bound_port(bound.port());
@@ -113,7 +94,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
     let (exit_reason_sender, exit_reason) = crossbeam_channel::bounded(1);
     let setup = literal!(Setup { tls, ..setup });
     let mut console =
-        Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(NodeRunError::Console)?;
+        Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(console_error)?;
     console.is_open = open;
     if !manifests.is_empty() {
         log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
@@ -145,7 +126,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
                 mqtt.map(|mqtt| mutirao_mqtt::start(mqtt, master, has_stable_name, node)).transpose()
             }),
         };
-        Ok(stop.map_err(StartError::from)?)
+        stop.map_err(start_error)
     });
     let exit_reason = exit_reason.try_recv().ok();
     if let Some((home, exit_reason)) = home.as_ref().zip(exit_reason.clone())
@@ -155,11 +136,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
     }
     // Write pending log lines before the final error.
     console.finish();
-    if let Some(WorkerExitReason::NeverServed(why)) = exit_reason {
-        Err(NodeRunError::NeverServed(NeverServed(why)))
-    } else {
-        outcome
-    }
+    if let Some(WorkerExitReason::NeverServed(why)) = exit_reason { Err(NeverServed(why).into()) } else { outcome }
 }
 
 /// Opens the state and announces the node, which is already listening. `open` means that other machines can use it
@@ -170,13 +147,13 @@ fn open_state(
     is_first_sprint: bool,
     listener: Listener,
     console: &Console,
-) -> Result<NodeLaunch, NodeRunError> {
+) -> CliResult<NodeLaunch> {
     let worker_name = setup.name.as_deref().filter(|_| setup.config.worker.is_some());
     let mut dir = setup.find_state(&listener).map_err(|error| explain(error, worker_name))?;
     if let Some(dir) = &mut dir {
-        hold_state_dir(dir, setup.fresh)?;
+        hold_state_dir(dir, setup.fresh).map_err(start_error)?;
     }
-    let state = setup.read_state(dir)?;
+    let state = setup.read_state(dir).map_err(start_error)?;
     let address = Address::of(listener.local_addr()).to_string();
     console.announce(&state.identity, &address);
     if setup.config.worker.is_none() {
@@ -184,7 +161,7 @@ fn open_state(
         log::info!("dashboard: {scheme}://{}/", Address::of(listener.local_addr()).for_this_machine());
     }
     remote_peers::start(&setup, listener.local_addr(), &state.identity, is_first_sprint)
-        .map_err(|error| StartError::from(RunError::Io(error)))?;
+        .map_err(|error| start_error(RunError::Io(error)))?;
     if open {
         log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");
     } else if !Address::of(listener.local_addr()).is_loopback() {
@@ -203,20 +180,20 @@ fn open_state(
             Some(_) => {}
         }
     }
-    Ok(setup.open(listener, state)?)
+    setup.open(listener, state).map_err(start_error)
 }
 
 /// Checks that the directory of `--services` is readable before the node announces itself.
-pub(crate) fn check_services(setup: &Setup) -> Result<(), NodeRunError> {
+pub(crate) fn check_services(setup: &Setup) -> Result<(), OptionError> {
     let Some(path) = &setup.services.directory else { return Ok(()) };
     fs::read_dir(path).map(drop).map_err(|error| {
         let what = "expected a directory with a manifest for each program, such as ./services";
-        NodeRunError::Options(OptionError(format!("--services {}: {error}; {what}", path.display())))
+        OptionError(format!("--services {}: {error}; {what}", path.display()))
     })
 }
 
 /// TLS settings for the supervisor; `None` for plain TCP or without a supervisor.
-fn supervisor_tls(options: &NodeOptions) -> Result<Option<Tls>, NodeRunError> {
+fn supervisor_tls(options: &NodeOptions) -> Result<Option<Tls>, OptionError> {
     let Some(supervisor) = options.supervisor.as_ref().filter(|supervisor| supervisor.tls) else { return Ok(None) };
     let refused = |error: TlsError| match error {
         TlsError::File { .. } => format!("--supervisor-ca {error}"),
@@ -226,7 +203,7 @@ fn supervisor_tls(options: &NodeOptions) -> Result<Option<Tls>, NodeRunError> {
         TlsError::Unusable(_) => format!("--supervisor tls://{}: {error}", supervisor.address),
     };
     let tls = Tls::new(options.supervisor_ca.as_deref());
-    tls.map(Some).map_err(|error| NodeRunError::Options(OptionError(refused(error))))
+    tls.map(Some).map_err(|error| OptionError(refused(error)))
 }
 
 /// Maximum number of directories that are listed. A shared volume may hold hundreds.
@@ -265,15 +242,12 @@ fn warn_of_unused(dir: &StateDir) {
 }
 
 /// Adds suggested commands to a state directory error.
-fn explain(error: StateError, worker_name: Option<&str>) -> NodeRunError {
+fn explain(error: StateError, worker_name: Option<&str>) -> CommandError {
     if let (StateError::InUse { dir, pid }, Some(name)) = (&error, worker_name) {
         let process = pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default();
-        let text = format!(
-            "state in use by another process{process}: {}; a worker named `{name}` is already running: stop it, or give \
-             this one another --name",
-            dir.display()
-        );
-        return NodeRunError::StateDir { text, code: exit::STATE_IN_USE };
+        let cause = format!("state in use by another process{process}: {}", dir.display());
+        let hint = format!("a worker named `{name}` is already running: stop it, or give this one another --name");
+        return CommandError::new(exit::STATE_IN_USE, cause).with_hint(hint);
     }
     match error {
         StateError::Several { dirs } => {
@@ -286,26 +260,21 @@ fn explain(error: StateError, worker_name: Option<&str>) -> NodeRunError {
                 .map(|dir| format!("  {}    # {}\n", command_with(env::args_os(), dir), last_written_text(dir)));
             let more = count.saturating_sub(MAX_LISTED);
             let more = if more > 0 { format!("  and {more} older ones in {base}\n") } else { String::new() };
-            NodeRunError::StateDir {
-                text: format!(
-                    "state ambiguous: {count} directories in {base} could belong to this node. Nothing was changed. Choose \
-                     one with --data-dir, and always start the node with it:\n{}{more}To start with empty state instead, \
-                     add --fresh once: it keeps these directories under other names.",
-                    listed.collect::<String>()
-                ),
-                code: exit::STATE_UNUSABLE,
-            }
+            let cause = format!(
+                "state ambiguous: {count} directories in {base} could belong to this node. Nothing was changed. Choose \
+                 one with --data-dir, and always start the node with it:\n{}{more}To start with empty state instead, \
+                 add --fresh once: it keeps these directories under other names.",
+                listed.collect::<String>()
+            );
+            CommandError::new(exit::STATE_UNUSABLE, cause)
         }
         StateError::InUseElsewhere { ref dir, .. } => {
             let mut beside = (2..).map(|number| dir.with_file_name(format!("node-{number}")));
             let free = beside.find(|place| !place.exists()).expect("the numbers are unlimited");
             let command = command_with(env::args_os(), &free);
-            NodeRunError::StateDir {
-                text: format!("{error}:\n  {command}\nNothing was changed."),
-                code: exit::STATE_IN_USE,
-            }
+            CommandError::new(exit::STATE_IN_USE, format!("{error}:\n  {command}\nNothing was changed."))
         }
-        other => StartError::State(other).into(),
+        other => start_error(other),
     }
 }
 
@@ -353,15 +322,15 @@ mod tests {
     fn each_failure_has_its_exit_code() {
         let base = tempfile::tempdir().unwrap();
         let _held = open(&base).unwrap();
-        let in_use = NodeRunError::from(StartError::State(open(&base).unwrap_err()));
+        let in_use = start_error(StartError::State(open(&base).unwrap_err()));
         assert_eq!(in_use.exit_code(), exit::STATE_IN_USE);
-        let taken = NodeRunError::from(StartError::PortTaken(BindError::Taken(BIND.parse().unwrap())));
+        let taken = start_error(StartError::PortTaken(BindError::Taken(BIND.parse().unwrap())));
         assert_eq!(taken.exit_code(), exit::PORT_TAKEN);
-        assert!(taken.to_string().contains("port taken") && taken.to_string().contains("--port"), "{taken}");
+        assert!(taken.message().contains("port taken") && taken.message().contains("--port"), "{taken:?}");
         let held = BindError::Other(BIND.parse().unwrap(), std::io::ErrorKind::AddrInUse.into());
         assert!(StartError::PortTaken(held).to_string().ends_with("or try again in a minute"));
         let denied = BindError::Other(BIND.parse().unwrap(), std::io::ErrorKind::PermissionDenied.into());
-        assert_eq!(NodeRunError::from(StartError::Bind(denied)).exit_code(), exit::FAILURE);
+        assert_eq!(start_error(StartError::Bind(denied)).exit_code(), exit::FAILURE);
     }
 
     #[test]
@@ -375,9 +344,9 @@ mod tests {
         assert_eq!(config.peers.len(), 2);
         fs::write(&file, "prot = 9200\n").unwrap();
         let line = RunArgs { config: Some(file), ..RunArgs::default() };
-        let failure = super::options(line).err().unwrap();
+        let failure = run(line).unwrap_err();
         assert_eq!(failure.exit_code(), exit::USAGE);
-        assert!(failure.to_string().contains("prot"), "{failure}");
+        assert!(failure.message().contains("prot"), "{failure:?}");
     }
 
     #[cfg(unix)]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use mutirao_batch::fields::parse_memory;
 use mutirao_builders::worker_defaults;
+use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::{
     self, BindHost, ByteSizeArg, DiscoveryArg, DurationArg, NameArg, PeerArg, PeerListArg,
 };
@@ -20,7 +21,7 @@ use serde::Deserialize;
 use super::lending_policy::{LendHours, LendWhen, lending_policy, owners, trusted_circles};
 use super::option_source::read_file;
 use super::options::{LogLevelArg, NodeOptions, OutputArg, RunArgs, complete, merge_peers};
-use super::run::{self, NodeRunError};
+use super::run;
 use super::shared_options::SharedArgs;
 use crate::cli::node_args::DEFAULT_NODE;
 use crate::cli::path;
@@ -411,14 +412,14 @@ fn parse_resources(values: &[String]) -> Result<WorkerResources, String> {
 }
 
 /// Runs a worker until it is told to stop.
-pub(crate) fn run(args: WorkerArgs) -> u8 {
+pub(crate) fn run(args: WorkerArgs) -> CliResult {
     run::run_with(args.config.clone(), options(args))
 }
 
 /// Merges the options of all sources.
-pub(crate) fn options(args: WorkerArgs) -> Result<NodeOptions, NodeRunError> {
-    let file = args.config.as_deref().map(read_file).transpose().map_err(NodeRunError::Options)?;
-    args.or(file.unwrap_or_default()).resolve().map_err(NodeRunError::Options)
+pub(crate) fn options(args: WorkerArgs) -> Result<NodeOptions, OptionError> {
+    let file = args.config.as_deref().map(read_file).transpose()?;
+    args.or(file.unwrap_or_default()).resolve()
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use mutirao_builders::setup::listen;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port};
 use mutirao_cli_support::options::{OptionError, read_text};
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::connection::Connection;
 use mutirao_client::credentials::Credentials;
 use mutirao_proxy::{AdminRoutes, ProxyConfig, ProxyLoops, ProxyState, discovery, stored_key};
@@ -29,7 +30,7 @@ use settings::{ForwardingArgs, RouteArgs};
 use crate::cli::credentials::{self, CredentialArgs, read_seal_key, read_secret};
 use crate::cli::node::console::{Console, level_filter};
 use crate::cli::node::options::{LogLevelArg, OutputArg};
-use crate::cli::node::run::NodeRunError;
+use crate::cli::node::run::{console_error, start_error};
 use crate::cli::{exit, lab, path};
 
 const EXAMPLES: &str = "\
@@ -127,27 +128,22 @@ pub(crate) struct ProxyArgs {
     cookie_key: OnceLock<(Secret, Keyring)>,
 }
 
-pub(crate) fn run(args: &ProxyArgs) -> u8 {
-    serve(args).unwrap_or_else(|failure| exit::error(failure.exit_code(), failure))
-}
-
-fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
-    let usage = |text: String| NodeRunError::Options(OptionError(text));
+pub(crate) fn run(args: &ProxyArgs) -> CliResult {
     let tls = credentials::certificates(args.tls_cert.clone(), args.tls_key.clone(), None, false);
-    let tls = tls.map_err(NodeRunError::Options)?;
-    let secret = args.secret_file.as_deref().map(read_secret).transpose().map_err(NodeRunError::Options)?;
-    let credentials = args.registry_credentials(secret.clone()).map_err(NodeRunError::Options)?;
-    let text = args.read_file().map_err(usage)?;
-    let config = args.resolve(&text, secret.as_ref()).map_err(usage)?;
-    let stop = interrupts(false).map_err(NodeRunError::Console)?;
-    let listener = listen((args.host.0, args.port).into())?;
+    let tls = tls.map_err(CommandError::usage)?;
+    let secret = args.secret_file.as_deref().map(read_secret).transpose().map_err(CommandError::usage)?;
+    let credentials = args.registry_credentials(secret.clone()).map_err(CommandError::usage)?;
+    let text = args.read_file().map_err(CommandError::usage)?;
+    let config = args.resolve(&text, secret.as_ref()).map_err(CommandError::usage)?;
+    let stop = interrupts(false).map_err(console_error)?;
+    let listener = listen((args.host.0, args.port).into()).map_err(start_error)?;
     let address = listener.local_addr();
     // Start the console at the debug level, and then apply the real level. At other levels, the console suppresses
     // lines that differ only in a number, such as lines about two different backends.
-    let console = Console::start(OutputArg::None, LogLevelArg::Debug, false, "").map_err(NodeRunError::Console)?;
+    let console = Console::start(OutputArg::None, LogLevelArg::Debug, false, "").map_err(console_error)?;
     log::set_max_level(level_filter(args.log_level));
     let others = [tls.clone(), config.backend_ca.clone()];
-    let shared = ProxyState::new(config).map_err(|error| usage(error.to_string()))?;
+    let shared = ProxyState::new(config).map_err(CommandError::usage)?;
     let run = || -> io::Result<u8> {
         let hangup = Arc::new(AtomicBool::new(false));
         #[cfg(unix)]
@@ -172,7 +168,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, NodeRunError> {
     };
     let ended = run();
     console.finish();
-    Ok(ended.unwrap_or_else(|error| exit::error(exit::FAILURE, format!("cannot serve {address}: {error}"))))
+    ended.map_err(|error| format!("cannot serve {address}: {error}").into())
 }
 
 /// Waits for in-flight requests to finish, unless a second signal arrives.

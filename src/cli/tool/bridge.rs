@@ -52,7 +52,7 @@ pub(crate) fn run(args: &BridgeArgs) -> CliResult {
     let mut master = args.request.to.open();
     if let Err(error) = master.require(Some(Capability::BatchRecords)) {
         let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_fallback();
-        if is_absent && crate::cli::lab::login_node::is_login_node() {
+        if is_absent && mutirao_supervisor::other_hosts::is_login_node() {
             let detail = format!(
                 "the lab of this login node is down; type `{PROGRAM} up`, or set MUTIRAO_IGNORE_SLURM=1 to run jobs \
                  on the login node itself"

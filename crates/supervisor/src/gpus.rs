@@ -1,33 +1,31 @@
-//! The parts of `up`, `join` and `doctor` that concern this machine's GPUs.
+//! Which of this machine's GPUs its worker offers. The owner *consents* to offering them with `--detect-gpus`, which is
+//! the default for a new worker.
 
-use std::env;
 use std::ffi::OsString;
 use std::time::Duration;
 
-use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::MemberRole;
 use mutirao_os::PROGRAM;
 use mutirao_service::SlurmAllocation;
 use mutirao_service::gpus::{GpuMeasurement, GpuMeter, GpuOffer, GpuPolicy, GpuToolError};
-use mutirao_supervisor::machine::MachineConfig;
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::text::{bytes_text, counted};
 
-use crate::cli::doctor::findings::{DoctorFinding, ok, warning};
+use crate::machine::MachineConfig;
 
 const DETECT_OPTION: &str = "detect-gpus";
-const DETECTS: GpuPolicy = GpuPolicy { detects: true, uses_busy: false };
+pub const DETECTS: GpuPolicy = GpuPolicy { detects: true, uses_busy: false };
 /// How long `up` and `join` wait for the vendor's tool.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 /// The owner's answer to `--detect-gpus`, if there is one.
-fn consent(machine: &MachineConfig) -> Option<bool> {
+pub fn consent(machine: &MachineConfig) -> Option<bool> {
     machine.worker.get(DETECT_OPTION)?.last()?.parse().ok()
 }
 
 /// What the machine's worker offers, or would offer with `--detect-gpus`.
-fn offer_of(machine: &MachineConfig) -> Option<GpuOffer> {
+pub fn offer_of(machine: &MachineConfig) -> Option<GpuOffer> {
     let mut resources = WorkerResources::default();
     for text in machine.worker.get("has").into_iter().flatten().flat_map(|value| value.split([',', ' '])) {
         // This fails for `memory=`, which does not matter here.
@@ -39,12 +37,12 @@ fn offer_of(machine: &MachineConfig) -> Option<GpuOffer> {
 }
 
 /// Whether the machine's GPUs are its own to offer, unlike those of a login node or a Slurm allocation.
-fn has_own_worker(machine: &MachineConfig) -> bool {
+pub fn has_own_worker(machine: &MachineConfig) -> bool {
     machine.nodes().contains(&MemberRole::Worker) && SlurmAllocation::current().is_none()
 }
 
 /// For example `2 GPUs (0: NVIDIA T400, 2 GiB; 1: NVIDIA RTX A5000, 24 GiB)`.
-fn describe(gpus: &[Gpu]) -> String {
+pub fn describe(gpus: &[Gpu]) -> String {
     let card = |gpu: &Gpu| {
         let memory = gpu.memory.map(|bytes| format!(", {}", bytes_text(bytes))).unwrap_or_default();
         let fault = if gpu.fault.is_some() { ", unavailable" } else { "" };
@@ -59,7 +57,7 @@ fn is_new_worker(before: &MachineConfig) -> bool {
 
 /// Carries a new worker's consent into the options that are `restored` after its start has failed, because the next
 /// attempt no longer counts as the first.
-pub(super) fn keep_first_consent(before: &MachineConfig, failed: &MachineConfig, restored: &mut MachineConfig) {
+pub(crate) fn keep_first_consent(before: &MachineConfig, failed: &MachineConfig, restored: &mut MachineConfig) {
     if is_new_worker(before)
         && let Some(detects) = consent(failed)
     {
@@ -69,7 +67,7 @@ pub(super) fn keep_first_consent(before: &MachineConfig, failed: &MachineConfig,
 
 /// Makes a machine that becomes a worker for the first time offer the GPUs that it has now. Any other machine offers
 /// them only with the option. Returns the lines that tell the owner, which are empty if there is nothing new.
-pub(super) fn offer_if_new(before: &MachineConfig, machine: &mut MachineConfig) -> String {
+pub(crate) fn offer_if_new(before: &MachineConfig, machine: &mut MachineConfig) -> String {
     let is_new = is_new_worker(before);
     // A start that has failed has told the owner nothing.
     let is_starting = is_new || !before.is_up;
@@ -96,46 +94,4 @@ pub(super) fn offer_if_new(before: &MachineConfig, machine: &mut MachineConfig) 
         None => format!("This machine has {}. To offer them, type `{PROGRAM} up --detect-gpus`.\n", describe(&gpus)),
     };
     text
-}
-
-/// The `doctor` findings about this machine's GPUs. Returns within `patience`.
-pub(crate) fn findings(patience: Duration) -> Vec<DoctorFinding> {
-    let machine: MachineConfig = LabHome::find().and_then(|home| home.load()).unwrap_or_default();
-    let is_in_lab = machine.is_up && has_own_worker(&machine);
-    let offer = match is_in_lab {
-        true => offer_of(&machine),
-        false => GpuOffer::with_variables(DETECTS, &WorkerResources::default(), &|name| env::var_os(name)),
-    };
-    let Some(offer) = offer else { return Vec::new() };
-    let is_wanted = is_in_lab && consent(&machine) == Some(true);
-    let is_withheld = is_in_lab && !is_wanted && !offer.is_declared();
-    let GpuMeasurement { gpus, notes, warnings, error, .. } = GpuMeter::default().measure(&offer, patience);
-    let mut found = Vec::from_iter(notes.into_iter().map(ok));
-    let advice = "run nvidia-smi to see the state of the cards; reboot the machine if one is lost or needs a reset";
-    found.extend(warnings.into_iter().map(|text| if is_withheld { ok(text) } else { warning(text, advice) }));
-    found.push(match error {
-        Some(error @ GpuToolError::Missing) if is_wanted => warning(
-            format!("{error}, so no GPU is detected"),
-            "install NVIDIA's driver, or run `mutirao up --env PATH` in a terminal that finds nvidia-smi",
-        ),
-        Some(error @ GpuToolError::Missing) => ok(format!("{error}, so NVIDIA GPUs are neither detected nor measured")),
-        Some(error) if is_withheld => ok(format!("no GPU is offered, and {error}")),
-        Some(error @ GpuToolError::Unusable(_)) => {
-            warning(error, "check that nvidia-smi works in a terminal, or update NVIDIA's driver")
-        }
-        Some(GpuToolError::Pending) => warning(
-            format!("not checked: nvidia-smi has not answered within {:.1} s", patience.as_secs_f64()),
-            "allow more time with --timeout; persistence mode (`sudo nvidia-smi -pm 1`) speeds up a slow driver",
-        ),
-        Some(error) => warning(
-            format!("{error}; the GPUs are not measured"),
-            "run nvidia-smi to see the state of the driver; after a driver update or a lost card, reboot the machine",
-        ),
-        None if gpus.is_empty() => ok("no NVIDIA GPU is measured"),
-        None if is_withheld => {
-            ok(format!("found {}, which only `{PROGRAM} up --detect-gpus` offers to the lab", describe(&gpus)))
-        }
-        None => ok(format!("found {}", describe(&gpus))),
-    });
-    found
 }
