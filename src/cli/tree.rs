@@ -297,7 +297,7 @@ impl RootCommand {
             RootCommand::Top(args) => top::run(&args),
             RootCommand::Why(args) => Ok(why::run(&args)),
             RootCommand::History(args) => history::run(args),
-            RootCommand::Doctor(args) => Ok(doctor::run(&args)),
+            RootCommand::Doctor(args) => doctor::run(&args),
             RootCommand::Submit(args) => submit::run(args),
             RootCommand::Each(args) => each::run(args),
             RootCommand::Make(args) => make::run(&args),

@@ -10,6 +10,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::failover::JobLocation;
 use mutirao_client::question::{WithLines, all_pages, question};
 use mutirao_dashboard::LabMember;
+use mutirao_supervisor::presence;
 use mutirao_wire::guests::{GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
@@ -19,7 +20,6 @@ use mutirao_wire::{
 };
 
 use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable, gather};
-use crate::cli::lab::presence;
 use crate::cli::lock::lease;
 use crate::cli::member::group;
 use crate::cli::node_args::ToArgs;

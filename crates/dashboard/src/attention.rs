@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use mutirao_conventions::expiry::{ExpiryUrgency, urgency};
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES};
 use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
 use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::message_text::for_display;
@@ -14,6 +12,7 @@ use mutirao_wire::text::{bytes_text, counted};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ElectAnswer, FailingWorker, JobRecord, quote};
 
+use super::health::{self, DiskTrouble, FindingLevel, HealthDisplay};
 use super::survey::SurveyFindings;
 use super::{ClusterState, LOST, LabMember, LabPresence, MasterOverview, OperatorAlert, key_of};
 
@@ -56,13 +55,11 @@ pub(super) fn add(state: &mut ClusterState, surveys: &[(String, &SurveyFindings)
             findings.failing.iter().map(|it| (AlertKind::Worker, key_of(it.worker.as_str()), failing_worker(it))),
         );
         let neighbours = findings.guests.iter().flat_map(|answer| &answer.neighbours);
-        // Raise no alert for a disconnected neighbour in a circle (labs that are all neighbours), where it is normal
-        // for some to be offline.
-        let missed = neighbours.filter(|view| !view.is_connected && view.circle.is_none());
+        let missed = neighbours.filter(|view| health::is_missed(view));
         own.extend(missed.map(|view| (AlertKind::Worker, format!("~{}", view.name), absent_neighbour(view))));
-        for lifetime in findings.credentials.iter().filter(|it| urgency(it, state.now) >= ExpiryUrgency::Soon) {
+        for lifetime in &findings.credentials {
             let subject = format!("{} {}", lifetime.kind.as_str(), lifetime.holder);
-            own.push((AlertKind::Credential, subject, expiry(lifetime, state.now)));
+            own.extend(expiry(lifetime, state.now).map(|item| (AlertKind::Credential, subject, item)));
         }
         own.extend(findings.stuck.iter().filter_map(stuck_job).map(|(service, item)| (AlertKind::Job, service, item)));
         let to = if *key == state.viewer { "" } else { master.address.as_str() };
@@ -87,6 +84,10 @@ pub(super) fn add(state: &mut ClusterState, surveys: &[(String, &SurveyFindings)
 
 fn alert(text: String, remedy: &str, command: String, link: String) -> OperatorAlert {
     OperatorAlert { text, remedy: remedy.to_owned(), command, link, ..OperatorAlert::default() }
+}
+
+fn at_level(level: FindingLevel, alert: OperatorAlert) -> Option<OperatorAlert> {
+    (level != FindingLevel::Ok).then_some(OperatorAlert { urgent: level == FindingLevel::Problem, ..alert })
 }
 
 fn absent_neighbour(neighbour: &NeighbourView) -> OperatorAlert {
@@ -117,21 +118,17 @@ fn no_majority(group: &ElectAnswer, missing: &[(String, &str)]) -> OperatorAlert
 }
 
 fn disk(master: &MasterOverview, findings: &SurveyFindings) -> Option<OperatorAlert> {
-    let disk = findings.disk.as_ref()?;
-    let (what, remedy) = match disk.free {
-        Some(..DISK_FULL_BYTES) => ("is full".to_owned(), "Free some space, then check"),
-        _ if !disk.writes => ("is failing or unresponsive, so new jobs are rejected".to_owned(), "See why"),
-        _ if disk.files_wait => {
-            ("has no space for files, so jobs are waiting".to_owned(), "Free some space, then check")
+    let (level, trouble) = health::disk_trouble(findings.disk.as_ref()?)?;
+    let free_space = "Free some space, then check";
+    let (what, remedy) = match trouble {
+        DiskTrouble::Full { .. } => ("is full".to_owned(), free_space),
+        DiskTrouble::WritesFail => ("is failing or unresponsive, so new jobs are rejected".to_owned(), "See why"),
+        DiskTrouble::FilesWait => ("has no space for files, so jobs are waiting".to_owned(), free_space),
+        DiskTrouble::Low { free } => {
+            (format!("has only {} free, so uploads are rejected", bytes_text(free)), free_space)
         }
-        Some(free @ ..DISK_LOW_BYTES) => {
-            (format!("has only {} free, so uploads are rejected", bytes_text(free)), "Free some space, then check")
-        }
-        _ => return None,
     };
-    let text = format!("The disk of {} {what}", master.name);
-    let urgent = !disk.writes || disk.files_wait || disk.free.is_some_and(|free| free < DISK_FULL_BYTES);
-    Some(OperatorAlert { urgent, ..alert(text, remedy, "doctor".into(), String::new()) })
+    at_level(level, alert(format!("The disk of {} {what}", master.name), remedy, "doctor".into(), String::new()))
 }
 
 fn failing_worker(FailingWorker { name, reason, .. }: &FailingWorker) -> OperatorAlert {
@@ -139,7 +136,7 @@ fn failing_worker(FailingWorker { name, reason, .. }: &FailingWorker) -> Operato
     alert(text, "Fix the worker, then run", command_for("member", "resume", name), String::new())
 }
 
-fn expiry(lifetime: &CredentialLifetime, now: u64) -> OperatorAlert {
+fn expiry(lifetime: &CredentialLifetime, now: u64) -> Option<OperatorAlert> {
     let (what, remedy, command) = match lifetime.kind {
         CredentialKind::Token => {
             ("token", "Write a new token to its token file. To create one, see", "admin token --help")
@@ -153,10 +150,8 @@ fn expiry(lifetime: &CredentialLifetime, now: u64) -> OperatorAlert {
         left => format!("expires in {}", age_text(Duration::from_secs(left))),
     };
     let text = format!("The {what} of {} {when}", quote(&lifetime.holder, 100));
-    OperatorAlert {
-        urgent: urgency(lifetime, now) >= ExpiryUrgency::Imminent,
-        ..alert(text, remedy, command.into(), String::new())
-    }
+    let level = health::expiry_level(lifetime, now, HealthDisplay::Dashboard);
+    at_level(level, alert(text, remedy, command.into(), String::new()))
 }
 
 /// The alert for a job that no worker can run, with the job's service.

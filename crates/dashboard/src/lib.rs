@@ -6,6 +6,8 @@
 //!   events of one node ──> terminal_events ──> the lines in its terminal
 //!   ClusterState ──> StateFeed ──> a snapshot, then a patch each second
 //! ```
+//!
+//! [`health`] has the judgements that the alerts share with `doctor`.
 
 mod attention;
 pub mod class;
@@ -14,6 +16,7 @@ mod compose;
 mod events;
 mod feed;
 mod gpus;
+pub mod health;
 mod lost_workers;
 mod neighbours;
 mod presence;

@@ -57,7 +57,8 @@ impl LabHome {
         (1..).map(|number| LabHome(self.0.with_extension(format!("before-{number}"))))
     }
 
-    /// Moves the lab's files to the first free one of [`LabHome::former_labs`]. Returns a line that says where they are.
+    /// Moves the lab's files to the first free one of [`LabHome::former_labs`]. Returns a line that says where they
+    /// are.
     pub fn move_aside(&self) -> LabResult<String> {
         let aside = self.former_labs().find(|place| !place.0.exists()).expect("the numbers are unlimited");
         aside.create()?;

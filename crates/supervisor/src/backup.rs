@@ -196,8 +196,8 @@ impl RestoreTarget<'_> {
     }
 }
 
-/// Restores a lab master on this machine, from a backup that includes credentials. The caller restores the state between
-/// [`LabRestore::begin`] and [`LabRestore::finish`].
+/// Restores a lab master on this machine, from a backup that includes credentials. The caller restores the state
+/// between [`LabRestore::begin`] and [`LabRestore::finish`].
 pub struct LabRestore {
     /// The master, whose directory gets the state.
     pub master: LocalLabMaster,

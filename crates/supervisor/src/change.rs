@@ -17,10 +17,12 @@ use mutirao_builders::StartError;
 use mutirao_builders::setup::listen;
 use mutirao_cli_support::options::OptionError;
 use mutirao_lab::home::{LabHome, host_name};
-use mutirao_lab::roster::MemberRole;
-use mutirao_lab::{LabResult, renewal};
+use mutirao_lab::roster::{LabRoster, MemberRole};
+use mutirao_lab::routes::learn_address;
+use mutirao_lab::{LabResult, circles, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_store::PlaintextLeftovers;
+use mutirao_wire::Address;
 
 use crate::machine::MachineConfig;
 use crate::readiness::{self, NotReady};
@@ -46,6 +48,23 @@ impl MachineChange {
         let lock = home.wait_for_lock("command")?;
         let before: MachineConfig = home.load()?;
         Ok(MachineChange { home, after: before.clone(), before, lock })
+    }
+
+    /// Records the new address of a master that has moved, at once. Fails unless it belongs to a master of this
+    /// machine's lab, or of a neighbour that the lab connects to.
+    pub fn learn_master_address(&self, address: &Address) -> LabResult<()> {
+        let home = &self.home;
+        let roster = home.load::<LabRoster>()?.without_circles();
+        let mut neighbours = roster.inviters.keys().filter(|lab| roster.outbound_name(lab).is_some());
+        let is_at_address =
+            |lab: &String| learn_address(&home.neighbour_dir(lab), MemberRole::Neighbour, address).is_ok();
+        if let Err(error) = learn_address(home, self.before.role, address)
+            && !neighbours.any(is_at_address)
+            && !circles::learn_address(home, address)?
+        {
+            Err(format!("--master: {error}"))?;
+        }
+        Ok(())
     }
 
     /// Checks that this machine is not a clone using another's identity. A running supervisor checks that itself.
@@ -83,8 +102,8 @@ impl MachineChange {
     pub fn check_data_dir(&self) -> Result<(), OptionError> {
         let has_jobs = |machine: &MachineConfig| machine.state_dir(&self.home, MemberRole::Master).is_some();
         if has_jobs(&self.before) && !has_jobs(&self.after) {
-            let [from, to] = [&self.before, &self.after].map(|it| it.data_dir(&self.home, MemberRole::Master));
-            let (from, to) = (from.display(), to.display());
+            let [from, to] =
+                [&self.before, &self.after].map(|it| it.data_dir(&self.home, MemberRole::Master).display().to_string());
             return Err(OptionError(format!(
                 "cannot change --data-dir: the jobs are in {from}; after `{PROGRAM} down`, move that directory to {to}"
             )));
@@ -143,7 +162,8 @@ impl MachineChange {
 
     /// Records what jobs get from the terminal: its variables with the `named` ones, the GPUs that it finds, and its
     /// environment modules. A machine that is up keeps its stored variables and modules, unless it is to run in the
-    /// foreground; a Slurm option also replaces the modules. Returns lines about the GPUs, and a note about the modules.
+    /// foreground; a Slurm option also replaces the modules. Returns lines about the GPUs, and a note about the
+    /// modules.
     pub fn capture_terminal(
         &mut self,
         named: &[(String, String)],
@@ -184,8 +204,8 @@ impl MachineChange {
         Ok(log_offset)
     }
 
-    /// Starts a supervisor in the background unless one runs. Returns once the nodes run with the stored change, or have
-    /// reported which jobs delay them. The result says whether the nodes survive logouts and reboots.
+    /// Starts a supervisor in the background unless one runs. Returns once the nodes run with the stored change, or
+    /// have reported which jobs delay them. The result says whether the nodes survive logouts and reboots.
     pub fn start(&self, cli: CliHooks, LogOffset(offset): LogOffset) -> LabResult<String> {
         let MachineChange { home, after, .. } = self;
         let survival = autostart::start(home, after, cli)?;

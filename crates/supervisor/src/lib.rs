@@ -19,6 +19,7 @@
 //!   launch       starts the supervisor;  autostart: starts it after a reboot;  log_file: the shared log
 //!   lifetime     workers with a limited lifetime;  clones: machines cloned from one disk image
 //!   variables    the job environment;  local_disk: local storage if the home directory is on the network
+//!   presence     asks a master which members are absent
 //!   slurm        a login node, whose workers run in allocations
 //!   ssh          adds and upgrades other machines
 //! ```
@@ -40,6 +41,7 @@ pub mod machine;
 pub mod other_hosts;
 mod periodic;
 mod planner;
+pub mod presence;
 mod readiness;
 pub mod slurm;
 pub mod ssh;

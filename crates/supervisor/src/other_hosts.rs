@@ -1,7 +1,7 @@
 //! Keeps a user from starting a second lab by accident, when the home directory has the lab of another host name.
 //!
-//! That happens in two ways. HPC clusters often have several login nodes that share a home directory, and users may land
-//! on any of them. Or this machine was renamed.
+//! That happens in two ways. HPC clusters often have several login nodes that share a home directory, and users may
+//! land on any of them. Or this machine was renamed.
 
 use std::env;
 

@@ -60,11 +60,7 @@ pub(crate) fn describe_jobs(jobs: Vec<String>) -> String {
 }
 
 /// Describes the jobs running on the selected workers of a master. Fails if the master does not answer.
-pub(crate) fn running_jobs(
-    home: &LabHome,
-    master: &str,
-    is_selected: &dyn Fn(&str) -> bool,
-) -> LabResult<Option<String>> {
+pub fn running_jobs(home: &LabHome, master: &str, is_selected: &dyn Fn(&str) -> bool) -> LabResult<Option<String>> {
     let credentials = Credentials {
         login: Some(TokenSource::Fixed(TokenFile::read(&home.path("client.token"))?.0)),
         certificates: Some(Certificates::files().authority(home.path("ca.pem")).load()?),

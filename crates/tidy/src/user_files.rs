@@ -33,7 +33,7 @@ const CALLS: [&str; 18] = [
 ];
 
 /// The code that may change the program's own files: a path prefix, and a substring of the line.
-const OWN_FILES: [(&str, &str); 15] = [
+const OWN_FILES: [(&str, &str); 14] = [
     // These modules keep records in the state directory.
     ("crates/client/src/engine/changes.rs", ""),
     ("crates/client/src/engine/record.rs", ""),
@@ -42,7 +42,6 @@ const OWN_FILES: [(&str, &str); 15] = [
     ("crates/client/src/files/uploader.rs", ""),
     ("crates/client/src/json_lines.rs", ""),
     ("src/cli/class/course/manifest.rs", "os::replace(&dir"),
-    ("src/cli/lab/", ""),
     ("src/cli/submit/progress.rs", ""),
     // These modules write temporary files.
     ("crates/client/src/engine/relay/files.rs", "File::create(path)"),

@@ -1,4 +1,4 @@
-//! The circle-related behaviour and output of `join`, `invite --list`, `admin revoke` and `doctor`.
+//! The circle-related behaviour and output of `join`, `invite --list` and `admin revoke`.
 
 use mutirao_cli_support::{CliResult, ProgramName};
 use mutirao_lab::circles::{self, CircleView, MemberView, PairState};
@@ -8,14 +8,8 @@ use mutirao_lab::now;
 use mutirao_lab::roster::LabRoster;
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::SandboxSupport;
-use mutirao_sorted::SortedSet;
-use mutirao_wire::guests::NeighbourView;
 
 use super::refusal;
-use crate::cli::doctor::findings::{DoctorFinding, ok, warning};
-
-/// The maximum number of names listed in one finding.
-const MAX_NAMED: usize = 8;
 
 /// Warns about each `--trust-circle` name that matches none of this master's circles, since it may be a typo.
 pub(super) fn warn_of_unknown(home: &LabHome, trusted: &[String]) -> CliResult<()> {
@@ -165,70 +159,4 @@ pub(super) fn keep_revoked(home: &LabHome, ended: &LabRoster) -> CliResult<Strin
     let staying = founded.flat_map(|circle| circle.members).filter(|member| ended.is_invited(&member.lab));
     Ok(Vec::from_iter(staying.map(|member| format!(". It stays in your circle until you revoke {}", member.name)))
         .concat())
-}
-
-/// The `doctor` findings for a circle, such as labs that cannot reach each other.
-pub(super) fn findings(circle: &CircleView) -> Vec<DoctorFinding> {
-    let with_state = |state| circle.members.iter().filter(move |member| member.state == state);
-    let own =
-        with_state(PairState::MutuallyUnreachable).map(|member| format!("{} and {}", circle.own_name, member.name));
-    let pairs = own.chain(circle.mutually_unreachable.iter().map(|(one, other)| format!("{one} and {other}")));
-    let mut found = Vec::new();
-    if let Some(pairs) = abbreviated_list(pairs.collect()) {
-        found.push(warning(
-            format!(
-                "circle {}: these pairs have no reachable port, and cannot lend to each other: {pairs}",
-                circle.name
-            ),
-            "in one lab of each pair, open the master's port, or forward a port and run `mutirao up --advertise \
-             HOST:PORT`",
-        ));
-    }
-    if let Some(names) = abbreviated_list(with_state(PairState::Unreached).map(|member| member.name.clone()).collect())
-    {
-        found.push(warning(
-            format!("circle {}: this lab has not reached {names} yet", circle.name),
-            "these labs are probably offline; if not, one lab of each pair needs a reachable port. `mutirao invite \
-             --list` lists them",
-        ));
-    }
-    if circle.founder_unreachable {
-        found.push(ok(format!(
-            "circle {}: its founder {} does not answer, which affects only adding and removing members. If the founder \
-             is lost without a backup, type `{PROGRAM} invite --circle NEW-NAME --uses {}` and let the members \
-             join the new circle",
-            circle.name,
-            circle.founder,
-            circle.members.len()
-        )));
-    }
-    found
-}
-
-/// One finding for each circle among a master's neighbours. Some members are always offline, so that alone is not a
-/// warning.
-pub(crate) fn connections(neighbours: &[NeighbourView]) -> Vec<DoctorFinding> {
-    let finding = |circle: &String| {
-        let members = neighbours.iter().filter(|view| view.circle.as_ref() == Some(circle));
-        let (connected, others): (Vec<_>, Vec<_>) = members.partition(|view| view.is_connected);
-        let mut detail = format!("circle {circle}: connected neighbours: {}", connected.len());
-        if let Some(names) = abbreviated_list(others.iter().map(|view| view.name.clone()).collect()) {
-            detail += &format!("; offline or unreachable: {names}");
-        }
-        if connected.is_empty() {
-            warning(detail, "check the network; run `mutirao why NAME` to see why a neighbour is not connected")
-        } else {
-            ok(detail)
-        }
-    };
-    SortedSet::from_iter(neighbours.iter().filter_map(|view| view.circle.as_ref())).into_iter().map(finding).collect()
-}
-
-/// Lists the first few names and the number of remaining ones. `None` if there are no names.
-fn abbreviated_list(mut names: Vec<String>) -> Option<String> {
-    if names.len() > MAX_NAMED {
-        let more = names.split_off(MAX_NAMED).len();
-        names.push(format!("and {more} more"));
-    }
-    (!names.is_empty()).then(|| names.join(", "))
 }

@@ -5,22 +5,18 @@
 //! ```text
 //!   up, invite, join   the commands;  options: the master and worker options that they accept
 //!   ssh                prints what `invite --ssh` has done
-//!   leave              leaves the lab;  routes: records a master's new address
-//!   circles            the circle-related parts of these commands and of `doctor`
+//!   leave              leaves the lab
+//!   circles            the circle-related parts of these commands
 //!   stored             lets all other commands find the lab
-//!   presence           lists absent members
-//!   health             local checks for `doctor`;  revoked_jobs: the jobs of a revoked member
+//!   revoked_jobs       the jobs of a revoked member
 //! ```
 
-pub(super) mod circles;
-pub(super) mod health;
+mod circles;
 pub(super) mod invite;
 pub(super) mod join;
 pub(super) mod leave;
 pub(super) mod options;
-pub(super) mod presence;
 mod revoked_jobs;
-mod routes;
 mod ssh;
 pub(super) mod stored;
 pub(super) mod up;

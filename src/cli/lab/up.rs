@@ -84,7 +84,13 @@ pub(crate) fn up(args: &UpArgs) -> CliResult<String> {
     }
     let mut change = MachineChange::begin()?;
     other_hosts::reject_if_on_other_node(&change.home, "up").map_err(refusal)?;
-    super::routes::learn(&change.home, &change.after, &args.master)?;
+    for address in args.master.iter().flat_map(|list| &list.0) {
+        if !change.before.exists() {
+            let hint = format!("`{PROGRAM} invite` on the master prints the join command");
+            return Err(refusal("--master: this machine is not in a lab").with_hint(hint));
+        }
+        change.learn_master_address(address)?;
+    }
     change.check_clone()?;
     if !change.before.exists()
         && let Some(host) = other_hosts::check_first_lab(&change.home).map_err(refusal)?

@@ -1,8 +1,7 @@
-//! Reads the GPUs from a master's list of workers, and formats them for `member ls`.
+//! Formats the workers' GPUs for `member ls`.
 
 use comfy_table::Color;
 use mutirao_dashboard::GpuOverview;
-use mutirao_wire::facts::ListedResources;
 use mutirao_wire::text::{bytes_text, one_line};
 use serde_json::{Map, Value, json};
 
@@ -22,16 +21,6 @@ fn colour(status: &str) -> Color {
         "used by others" => table::UNUSUAL,
         _ => table::HEALTHY,
     }
-}
-
-/// The cards of each of the `count` workers in the pages of an answer to `WORKERS`.
-pub(crate) fn of_workers(lines: &[String], count: usize) -> Vec<Vec<GpuOverview>> {
-    let resources = Vec::from_iter(lines.iter().flat_map(|line| ListedResources::from_line(line)));
-    // If a page is unreadable, the other entries can no longer be matched with their workers.
-    if resources.len() != count {
-        return vec![Vec::new(); count];
-    }
-    resources.into_iter().map(|it| GpuOverview::all(&it.unwrap_or_default().gpus).into_values().collect()).collect()
 }
 
 /// The table of each worker's cards, and then the cards' faults. Both are empty if no worker has a GPU.

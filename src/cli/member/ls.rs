@@ -13,6 +13,7 @@ use mutirao_client::question::{all_pages, elect, list_workers, question};
 use mutirao_dashboard::{ABSENT, GpuOverview, LabPresence, LabRole};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
+use mutirao_supervisor::presence;
 use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::NeighbourView;
@@ -29,7 +30,6 @@ use serde_json::json;
 
 use super::masters;
 use crate::cli::all_masters::{Gathered, MasterAnswer, MasterScopeArgs, ReportUnreachable};
-use crate::cli::lab::presence;
 use crate::cli::member::{gpus, group, workers};
 use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle, report_write_error};
@@ -174,7 +174,7 @@ fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> 
     let (worker_lines, workers) = list_workers(connection)?;
     let (master_lines, masters) = masters::entries(connection, service)?;
     Ok(MasterListing {
-        gpus: gpus::of_workers(&worker_lines, workers.len()),
+        gpus: GpuOverview::of_workers(&worker_lines, workers.len()),
         workers,
         masters,
         notes: RegistryNotes::from_lines(&master_lines),

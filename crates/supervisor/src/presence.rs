@@ -7,7 +7,7 @@ use mutirao_dashboard::LabPresence;
 use mutirao_wire::Address;
 
 /// Fetches the member list from a master. It is empty if the master has no lab, is too old, or denies access.
-pub(crate) fn fetch(master: &Address, timeout: Duration) -> LabPresence {
+pub fn fetch(master: &Address, timeout: Duration) -> LabPresence {
     // Every lab uses TLS, so without certificates this is not a lab.
     if credentials::current().certificates.is_none() {
         return LabPresence::default();

@@ -1,4 +1,4 @@
-//! The `node doctor` checks that only read this machine's lab directory, without querying a node.
+//! The checks that look only at this machine, without querying a node.
 
 use std::env;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::{SUPERVISOR, lifetime, slurm, waiting};
 use mutirao_wire::needs::WorkerResources;
 
-use crate::cli::doctor::findings::{DoctorFinding, ok, problem, warning};
+use crate::findings::{self, DoctorFinding, ok, problem, warning};
 
-/// The `doctor` findings about this machine. Empty unless the machine is marked as up and has a master or a worker.
-pub(crate) fn findings() -> Vec<DoctorFinding> {
+/// The findings about this machine. Empty unless the machine is marked as up and has a master or a worker.
+pub(crate) fn processes_and_circles() -> Vec<DoctorFinding> {
     let Ok(home) = LabHome::find() else { return Vec::new() };
     let machine: MachineConfig = home.load().unwrap_or_default();
     let mut found = Vec::new();
@@ -44,7 +44,7 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
     }
     let waits = waiting::read_reason(&home, &machine, MemberRole::Worker);
     found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `mutirao up --now`")));
-    found.extend(overview(&home).unwrap_or_default().iter().flat_map(super::circles::findings));
+    found.extend(overview(&home).unwrap_or_default().iter().flat_map(findings::circle));
     for (name, why) in former_circles(&home).unwrap_or_default() {
         found.push(ok(format!(
             "circle {name}: {why}, so its members are no longer neighbours; rejoining needs a new invitation"
@@ -59,7 +59,7 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
     found
 }
 
-/// The `doctor` findings about this machine's GPUs. Returns within `patience`.
+/// The findings about this machine's GPUs. Returns within `patience`.
 pub(crate) fn gpus(patience: Duration) -> Vec<DoctorFinding> {
     let machine: MachineConfig = LabHome::find().and_then(|home| home.load()).unwrap_or_default();
     let is_in_lab = machine.is_up && has_own_worker(&machine);

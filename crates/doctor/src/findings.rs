@@ -1,13 +1,17 @@
-//! Evaluates the observations of `node doctor`. Every warning and problem comes with a solution.
+//! Evaluates the observations of `node doctor`. Every warning and problem comes with a solution. The judgements
+//! that the dashboard shares are in [`mutirao_dashboard::health`].
 
 use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
-use mutirao_conventions::expiry::{ExpiryUrgency, remedy, urgency};
+use mutirao_conventions::expiry::remedy;
+use mutirao_dashboard::health::{self, DiskTrouble, FindingLevel, HealthDisplay};
 use mutirao_dashboard::{GpuOverview, LabPresence};
+use mutirao_lab::circles::{CircleView, PairState};
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
-use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES, DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_sorted::SortedSet;
+use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::guests::NeighbourView;
@@ -20,43 +24,41 @@ use super::NodeProbe;
 /// The maximum acceptable clock skew, in seconds. Clocks synchronised by NTP are far closer.
 const MAX_SKEW: f64 = 1.0;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "UPPERCASE")]
-pub(super) enum FindingLevel {
-    Ok,
-    /// The condition may be intentional, or could not be checked.
-    Warning,
-    Problem,
-}
+/// The maximum number of names listed in one finding.
+const MAX_NAMED: usize = 8;
 
 /// The result of one check. `node` and `check` are set when it is reported.
 #[derive(Serialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub(crate) struct DoctorFinding {
-    pub(super) node: String,
-    pub(super) check: &'static str,
-    pub(super) level: FindingLevel,
-    pub(super) detail: String,
+pub struct DoctorFinding {
+    pub node: String,
+    pub check: &'static str,
+    pub level: FindingLevel,
+    pub detail: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) solution: Option<String>,
+    pub solution: Option<String>,
+}
+
+/// A finding that has a solution unless its level is `Ok`.
+fn at_level(level: FindingLevel, detail: impl Display, solution: &'static str) -> DoctorFinding {
+    let solution = (level != FindingLevel::Ok).then(|| PROGRAM.substitute(solution));
+    DoctorFinding { node: String::new(), check: "", level, detail: detail.to_string(), solution }
 }
 
 pub(crate) fn ok(detail: impl Display) -> DoctorFinding {
-    DoctorFinding {
-        node: String::new(),
-        check: "",
-        level: FindingLevel::Ok,
-        detail: detail.to_string(),
-        solution: None,
-    }
+    at_level(FindingLevel::Ok, detail, "")
 }
 
 pub(crate) fn warning(detail: impl Display, solution: &'static str) -> DoctorFinding {
-    DoctorFinding { level: FindingLevel::Warning, solution: Some(PROGRAM.substitute(solution)), ..ok(detail) }
+    at_level(FindingLevel::Warning, detail, solution)
+}
+
+pub(crate) fn problem(detail: impl Display, solution: &'static str) -> DoctorFinding {
+    at_level(FindingLevel::Problem, detail, solution)
 }
 
 /// Reports this machine's sandbox support for guest jobs. A system without any sandbox is not treated as faulty.
-pub(super) fn sandbox(sandbox: &SandboxSupport) -> DoctorFinding {
+pub(crate) fn sandbox(sandbox: &SandboxSupport) -> DoctorFinding {
     match sandbox {
         SandboxSupport::Complete | SandboxSupport::Unsupported(_) => ok(sandbox),
         SandboxSupport::WithoutNamespaces(_) => warning(sandbox, NAMESPACES_HINT),
@@ -67,13 +69,8 @@ pub(super) fn sandbox(sandbox: &SandboxSupport) -> DoctorFinding {
     }
 }
 
-pub(crate) fn problem(detail: impl Display, solution: &'static str) -> DoctorFinding {
-    DoctorFinding { level: FindingLevel::Problem, ..warning(detail, solution) }
-}
-
-/// Reports whether a neighbour is connected, and warns if its jobs run here without a sandbox. A disconnected neighbour
-/// is only a warning, because it may just be switched off.
-pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFinding> + use<> {
+/// Reports whether an invited neighbour is connected, and warns if its jobs run here without a sandbox.
+pub(crate) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFinding> + use<> {
     let (reconnect, sandbox_advice) = match view.is_outbound {
         true => (
             "check that the neighbour is running and reachable; if it refuses this master, ask its owner for a new \
@@ -90,13 +87,13 @@ pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFind
     let state = format!("neighbour {}", view.describe());
     let rights =
         format!("commands of neighbour {} can read and change every file that the workers' accounts can", view.name);
-    let link = if view.is_connected { ok(state) } else { warning(state, reconnect) };
+    let link = if health::is_missed(view) { warning(state, reconnect) } else { ok(state) };
     [link].into_iter().chain(view.is_unsandboxed.then(|| warning(rights, sandbox_advice)))
 }
 
 /// Reports lab members that are absent or run a different version, each with the name of its check. Machines may be
 /// switched off on purpose, so absence is only a problem if most of them are absent.
-pub(super) fn lab(lab: &LabPresence) -> Vec<(&'static str, DoctorFinding)> {
+pub(crate) fn lab(lab: &LabPresence) -> Vec<(&'static str, DoctorFinding)> {
     let mut found = Vec::new();
     let machines = || lab.members.iter().filter(|member| member.is_machine());
     let all = machines().count();
@@ -119,24 +116,17 @@ pub(super) fn lab(lab: &LabPresence) -> Vec<(&'static str, DoctorFinding)> {
             && member.is_machine()
             && !member.absent
         {
-            found.push(("slurm", slurm(&member.name, error)));
+            let resume = "fix the error, and type `mutirao up` on the login node to resume requests to Slurm";
+            found.push(("slurm", problem(format!("Slurm on {}: {error}", member.name), resume)));
         }
         found.extend(lab.version_mismatch(member).map(|detail| ("version", warning(detail, upgrade))));
     }
     found
 }
 
-/// Reports an error with a login node's Slurm allocations.
-fn slurm(name: &str, error: &str) -> DoctorFinding {
-    problem(
-        format!("Slurm on {name}: {error}"),
-        "fix the error, and type `mutirao up` on the login node to resume requests to Slurm",
-    )
-}
-
 /// Reports a peer that does not vote. This is a warning if the peer exchanges only heartbeats, or elects its own leader
 /// under the same group name. Otherwise it is normal.
-pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) -> DoctorFinding {
+pub(crate) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) -> DoctorFinding {
     let detail = format!("{name} at {address} does not vote: {reason}");
     match cause {
         NonVoterCause::HeartbeatsOnly => warning(
@@ -150,18 +140,18 @@ pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) ->
     }
 }
 
-pub(super) fn timed_out() -> DoctorFinding {
+pub(crate) fn timed_out() -> DoctorFinding {
     problem("some checks timed out", "allow more time with --timeout")
 }
 
-pub(super) fn remote_loopback() -> DoctorFinding {
+pub(crate) fn remote_loopback() -> DoctorFinding {
     warning(
         "not checked: this loopback address is reachable only from the node's machine",
         "run `mutirao doctor` on that machine",
     )
 }
 
-pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
+pub(crate) fn unanswered(error: &AskError) -> DoctorFinding {
     if error.is_code(&ErrorCode::UnknownTask) {
         warning("not checked: the node's version is too old", "upgrade that node")
     } else if error.is_denied() {
@@ -177,7 +167,7 @@ pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
     }
 }
 
-pub(super) fn peer_list_failed(error: &AskError) -> DoctorFinding {
+pub(crate) fn peer_list_failed(error: &AskError) -> DoctorFinding {
     let solution = if error.is_denied() {
         "pass the node's secret with --secret-file, or use a client token"
     } else {
@@ -188,7 +178,7 @@ pub(super) fn peer_list_failed(error: &AskError) -> DoctorFinding {
 
 /// Checks a node's advertised address. `fetch_id` asks an address for its node id. `is_on_network` means that other
 /// machines are involved.
-pub(super) fn address(
+pub(crate) fn address(
     node: &DoctorAnswer,
     is_on_network: bool,
     fetch_id: impl FnOnce(&Address) -> Result<ServerId, AskError>,
@@ -212,7 +202,7 @@ pub(super) fn address(
 }
 
 /// Compares a peer that is reachable from this machine with its entry in the registry of `node`.
-pub(super) fn link(entry: &NodeEntry, node: &NodeProbe, peer: &NodeProbe) -> DoctorFinding {
+pub(crate) fn link(entry: &NodeEntry, node: &NodeProbe, peer: &NodeProbe) -> DoctorFinding {
     let seen = format!("{} lists this node as {}", node.at, entry.status.as_str());
     match (entry.server_id.as_ref().filter(|id| **id != peer.answer.server_id), entry.status) {
         (None, Status::Alive) => ok(seen),
@@ -232,7 +222,73 @@ pub(super) fn link(entry: &NodeEntry, node: &NodeProbe, peer: &NodeProbe) -> Doc
     }
 }
 
-pub(super) fn udp_state(state: UdpState) -> DoctorFinding {
+/// The findings for a circle, such as labs that cannot reach each other.
+pub(crate) fn circle(circle: &CircleView) -> Vec<DoctorFinding> {
+    let with_state = |state| circle.members.iter().filter(move |member| member.state == state);
+    let own =
+        with_state(PairState::MutuallyUnreachable).map(|member| format!("{} and {}", circle.own_name, member.name));
+    let pairs = own.chain(circle.mutually_unreachable.iter().map(|(one, other)| format!("{one} and {other}")));
+    let mut found = Vec::new();
+    if let Some(pairs) = abbreviated_list(pairs.collect()) {
+        found.push(warning(
+            format!(
+                "circle {}: these pairs have no reachable port, and cannot lend to each other: {pairs}",
+                circle.name
+            ),
+            "in one lab of each pair, open the master's port, or forward a port and run `mutirao up --advertise \
+             HOST:PORT`",
+        ));
+    }
+    if let Some(names) = abbreviated_list(with_state(PairState::Unreached).map(|member| member.name.clone()).collect())
+    {
+        found.push(warning(
+            format!("circle {}: this lab has not reached {names} yet", circle.name),
+            "these labs are probably offline; if not, one lab of each pair needs a reachable port. `mutirao invite \
+             --list` lists them",
+        ));
+    }
+    if circle.founder_unreachable {
+        found.push(ok(format!(
+            "circle {}: its founder {} does not answer, which affects only adding and removing members. If the founder \
+             is lost without a backup, type `{PROGRAM} invite --circle NEW-NAME --uses {}` and let the members \
+             join the new circle",
+            circle.name,
+            circle.founder,
+            circle.members.len()
+        )));
+    }
+    found
+}
+
+/// One finding for each circle among a master's neighbours. Some members are always offline, so that alone is not a
+/// warning.
+pub(crate) fn circle_connections(neighbours: &[NeighbourView]) -> Vec<DoctorFinding> {
+    let finding = |circle: &String| {
+        let members = neighbours.iter().filter(|view| view.circle.as_ref() == Some(circle));
+        let (connected, others): (Vec<_>, Vec<_>) = members.partition(|view| view.is_connected);
+        let mut detail = format!("circle {circle}: connected neighbours: {}", connected.len());
+        if let Some(names) = abbreviated_list(others.iter().map(|view| view.name.clone()).collect()) {
+            detail += &format!("; offline or unreachable: {names}");
+        }
+        if connected.is_empty() {
+            warning(detail, "check the network; run `mutirao why NAME` to see why a neighbour is not connected")
+        } else {
+            ok(detail)
+        }
+    };
+    SortedSet::from_iter(neighbours.iter().filter_map(|view| view.circle.as_ref())).into_iter().map(finding).collect()
+}
+
+/// Lists the first few names and the number of remaining ones. `None` if there are no names.
+fn abbreviated_list(mut names: Vec<String>) -> Option<String> {
+    if names.len() > MAX_NAMED {
+        let more = names.split_off(MAX_NAMED).len();
+        names.push(format!("and {more} more"));
+    }
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+pub(crate) fn udp_state(state: UdpState) -> DoctorFinding {
     let detail = state.explanation();
     match state {
         UdpState::On | UdpState::Off | UdpState::Worker => ok(detail),
@@ -246,7 +302,7 @@ pub(super) fn udp_state(state: UdpState) -> DoctorFinding {
 }
 
 /// Evaluates UDP connectivity. `largest` returns the size of the largest datagram that the node answers.
-pub(super) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize>) -> DoctorFinding {
+pub(crate) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize>) -> DoctorFinding {
     if node.address.socket().is_none() {
         return warning("TCP only, because UDP is not used with host names", "give --advertise an IP address");
     }
@@ -264,7 +320,7 @@ pub(super) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize
 }
 
 /// Evaluates a clock that is `ahead` seconds ahead of the clock of `other`, with an uncertainty of `error` seconds.
-pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> DoctorFinding {
+pub(crate) fn clock(ahead: f64, error: f64, other: impl Display) -> DoctorFinding {
     if ahead.abs() <= MAX_SKEW + error {
         return ok(format!("within {:.3} s of {other}", ahead.abs() + error));
     }
@@ -273,34 +329,36 @@ pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> DoctorFindin
 }
 
 /// Evaluates a node's disk. Returns `None` if it reports neither a problem nor its free space.
-pub(super) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
+pub(crate) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
+    let Some((level, trouble)) = health::disk_trouble(disk) else {
+        return disk.free.map(|_| ok("enough free space, and no write errors"));
+    };
     let free_space = "free space on the disk of its state directory; the node resumes automatically";
-    Some(match disk.free {
-        Some(free) if free < DISK_FULL_BYTES => {
-            problem(format!("the disk is full: {} KiB are free", free >> 10), free_space)
-        }
-        _ if !disk.writes => problem(
-            "writes to the disk fail or are very slow",
+    let (detail, solution) = match trouble {
+        DiskTrouble::Full { free } => (format!("the disk is full: {} KiB are free", free >> 10), free_space),
+        DiskTrouble::WritesFail => (
+            "writes to the disk fail or are very slow".to_owned(),
             "see `mutirao job ls --summary` and the node's log for the error, then free space or repair the disk",
         ),
-        _ if disk.files_wait => problem("jobs are waiting, because there is no disk space for their files", free_space),
-        Some(free) if free < DISK_LOW_BYTES => {
-            warning(format!("only {} MiB are free, so the node does not accept job files", free >> 20), free_space)
+        DiskTrouble::FilesWait => {
+            ("jobs are waiting, because there is no disk space for their files".to_owned(), free_space)
         }
-        Some(_) => ok("enough free space, and no write errors"),
-        None => return None,
-    })
+        DiskTrouble::Low { free } => {
+            (format!("only {} MiB are free, so the node does not accept job files", free >> 20), free_space)
+        }
+    };
+    Some(at_level(level, detail, solution))
 }
 
 /// Reports a problem if a worker of this master has a full disk.
-pub(super) fn worker_disks(disk: &DiskAnswer) -> Option<DoctorFinding> {
+pub(crate) fn worker_disks(disk: &DiskAnswer) -> Option<DoctorFinding> {
     let solution =
         "free disk space on that worker, which then resumes automatically; `mutirao why JOB` names the worker";
     disk.worker_is_full.then(|| problem("a worker is rejecting jobs, because its disk is full", solution))
 }
 
 /// Warns if stored results are close to their size or count limit, at which they start to expire early.
-pub(super) fn retention(disk: &DiskAnswer) -> Option<DoctorFinding> {
+pub(crate) fn retention(disk: &DiskAnswer) -> Option<DoctorFinding> {
     const WARN_FROM_PERCENT: u64 = 80;
     let (percent, limit) = (disk.kept_bytes_percent, "half of --max-bytes")
         .max((disk.kept_jobs_percent, "--keep-results, or --max-jobs for batches"));
@@ -310,14 +368,14 @@ pub(super) fn retention(disk: &DiskAnswer) -> Option<DoctorFinding> {
     (percent >= WARN_FROM_PERCENT).then(|| warning(detail, solution))
 }
 
-pub(super) fn lost_outputs(jobs: u64) -> DoctorFinding {
+pub(crate) fn lost_outputs(jobs: u64) -> DoctorFinding {
     problem(
         format!("the outputs of {jobs} jobs are missing from the master's file store"),
         "run them again with --update, or remove their batches, which `mutirao batch ls` names",
     )
 }
 
-pub(super) fn unavailable_gpu(worker: &str, gpu: &GpuOverview) -> DoctorFinding {
+pub(crate) fn unavailable_gpu(worker: &str, gpu: &GpuOverview) -> DoctorFinding {
     warning(
         format!("GPU {} of {worker} gets no jobs: {}", gpu.index, gpu.fault),
         "run nvidia-smi on that machine; after a driver update or a lost card, reboot it",
@@ -325,26 +383,24 @@ pub(super) fn unavailable_gpu(worker: &str, gpu: &GpuOverview) -> DoctorFinding 
 }
 
 /// Warns about a worker on which jobs keep failing, using its master's description.
-pub(super) fn failing_worker(reason: String) -> DoctorFinding {
+pub(crate) fn failing_worker(reason: String) -> DoctorFinding {
     warning(reason, "fix that machine or the jobs; `mutirao member resume NAME` then tries the worker again at once")
 }
 
 /// Returns a finding for each credential that needs renewal or, if there are none, for the next one to expire. `now` is
 /// in Unix seconds.
-pub(super) fn expiry(lifetimes: &[CredentialLifetime], now: u64) -> Vec<DoctorFinding> {
-    let judge = |it: &CredentialLifetime| match urgency(it, now) {
-        ExpiryUrgency::Distant => None,
-        ExpiryUrgency::Soon | ExpiryUrgency::Imminent => Some(warning(it.describe(now), remedy(it))),
-        ExpiryUrgency::Expired => Some(problem(it.describe(now), remedy(it))),
+pub(crate) fn expiry(lifetimes: &[CredentialLifetime], now: u64) -> Vec<DoctorFinding> {
+    let judge = |it: &CredentialLifetime| {
+        at_level(health::expiry_level(it, now, HealthDisplay::Doctor), it.describe(now), remedy(it))
     };
-    let urgent: Vec<_> = lifetimes.iter().filter_map(judge).collect();
+    let urgent: Vec<_> = lifetimes.iter().map(judge).filter(|it| it.level != FindingLevel::Ok).collect();
     match lifetimes.first() {
         Some(next) if urgent.is_empty() => vec![ok(format!("nothing needs renewal yet; {}", next.describe(now)))],
         _ => urgent,
     }
 }
 
-pub(super) fn own_secrets(secrets: &[Bits]) -> DoctorFinding {
+pub(crate) fn own_secrets(secrets: &[Bits]) -> DoctorFinding {
     match &secrets.iter().map(|it| format!("{:016x}", it.0)).collect::<Vec<_>>()[..] {
         [] => ok("has no secret"),
         [only] => ok(format!("uses the secret with the fingerprint {only}")),
@@ -355,7 +411,7 @@ pub(super) fn own_secrets(secrets: &[Bits]) -> DoctorFinding {
 }
 
 /// Compares the secrets of two nodes. They are compatible if each accepts the secret that the other uses.
-pub(super) fn secrets(node: &NodeProbe, peer: &NodeProbe) -> DoctorFinding {
+pub(crate) fn secrets(node: &NodeProbe, peer: &NodeProbe) -> DoctorFinding {
     let ours = &node.answer.secrets;
     let theirs = &peer.answer.secrets;
     let accepts = |one: &[Bits], other: &[Bits]| other.first().is_some_and(|used| one.contains(used));
@@ -404,7 +460,7 @@ mod tests {
         let answer = read::<DoctorAnswer>("DOCTOR");
         let (found, receiver) = crossbeam_channel::unbounded();
         let node = NodeProbe { at: answer.address.clone(), answer, clock_offset: 0.0, clock_uncertainty: 0.0 };
-        let doctor = super::super::Doctor { timeout: Default::default(), found };
+        let doctor = crate::Doctor { target: node.at.clone(), timeout: Default::default(), found };
         doctor.check_peer(&read::<mutirao_wire::NodesAnswer>("NODES").nodes[0], &node);
         assert_eq!(receiver.try_iter().map(|it| it.solution).collect::<Vec<_>>(), [remote_loopback().solution]);
     }
