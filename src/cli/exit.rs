@@ -6,4 +6,4 @@
 pub use mutirao_cli_support::exit::{
     FAILURE, INTERRUPTED, NOT_OBTAINED, OK, PORT_TAKEN, STATE_IN_USE, STATE_UNUSABLE, TABLE, UNFINISHED, USAGE,
 };
-pub(crate) use mutirao_cli_support::exit::{NOT_REACHED, all, error};
+pub(crate) use mutirao_cli_support::exit::{NOT_REACHED, all};

@@ -3,10 +3,6 @@
 //! `node submit --wait shell.run -- command` and `node lock run name -- command` instead exit with the code of the
 //! command, or with 128 plus the signal number. If something else failed, they report it on standard error.
 
-use std::io::{self, Write};
-
-use mutirao_wire::text::printable_with_tabs;
-
 /// Success, which includes a node that shut down gracefully on request.
 pub const OK: u8 = 0;
 /// A runtime failure: no response, an error response or an operating system error.
@@ -48,11 +44,4 @@ pub fn all() -> Vec<(u8, &'static str)> {
     all.push((NOT_REACHED, "check: no case failed, but most were not reached"));
     all.sort_unstable();
     all
-}
-
-/// Prints an error on standard error, and returns `code`.
-pub fn error(code: u8, error: impl std::fmt::Display) -> u8 {
-    // Ignore write errors: the exit code must be returned even if standard error is a closed pipe.
-    let _: io::Result<()> = writeln!(io::stderr(), "error: {}", printable_with_tabs(&error.to_string()));
-    code
 }
