@@ -199,6 +199,17 @@ pub struct Failure {
     pub what: String,
 }
 
+/// Why a scenario or a measurement has not come to its end. The caller knows the seed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ScenarioError(String);
+
+impl From<String> for ScenarioError {
+    fn from(what: String) -> ScenarioError {
+        ScenarioError(what)
+    }
+}
+
 /// Prints the seed if a run panics. Nodes of debug builds panic when an internal check fails.
 struct SeedPrinter(Kind, u64);
 

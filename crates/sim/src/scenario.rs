@@ -9,7 +9,6 @@ use mutirao_state_machine::LoadConfig;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, GroupRole, MoveKind};
 
-use super::Kind;
 use super::agreement::AgreementPlan;
 use super::host::NodeObservation;
 use super::jobs::JobPlan;
@@ -18,6 +17,7 @@ use super::network::HostId;
 use super::plan::{FaultPlan, Plan, SimProgram, masters};
 use super::rng::SimRng;
 use super::world::World;
+use super::{Kind, ScenarioError};
 
 /// The time limit of a scenario, in simulated time.
 const MAX_RUN_TIME: Duration = Duration::from_secs(120);
@@ -38,7 +38,7 @@ struct ScenarioRun {
 
 /// The leader of three masters dies, and the other two become candidates at the same time. Tries seeds starting at
 /// `first` until one produces a split vote.
-pub fn split_vote(first: u64) -> Result<Vec<String>, String> {
+pub fn split_vote(first: u64) -> Result<Vec<String>, ScenarioError> {
     for seed in (0..TRIES).map(|more| first.wrapping_add(more)) {
         let (mut run, leader) = ScenarioRun::with_group(seed)?;
         run.world.crash(leader, MAX_RUN_TIME)?;
@@ -48,11 +48,11 @@ pub fn split_vote(first: u64) -> Result<Vec<String>, String> {
             return run.end("Each candidate had voted for itself, so nobody won. Random timeouts let one start the next term first.");
         }
     }
-    Err(format!("no vote was split in {TRIES} seeds; try another --seed"))
+    Err(format!("no vote was split in {TRIES} seeds; try another --seed").into())
 }
 
 /// The leader of three masters is cut off from the others, and later joins them again.
-pub fn partition(seed: u64) -> Result<Vec<String>, String> {
+pub fn partition(seed: u64) -> Result<Vec<String>, ScenarioError> {
     let (mut run, old) = ScenarioRun::with_group(seed)?;
     (0..3).for_each(|other| run.world.cut_between(old, other, true));
     run.log(old, "FAULT: it is cut off from the other two");
@@ -67,7 +67,7 @@ pub fn partition(seed: u64) -> Result<Vec<String>, String> {
 }
 
 /// A borrower sends a worker home, but the release command is lost.
-pub fn lost_release(seed: u64) -> Result<Vec<String>, String> {
+pub fn lost_release(seed: u64) -> Result<Vec<String>, ScenarioError> {
     let second = Duration::from_secs(1);
     let mut programs = masters(2, 0);
     programs.extend([0, 1].map(|home| SimProgram::Worker { home, masters: vec![home], slots: 1, relief: false }));
@@ -206,7 +206,7 @@ impl ScenarioRun {
         Ok(())
     }
 
-    fn end(mut self, lesson: &str) -> Result<Vec<String>, String> {
+    fn end(mut self, lesson: &str) -> Result<Vec<String>, ScenarioError> {
         self.lines.push(format!("\n{lesson} (seed {})", self.world.context.plan.seed));
         Ok(self.lines)
     }

@@ -11,13 +11,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("crates/wire/src/consensus/settings.rs", "fn read("),
     ("crates/wire/src/course/payload.rs", "fn of("),
     ("crates/wire/src/jobs/needs.rs", "fn with_named("),
-    // The published `from_json` functions, and the reader whose errors they return.
-    ("crates/wire/src/consensus/ledger_json.rs", ""),
-    ("crates/wire/src/declaration/json_object.rs", ""),
-    // This function's `Ok` and `Err` values are both just the text of the answer to a `CONTROL` request.
-    ("crates/loans/src/whole/lender/recall.rs", "fn recall_for_operator("),
-    // Like an assertion, the simulator only describes a violated invariant.
-    ("crates/sim/", ""),
+    ("crates/wire/src/consensus/ledger_json.rs", "fn from_json("),
 ];
 
 /// Whether `output` contains a `Result` whose last type argument is a string.

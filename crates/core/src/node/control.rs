@@ -3,6 +3,7 @@
 //!
 //! A *drain mark* is the shared value that records that an operator has drained a node.
 
+use mutirao_loans::whole::RecallRefusal;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, LogLevel};
@@ -184,7 +185,12 @@ impl ControlHandler<'_> {
             it.recall_for_operator(worker, why, now).or_else(|| it.return_worker(worker, why, now).map(Ok))
         });
         let ended = ended.or_else(|| self.slots.as_mut()?.release(worker, now).map(Ok));
-        ended.unwrap_or(Err("is neither lent nor borrowed"))
+        ended.ok_or("is neither lent nor borrowed")?.map_err(|refusal| match refusal {
+            RecallRefusal::Offered => {
+                "cannot be recalled yet: it is offered to another master, which has 15 s to accept"
+            }
+            RecallRefusal::BorrowerDecides => "cannot be recalled: only its borrower can return it",
+        })
     }
 
     /// Whether a drained worker can be switched off, with an explanation worded to follow its name.

@@ -2,7 +2,7 @@
 //! texts.
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::{JsonReader, NewMember, ObjectWriter, RaftId, SettingName, group_id, raft_ids};
+use mutirao_wire::{InvalidInput, JsonReader, NewMember, ObjectWriter, RaftId, SettingName, group_id, raft_ids};
 
 use super::apps::LedgerApps;
 use super::leases::LeaseTable;
@@ -80,7 +80,7 @@ impl Ledger {
 fn read_unique<K: Ord, V>(
     object: &JsonReader<'_>,
     key: &str,
-    read: impl Fn(&JsonReader<'_>) -> Result<(K, V), String>,
+    read: impl Fn(&JsonReader<'_>) -> Result<(K, V), InvalidInput>,
 ) -> Result<SortedMap<K, V>, String> {
     let mut items = SortedMap::new();
     for text in object.list(key)? {

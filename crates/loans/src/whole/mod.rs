@@ -81,7 +81,7 @@ use std::time::Duration;
 
 pub use address::borrower_address;
 pub use config::{Lend, LoanConfig};
-pub use lender::{LendRefusal, WorkerOffer};
+pub use lender::{LendRefusal, RecallRefusal, WorkerOffer};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::LoanPeer;

@@ -18,10 +18,10 @@ use std::time::Duration;
 use cluster::{GossipCluster, GossipCounts, GossipNodeState};
 pub use plot::plot;
 
-use super::Kind;
 use super::plan::{Plan, SimProgram};
 use super::rng::SimRng;
 use super::world::World;
+use super::{Kind, ScenarioError};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -46,16 +46,16 @@ pub struct GossipTraffic {
     pub bytes: f64,
 }
 
-fn converge(cluster: &mut GossipCluster, after: &str) -> Result<Duration, String> {
+fn converge(cluster: &mut GossipCluster, after: &str) -> Result<Duration, ScenarioError> {
     let time = cluster.converge().ok_or_else(|| format!("the nodes still disagree a minute after {after}"))?;
     match cluster.counts.false_timeouts {
         0 => Ok(time),
-        count => Err(format!("running nodes were marked TIMEOUT {count} times after {after}")),
+        count => Err(format!("running nodes were marked TIMEOUT {count} times after {after}").into()),
     }
 }
 
 /// Measures convergence times and gossip traffic in a cluster of at least 5 nodes.
-pub fn measure_cluster(nodes: usize, has_udp: bool, seed: u64) -> Result<GossipMeasurement, String> {
+pub fn measure_cluster(nodes: usize, has_udp: bool, seed: u64) -> Result<GossipMeasurement, ScenarioError> {
     let mut cluster = GossipCluster::formed(nodes, seed);
     cluster.has_udp = has_udp;
     let mut since = cluster.now;
@@ -90,7 +90,7 @@ pub fn measure_packet_loss(percent: u64, time: Duration, seed: u64) -> (u64, u64
 
 /// Suspends one of 20 nodes for 10 s, at a random time and with up to 5 % packet loss. Fails if any other node is
 /// marked `TIMEOUT`.
-pub fn check_suspension(seed: u64) -> Result<(), String> {
+pub fn check_suspension(seed: u64) -> Result<(), ScenarioError> {
     let mut cluster = GossipCluster::formed(20, seed);
     cluster.loss_percent = cluster.rng.below(6);
     let moment = Duration::from_micros(cluster.rng.below(2_000_000));
@@ -102,12 +102,12 @@ pub fn check_suspension(seed: u64) -> Result<(), String> {
 
 /// Partitions a cluster into two parts of random size for `time`, and returns how long it takes to converge afterwards.
 /// No node has a configured peer.
-pub fn measure_partition(nodes: usize, time: Duration, seed: u64) -> Result<Duration, String> {
+pub fn measure_partition(nodes: usize, time: Duration, seed: u64) -> Result<Duration, ScenarioError> {
     let mut cluster = GossipCluster::formed(nodes, seed);
     cluster.split = 1 + cluster.rng.below(nodes as u64 - 1) as usize;
     cluster.run(time);
     if cluster.nodes[0].gossip.members().live() != cluster.split {
-        return Err("the partition was not noticed".to_owned());
+        return Err("the partition was not noticed".to_owned().into());
     }
     cluster.split = 0;
     converge(&mut cluster, "a partition")
@@ -115,7 +115,7 @@ pub fn measure_partition(nodes: usize, time: Duration, seed: u64) -> Result<Dura
 
 /// Runs a short world of 3 or 4 masters with all kinds of faults and wrongly set wall clocks, and checks the invariants
 /// of shared values.
-pub fn values(seed: u64) -> Result<(), String> {
+pub fn values(seed: u64) -> Result<(), ScenarioError> {
     let masters = 3 + SimRng::new(seed).pick(2);
     // Each master connects to the previous one, and learns of the others by gossip.
     let mut programs = vec![SimProgram::Master { peers: Vec::new() }];
@@ -136,5 +136,5 @@ pub fn values(seed: u64) -> Result<(), String> {
         has_wrong_dates: true,
         ..Plan::draw(seed)
     };
-    World::new(plan).run().map(drop).map_err(|failure| failure.what)
+    World::new(plan).run().map(drop).map_err(|failure| failure.what.into())
 }

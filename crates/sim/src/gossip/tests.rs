@@ -5,7 +5,7 @@ use mutirao_wire::gossip::{Bits, Packet, State};
 use super::*;
 use crate::tests::seeds;
 
-fn expect_ok<T>(seed: u64, result: Result<T, String>) -> T {
+fn expect_ok<T>(seed: u64, result: Result<T, impl std::fmt::Display>) -> T {
     result.unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))
 }
 

@@ -21,7 +21,6 @@ pub(super) use submitter::WorkloadSubmitter;
 pub use workload::ArrivalPattern;
 pub(super) use workload::WorkloadJob;
 
-use super::Kind;
 use super::host::NodeObservation;
 use super::jobs::JobPlan;
 use super::loans::LoanPlan;
@@ -31,6 +30,7 @@ use super::plot::{self, Chart};
 use super::rng::SimRng;
 use super::slots::SlotPlan;
 use super::world::World;
+use super::{Kind, ScenarioError};
 
 /// When the workload starts. The cluster has formed by then.
 pub(super) const WORKLOAD_START: Time = Time::from_micros(20_000_000);
@@ -147,7 +147,7 @@ fn is_about_lending(observation: &NodeObservation, masters: usize) -> bool {
 ///
 /// # Errors
 /// Fails if the cluster does not form, or its jobs do not finish in time.
-pub fn measure(size: ClusterSize, workload: ArrivalPattern, seed: u64) -> Result<LendingMeasurement, String> {
+pub fn measure(size: ClusterSize, workload: ArrivalPattern, seed: u64) -> Result<LendingMeasurement, ScenarioError> {
     let jobs: Arc<[WorkloadJob]> = workload.jobs(size, &mut SimRng::new(seed)).into();
     let mut world = World::new(plan(size, jobs.clone(), seed));
     world.begin();
@@ -157,7 +157,7 @@ pub fn measure(size: ClusterSize, workload: ArrivalPattern, seed: u64) -> Result
     let knows_all =
         |host: HostId| world.machines[host].node().is_some_and(|it| it.count_members(State::Alive) == size.masters);
     if let Some(host) = (0..size.masters).find(|host| !knows_all(*host)) {
-        return Err(format!("master {host} does not know all others when the jobs begin"));
+        return Err(format!("master {host} does not know all others when the jobs begin").into());
     }
 
     let mut ends = CompletionTimes::default();
@@ -167,7 +167,7 @@ pub fn measure(size: ClusterSize, workload: ArrivalPattern, seed: u64) -> Result
         world.step()?;
         let elapsed = world.context.now.since(WORKLOAD_START);
         if elapsed > MAX_RUN_TIME {
-            return Err(format!("only {} of {} jobs have ended after {MAX_RUN_TIME:?}", ends.count, jobs.len()));
+            return Err(format!("only {} of {} jobs have ended after {MAX_RUN_TIME:?}", ends.count, jobs.len()).into());
         }
         let seen = world.observed.iter_mut().flat_map(|watched| watched.drain(..));
         for (host, observation) in seen.filter(|(host, _)| *host < size.masters) {

@@ -120,13 +120,13 @@ pub(super) fn read(text: &str) -> Result<GroupRecord, String> {
         let entry = LedgerEntry::from_json(outer.required(word)?).map_err(|error| format!("`ENTRY`: {error}"))?;
         return Ok(GroupRecord::Write(GroupWrite::Append(vec![entry])));
     }
-    outer.object(word, |object| {
+    let record = outer.object(word, |object| {
         let id = |key| object.parsed(key, "8 to 64 characters of 0-9a-f-", GroupId::new);
         Ok(match word {
             "FILE" => {
                 let format = object.number("FORMAT")?;
                 if format != FORMAT {
-                    return Err(format!("`FORMAT` is {format}; this version reads format {FORMAT}"));
+                    return Err(format!("`FORMAT` is {format}; this version reads format {FORMAT}").into());
                 }
                 let master = object.parsed("MASTER", "the id of a server", ServerId::new)?;
                 GroupRecord::File { number: object.number("NUMBER")?, master }
@@ -157,10 +157,11 @@ pub(super) fn read(text: &str) -> Result<GroupRecord, String> {
                 GroupRecord::Write(GroupWrite::Snapshot { head, text: object.text("LEDGER")? })
             }
             _ => {
-                return Err("a line has an unknown type: expected FILE, BELONG, VOTE, ENTRY or SNAPSHOT".to_owned());
+                return Err("a line has an unknown type: expected FILE, BELONG, VOTE, ENTRY or SNAPSHOT".into());
             }
         })
-    })
+    });
+    Ok(record?)
 }
 
 /// Reads the lines of a frame.

@@ -19,7 +19,8 @@ use crate::declaration::json_object::{JsonReader, push_object};
 use crate::declaration::parts::WireInteger;
 use crate::encode::ObjectWriter;
 use crate::{
-    Adoption, Command, GroupId, LedgerEntry, LedgerItem, LentWorker, NewMember, RaftId, VoterChange, VoterSets,
+    Adoption, Command, GroupId, InvalidInput, LedgerEntry, LedgerItem, LentWorker, NewMember, RaftId, VoterChange,
+    VoterSets,
 };
 
 /// Implements `to_json` and `from_json` for declared structs.
@@ -39,7 +40,7 @@ macro_rules! stored {
 
             #[doc = concat!("Reads the ", $what, " from a JSON object. Absent lists are empty. The error names the field and what was expected.")]
             pub fn from_json(text: &str) -> Result<$type, String> {
-                JsonReader::read(text)?.all()
+                Ok(JsonReader::read(text)?.all()?)
             }
         }
     )+};
@@ -55,18 +56,18 @@ stored! {
 impl NewMember {
     /// Reads a member from the fields of an object.
     #[doc(hidden)]
-    pub fn from_object(object: &JsonReader<'_>) -> Result<NewMember, String> {
+    pub fn from_object(object: &JsonReader<'_>) -> Result<NewMember, InvalidInput> {
         object.all()
     }
 }
 
 /// Reads a list of member numbers. Empty if the list is absent.
-pub fn raft_ids(object: &JsonReader<'_>, key: &str) -> Result<Vec<RaftId>, String> {
+pub fn raft_ids(object: &JsonReader<'_>, key: &str) -> Result<Vec<RaftId>, InvalidInput> {
     object.field::<_, RaftIdList>(key)
 }
 
 /// Reads a group id, or another id of the same form.
-pub fn group_id(object: &JsonReader<'_>, key: &str) -> Result<GroupId, String> {
+pub fn group_id(object: &JsonReader<'_>, key: &str) -> Result<GroupId, InvalidInput> {
     object.parsed(key, "8 to 64 characters of 0-9a-f-", GroupId::new)
 }
 
@@ -130,13 +131,13 @@ impl Command {
 
     /// Reads a command from a JSON object with one key. The error names the field and what was expected.
     pub fn from_json(text: &str) -> Result<Command, String> {
-        Command::from_object(&JsonReader::read(text)?)
+        Ok(Command::from_object(&JsonReader::read(text)?)?)
     }
 
-    fn from_object(outer: &JsonReader<'_>) -> Result<Command, String> {
+    fn from_object(outer: &JsonReader<'_>) -> Result<Command, InvalidInput> {
         let mut keys = outer.keys();
         let (Some(word), None) = (keys.next(), keys.next()) else {
-            return Err("expected an object with one key, the command".to_owned());
+            return Err("expected an object with one key, the command".into());
         };
         outer.object(word, |object| object.variant(word))
     }

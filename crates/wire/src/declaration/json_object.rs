@@ -10,8 +10,8 @@ use std::time::Duration;
 use super::codecs::InRange;
 use super::declare::{Codec, Declared, OrDefault, PlainCodec, TaggedEnum};
 use super::parts::{FieldError, JsonParts, ParseMode};
-use crate::Json;
 use crate::encode::ObjectWriter;
+use crate::{InvalidInput, Json};
 
 /// Appends a JSON object to `out`. `write` must add the fields and close the object.
 pub fn push_object(out: &mut String, write: impl FnOnce(ObjectWriter<'_>)) {
@@ -26,7 +26,7 @@ pub struct JsonReader<'a>(JsonParts<'a>);
 
 impl<'a> JsonReader<'a> {
     /// Splits a JSON object into its fields, or explains why `text` is not an object.
-    pub fn read(text: &'a str) -> Result<JsonReader<'a>, String> {
+    pub fn read(text: &'a str) -> Result<JsonReader<'a>, InvalidInput> {
         let parts = JsonParts::read(text).map_err(|error| error.detail)?;
         parts.with_mode(ParseMode::Stored);
         Ok(JsonReader(parts))
@@ -38,18 +38,18 @@ impl<'a> JsonReader<'a> {
     }
 
     /// Reads the whole object as `T`, a struct defined with `declare!`.
-    pub(crate) fn all<T: Declared>(&self) -> Result<T, String> {
-        error_to_string(T::read(&self.0))
+    pub(crate) fn all<T: Declared>(&self) -> Result<T, InvalidInput> {
+        with_detail(T::read(&self.0))
     }
 
     /// Reads the fields of the variant with this tag.
-    pub(crate) fn variant<C: TaggedEnum>(&self, word: &str) -> Result<C, String> {
-        error_to_string(C::of(word, &self.0))?.ok_or_else(|| format!("expected {}", C::WORDS))
+    pub(crate) fn variant<C: TaggedEnum>(&self, word: &str) -> Result<C, InvalidInput> {
+        with_detail(C::of(word, &self.0))?.ok_or_else(|| format!("expected {}", C::WORDS).into())
     }
 
     /// Reads a field with the codec `C`.
-    pub(crate) fn field<T, C: Codec<T>>(&self, key: &str) -> Result<T, String> {
-        error_to_string(C::read(&self.0, key))
+    pub(crate) fn field<T, C: Codec<T>>(&self, key: &str) -> Result<T, InvalidInput> {
+        with_detail(C::read(&self.0, key))
     }
 
     /// The raw JSON text of a field, or `None` if it is absent or `null`.
@@ -58,8 +58,8 @@ impl<'a> JsonReader<'a> {
     }
 
     /// The raw JSON text of a field. Fails if it is absent or `null`.
-    pub fn required(&self, key: &str) -> Result<&'a str, String> {
-        self.value(key).ok_or_else(|| self.0.missing(key, "").detail)
+    pub fn required(&self, key: &str) -> Result<&'a str, InvalidInput> {
+        self.value(key).ok_or_else(|| self.0.missing(key, "").detail.into())
     }
 
     /// Reads a field as opaque JSON, defaulting to `null`.
@@ -69,55 +69,64 @@ impl<'a> JsonReader<'a> {
     }
 
     /// Reads a required string.
-    pub fn text(&self, key: &str) -> Result<String, String> {
+    pub fn text(&self, key: &str) -> Result<String, InvalidInput> {
         self.field::<_, PlainCodec>(key)
     }
 
     /// Reads an optional string.
-    pub fn maybe_text(&self, key: &str) -> Result<Option<String>, String> {
+    pub fn maybe_text(&self, key: &str) -> Result<Option<String>, InvalidInput> {
         self.field::<_, PlainCodec>(key)
     }
 
     /// Reads a string and converts it with `parse`. `expected` describes the format for the error message.
-    pub fn parsed<T>(&self, key: &str, expected: &str, parse: impl FnOnce(String) -> Option<T>) -> Result<T, String> {
-        parse(self.text(key)?).ok_or_else(|| self.0.mismatch(key, "", expected).detail)
+    pub fn parsed<T>(
+        &self,
+        key: &str,
+        expected: &str,
+        parse: impl FnOnce(String) -> Option<T>,
+    ) -> Result<T, InvalidInput> {
+        parse(self.text(key)?).ok_or_else(|| self.0.mismatch(key, "", expected).detail.into())
     }
 
     /// Reads a required unsigned integer.
-    pub fn number(&self, key: &str) -> Result<u64, String> {
+    pub fn number(&self, key: &str) -> Result<u64, InvalidInput> {
         self.field::<_, PlainCodec>(key)
     }
 
     /// Reads an unsigned integer, defaulting to 0.
-    pub fn number_or_zero(&self, key: &str) -> Result<u64, String> {
+    pub fn number_or_zero(&self, key: &str) -> Result<u64, InvalidInput> {
         self.field::<_, OrDefault>(key)
     }
 
     /// Reads a required integer of at least 1.
-    pub fn positive(&self, key: &str) -> Result<u64, String> {
+    pub fn positive(&self, key: &str) -> Result<u64, InvalidInput> {
         self.field::<_, InRange<1, { u64::MAX }>>(key)
     }
 
     /// Reads a duration in whole milliseconds.
-    pub fn millis(&self, key: &str) -> Result<Duration, String> {
+    pub fn millis(&self, key: &str) -> Result<Duration, InvalidInput> {
         self.number(key).map(Duration::from_millis)
     }
 
     /// The items of a list, as text. Empty if the list is absent.
-    pub fn list(&self, key: &str) -> Result<Vec<&'a str>, String> {
-        error_to_string(self.0.maybe_list(key, usize::MAX)).map(Option::unwrap_or_default)
+    pub fn list(&self, key: &str) -> Result<Vec<&'a str>, InvalidInput> {
+        with_detail(self.0.maybe_list(key, usize::MAX)).map(Option::unwrap_or_default)
     }
 
     /// Reads a nested object with `read`. Errors are prefixed with `key`.
-    pub fn object<T>(&self, key: &str, read: impl FnOnce(&JsonReader<'a>) -> Result<T, String>) -> Result<T, String> {
+    pub fn object<T>(
+        &self,
+        key: &str,
+        read: impl FnOnce(&JsonReader<'a>) -> Result<T, InvalidInput>,
+    ) -> Result<T, InvalidInput> {
         JsonReader::read(self.required(key)?)
             .and_then(|object| read(&object))
-            .map_err(|error| format!("`{key}`: {error}"))
+            .map_err(|error| format!("`{key}`: {error}").into())
     }
 }
 
-fn error_to_string<T>(read: Result<T, FieldError>) -> Result<T, String> {
-    read.map_err(|error| error.detail)
+fn with_detail<T>(read: Result<T, FieldError>) -> Result<T, InvalidInput> {
+    read.map_err(|error| error.detail.into())
 }
 
 #[cfg(test)]
@@ -155,14 +164,14 @@ mod tests {
     #[test]
     fn errors_name_the_field_and_what_was_expected() {
         let read = JsonReader::read(r#"{"A":"x","B":null,"C":1,"D":0,"E":{"F":-1}}"#).unwrap();
-        assert_eq!(read.number("A").unwrap_err(), "`A`: expected a whole number");
-        assert_eq!(read.text("B").unwrap_err(), "`B` is missing");
-        assert_eq!(read.text("Z").unwrap_err(), "`Z` is missing");
-        assert_eq!(read.text("C").unwrap_err(), "`C`: expected a string");
-        assert_eq!(read.list("C").unwrap_err(), "`C`: expected a list");
-        assert_eq!(read.positive("D").unwrap_err(), "`D`: expected 1 or more");
-        assert_eq!(read.object("E", |e| e.number("F")).unwrap_err(), "`E`: `F`: expected a whole number");
+        assert_eq!(read.number("A").unwrap_err().to_string(), "`A`: expected a whole number");
+        assert_eq!(read.text("B").unwrap_err().to_string(), "`B` is missing");
+        assert_eq!(read.text("Z").unwrap_err().to_string(), "`Z` is missing");
+        assert_eq!(read.text("C").unwrap_err().to_string(), "`C`: expected a string");
+        assert_eq!(read.list("C").unwrap_err().to_string(), "`C`: expected a list");
+        assert_eq!(read.positive("D").unwrap_err().to_string(), "`D`: expected 1 or more");
+        assert_eq!(read.object("E", |e| e.number("F")).unwrap_err().to_string(), "`E`: `F`: expected a whole number");
         assert_eq!(read.maybe_text("B"), Ok(None));
-        assert!(JsonReader::read("[1]").unwrap_err().starts_with("expected a JSON object"));
+        assert!(JsonReader::read("[1]").unwrap_err().to_string().starts_with("expected a JSON object"));
     }
 }

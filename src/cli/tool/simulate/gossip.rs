@@ -41,7 +41,9 @@ pub(super) fn run(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64)
 }
 
 fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Result<(), String> {
-    let broken = |seed: u64| move |what: String| format!("invariant violated: {what}; repeat it with --seed {seed}");
+    let broken = |seed: u64| {
+        move |what: mutirao_sim::ScenarioError| format!("invariant violated: {what}; repeat it with --seed {seed}")
+    };
     println!("seed {seed}\n        seconds until all know              sent per node and second: idle, during changes");
     println!(" nodes  joined stopped  killed unplugged    packets   bytes packets   bytes");
     let mut sizes = Vec::new();

@@ -23,6 +23,7 @@ mod recall;
 mod request;
 mod views;
 
+pub use recall::RecallRefusal;
 use std::net::IpAddr;
 use std::time::Duration;
 

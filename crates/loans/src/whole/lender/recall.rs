@@ -14,6 +14,15 @@ use crate::whole::context::format_seconds;
 use crate::whole::deadlines::remove_where;
 use crate::whole::{LoanNotice, LoanRequestToken, Saturation, WorkerLoans};
 
+/// Why an operator cannot end the loan of a worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecallRefusal {
+    /// Another master has 15 s to accept the worker.
+    Offered,
+    /// The borrower's dialect has no recall.
+    BorrowerDecides,
+}
+
 impl WorkerLoans {
     /// If this master is saturated, cancels its pending grants and recalls as many workers as its queue needs.
     pub(crate) fn recall_for_load(&mut self, now: Time) {
@@ -57,25 +66,25 @@ impl WorkerLoans {
     }
 
     /// Ends the loan of one of this master's workers at an operator's request. Returns the rest of a sentence that
-    /// begins with the worker's name and says what happens, or why nothing does. `None` if the worker is not lent.
+    /// begins with the worker's name and says what happens. `None` if the worker is not lent.
     pub fn recall_for_operator(
         &mut self,
         worker: &ServerId,
         why: &str,
         now: Time,
-    ) -> Option<Result<&'static str, &'static str>> {
+    ) -> Option<Result<&'static str, RecallRefusal>> {
         let loan = self.lender.lent.get(worker)?;
         Some(if let LendStage::Proposed { grant } = loan.stage {
             self.cancel_grant(grant, Some("no_workers_available"), why, now);
             Ok("is released: its pending loan was cancelled")
         } else if loan.stage == LendStage::Offered {
-            Err("cannot be recalled yet: it is offered to another master, which has 15 s to accept")
+            Err(RecallRefusal::Offered)
         } else if !loan.is_running() {
             Ok("is already returning to its own master")
         } else if (loan.renewal == RenewalMode::Lease || loan.is_at_home) && self.recall_worker(worker, why, now) {
             Ok("is released: it is being taken back from its borrower")
         } else {
-            Err("cannot be recalled: only its borrower can return it")
+            Err(RecallRefusal::BorrowerDecides)
         })
     }
 
