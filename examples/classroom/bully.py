@@ -59,11 +59,12 @@ def answer(task: str, rank: int) -> dict[str, object]:
     known = leader  # Another thread may change `leader` meanwhile.
     address = f"127.0.0.1:{known or PORT}"
     state = "LEADER" if known == PORT else "FOLLOWER"
+    view = {"STATE": state, "LEADER_ADDRESS": address} if known else {"STATE": "CANDIDATE"}
     answers: dict[str, dict[str, object]] = {
         "HEARTBEAT": {"RESPONSE": "ALIVE", "SERVER_ID": f"bully-{PORT}"},
         "LOAD": {"RESPONSE": "OK", "PENDING": 0},
         "REDIRECT": {"RESPONSE": "REDIRECT", "TARGET": address},
-        "ELECT": {"RESPONSE": "OK", **({"STATE": state, "LEADER_ADDRESS": address} if known else {"STATE": "CANDIDATE"})},
+        "ELECT": {"RESPONSE": "OK", **view},
     }
     return answers.get(task, {"RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"})
 
