@@ -29,7 +29,7 @@ pub(crate) struct RetryArgs {
     cancelled: bool,
 
     #[command(flatten)]
-    table: TableArgs<true>,
+    table: Box<TableArgs<true>>,
 
     /// Replace this input file or directory; other inputs are unchanged; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser())]
