@@ -157,7 +157,8 @@ fn is_long_running(command: &str) -> bool {
         ["node" | "mutirao", ref arguments @ ..] => arguments,
         ["cargo", "run", ..] => words.split(|word| *word == "--").nth(1).unwrap_or_default(),
         ["python3", program, ..] => {
-            return ["/master.py", "/worker.py", "/peer.py", "/voter.py"].iter().any(|name| program.ends_with(name));
+            let servers = ["/master.py", "/worker.py", "/peer.py", "/bully.py", "/voter.py"];
+            return servers.iter().any(|name| program.ends_with(name));
         }
         _ => return false,
     };
