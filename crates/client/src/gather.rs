@@ -34,9 +34,9 @@ pub struct MasterAnswer<T> {
 impl<T> MasterAnswer<T> {
     /// Adds the key `MASTER` to a JSON line from this master, except with `--local`.
     pub fn with_master_key(&self, line: &str) -> String {
-        match line.trim_end().strip_suffix('}').filter(|_| !self.name.is_empty()) {
-            Some(fields) => format!("{fields},\"MASTER\":{}}}", json!(self.name)),
-            None => line.to_owned(),
+        match line.trim_end().strip_suffix('}') {
+            Some(fields) if !self.name.is_empty() => format!("{fields},\"MASTER\":{}}}", json!(self.name)),
+            _ => line.to_owned(),
         }
     }
 }
@@ -100,7 +100,9 @@ pub fn records(
     let mut all = gather(connection, |connection| {
         let mut jobs = Vec::new();
         each_page_of_records(connection, query, |_, _, mut page| {
-            page.jobs.iter_mut().filter(|_| !with_results).for_each(|job| job.view.result = None);
+            if !with_results {
+                page.jobs.iter_mut().for_each(|job| job.view.result = None);
+            }
             jobs.append(&mut page.jobs);
             Ok::<(), AskError>(())
         })?;

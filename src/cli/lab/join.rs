@@ -89,7 +89,7 @@ fn redeem(
     let key = key_for(&change.home, invitation)?;
     let mut profile = MemberProfile { fingerprint: invitation.fingerprint.clone(), key, ..MemberProfile::default() };
     profile.masters.insert(String::new(), invitation.addresses());
-    let addresses = change.after.addresses().into_iter().filter(|_| invitation.role == MemberRole::Master);
+    let addresses = if invitation.role == MemberRole::Master { change.after.addresses() } else { Vec::new() };
     let introduction = if invitation.role == MemberRole::Neighbour {
         neighbours::identity_request(&change.home)?
     } else {
@@ -99,7 +99,7 @@ fn redeem(
         invitation: invitation.secret.clone(),
         name: change.after.display_name(),
         previous_key: previous.map(|profile| profile.key.clone()).filter(|key| !key.is_empty()),
-        addresses: addresses.map(|address| address.to_string()).collect(),
+        addresses: addresses.into_iter().map(|address| address.to_string()).collect(),
         accepts_connection: change.home.load::<LabRoster>()?.inbound_name(&invitation.fingerprint).is_some(),
         ..introduction
     };

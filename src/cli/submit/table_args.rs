@@ -123,7 +123,10 @@ pub(super) fn is_status(word: &str) -> bool {
 /// Parses a dependency: a name, or the line that `node submit` printed for a job.
 fn parse_dependency(text: &str) -> Result<ServiceName, InvalidInput> {
     let mut words = text.split_whitespace();
-    parse_name(words.next().filter(|_| words.next().is_some_and(is_status)).unwrap_or(text))
+    match [words.next(), words.next()] {
+        [Some(id), Some(status)] if is_status(status) => parse_name(id),
+        _ => parse_name(text),
+    }
 }
 
 #[cfg(test)]
