@@ -28,6 +28,15 @@ const TIPS: &[(&str, &str)] = &[
     ("sbatch|srun|qsub|exec", "to run a command, use `mutirao submit --wait -- COMMAND`"),
     ("show|describe|inspect|wait|results", "use `mutirao job show JOB` or `mutirao batch results BATCH`"),
     ("retry|rerun", "use `mutirao job retry JOB` or `mutirao batch retry BATCH`"),
+    ("undo|revert", "to restore files, use `mutirao batch undo BATCH` or `mutirao job undo JOB`; `last` is the latest"),
+    (
+        "stop",
+        "`mutirao down` stops this machine's lab, `mutirao job cancel JOB` or `--all` stops jobs, and `mutirao app rm \
+         APP` stops an app",
+    ),
+    ("pause|hold|suspend", "use `mutirao batch pause BATCH`, or `mutirao job bury JOB` for one waiting job"),
+    ("job pause|hold|suspend", "`mutirao job bury JOB` holds a waiting job, and `mutirao batch pause BATCH` a batch"),
+    ("job resume|release|restart|rerun", "use `mutirao job retry JOB`"),
     ("sinfo|machines|info", "`mutirao member ls` lists the masters and workers"),
     ("start|init|server", "`mutirao up` starts a lab on this machine, and `mutirao down` stops it"),
     ("job kill|stop|rm|delete", "to stop a job, use `mutirao job cancel JOB`"),
@@ -42,6 +51,20 @@ const TIPS: &[(&str, &str)] = &[
     ("worker add|start", "to add a machine to your lab, use `mutirao invite`"),
     ("worker stop|rm|drain", "use `mutirao member drain WORKER`, or `mutirao down` on the worker's machine"),
     ("worker status|info|show", "`mutirao member ls` lists the workers, and `mutirao why WORKER` explains one"),
+];
+
+/// Commands, options that they lack, and the tips to show for those.
+const OPTION_TIPS: &[(&str, &str, &str)] = &[
+    ("submit|each", "--gpus|--gpu|--gres|--gpus-per-task", "to ask for a GPU, use --needs gpu, or --needs gpu=COUNT"),
+    ("submit|each", "--cpus|--cores|--cpus-per-task|--threads", "to ask for several cores, use --slots COUNT"),
+    ("submit|each", "--time|--time-limit|--walltime", "to set a time limit, use --job-timeout, as in --job-timeout 2h"),
+    ("submit", "--name|--job-name|--label", "to name a job, use --batch NAME"),
+    (
+        "job|batch retry",
+        "--env",
+        "a retry keeps the job's variables; repeat its `mutirao submit` or `mutirao each` with --env",
+    ),
+    ("batch cancel", "--all", "to cancel all your jobs, use `mutirao job cancel --all`"),
 ];
 
 fn begins_with(arguments: &[OsString], pattern: &str) -> bool {
@@ -63,12 +86,20 @@ pub(super) fn tip(arguments: &[OsString]) -> Option<&'static str> {
     TIPS.iter().find(|(guess, _)| begins_with(arguments, guess)).map(|(_, tip)| *tip)
 }
 
+/// The tip for an unknown option of the command in `arguments`.
+pub(super) fn option_tip(arguments: &[OsString], option: &str) -> Option<&'static str> {
+    let is_meant = |options: &str| options.split('|').any(|it| option.split('=').next() == Some(it));
+    OPTION_TIPS.iter().find(|(command, options, _)| begins_with(arguments, command) && is_meant(options)).map(|it| it.2)
+}
+
 /// Adds a tip to a usage error, replacing clap's suggestions of similar subcommands.
-pub(super) fn with_tip(mut error: clap::Error, tip: Option<&'static str>) -> clap::Error {
+pub(super) fn with_tip(mut error: clap::Error, tip: Option<&'static str>, arguments: &[OsString]) -> clap::Error {
+    let tip = tip.or_else(|| option_tip(arguments, &error.get(ContextKind::InvalidArg)?.to_string()));
     let lacks_job = error.kind() == ErrorKind::MissingRequiredArgument
         && error.get(ContextKind::InvalidArg).is_some_and(|missing| missing.to_string().contains("JOB_ID"));
     if let Some(tip) = tip.or(lacks_job.then_some("`mutirao job ls` lists the jobs and their ids")) {
         error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![PROGRAM.substitute(tip).into()]));
     }
     error
@@ -102,6 +133,11 @@ mod tests {
             ("job logs", "node job ls"),
             ("status --master localhost:9999", "--to HOST:PORT"),
             ("worker add", "node invite"),
+            ("undo", "node batch undo"),
+            ("stop", "node down"),
+            ("submit --gpus 1 -- true", "--needs gpu"),
+            ("each --gpus=1 echo ::: a", "--needs gpu"),
+            ("job retry a-1-1 --env X=1", "keeps the job's variables"),
         ] {
             let error = parsed(&format!("node {line}")).unwrap_err().to_string();
             assert!(error.contains(command), "{line}: {error}");

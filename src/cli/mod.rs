@@ -38,6 +38,7 @@ mod loan;
 mod lock;
 mod make;
 mod member;
+mod names;
 mod node;
 mod node_args;
 mod old_spellings;
@@ -271,7 +272,8 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
             return error;
         }
         let definitions = define();
-        let error = submit::hints::with_separator_tip(guesses::with_tip(error, tip), &typed);
+        let error =
+            submit::hints::with_separator_tip(guesses::with_tip(error, tip, args.get(1..).unwrap_or_default()), &typed);
         let error = lab::options::with_reserved_tip(error, &typed);
         node_args::with_address_tip(
             option_source::with_variable_name(error, &definitions, &typed),

@@ -155,7 +155,7 @@ impl ToArgs {
 }
 
 /// The node that gets a single request, and the form of its answer.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(super) struct RequestArgs {
     #[command(flatten)]
     pub(super) to: ToArgs,

@@ -177,6 +177,9 @@ pub(super) fn apply_option_changes(path: &str, command: &mut Command, typed: Opt
         // would start a proxy.
         if command.has_subcommands() {
             *command = mem::take(command).subcommand_required(true);
+        } else if path == "batch show" {
+            // In `batch WORD NAME`, the word is a mistyped command and not a second batch.
+            *command = mem::take(command).mut_arg("name", |name| name.num_args(1).action(clap::ArgAction::Set));
         }
         return;
     }

@@ -304,7 +304,7 @@ impl RootCommand {
             RootCommand::Call(args) => call::run(&args),
             RootCommand::Job(JobCommand::Ls(args)) => Ok(job::ls::run(&args)),
             RootCommand::Job(JobCommand::Show(args)) => job::show::run(&args),
-            RootCommand::Job(JobCommand::Change(command)) => Ok(job::change::run(command)),
+            RootCommand::Job(JobCommand::Change(command)) => job::change::run(command),
             RootCommand::Job(JobCommand::Undo(args)) => args.run(),
             RootCommand::Trash(command) => Ok(trash::run(&command)?),
             RootCommand::Batch(command) => batch::run(command),

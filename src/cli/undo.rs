@@ -8,22 +8,22 @@ use mutirao_cli_support::CliResult;
 use mutirao_client::files::format_paths;
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_client::user_files::FileVersion;
-use mutirao_client::user_files::undo::{UndoError, UndoReport, UndoTarget, undo};
+use mutirao_client::user_files::undo::{UndoError, UndoReport, UndoTarget, logged_batches, logged_jobs, undo};
 use mutirao_os::PROGRAM;
-use mutirao_wire::{JobId, ServiceName};
+use mutirao_wire::ServiceName;
 use serde_json::json;
 
+use crate::cli::names;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
-use crate::cli::submit::work::parse_job_id;
 
 const SHARED_DIR_NOTE: &str = "undo cannot restore files that jobs wrote directly to a shared directory";
 
 /// Options of `node batch undo`.
 #[derive(Args, Debug)]
 pub(crate) struct BatchUndoArgs {
-    /// The name of the batch
-    #[arg(value_parser = parse_name)]
-    name: ServiceName,
+    /// The names of the batches, the latest first; `last` is the latest one in this directory
+    #[arg(required = true, value_parser = parse_name)]
+    name: Vec<ServiceName>,
 
     /// Undo the batch's last COUNT runs in the current directory
     #[arg(long, value_name = "COUNT", default_value = "1")]
@@ -36,9 +36,9 @@ pub(crate) struct BatchUndoArgs {
 /// Options of `node job undo`.
 #[derive(Args, Debug)]
 pub(crate) struct JobUndoArgs {
-    /// Id of the job, as printed by `submit`
-    #[arg(value_name = "JOB_ID", value_parser = parse_job_id)]
-    job_id: JobId,
+    /// Ids of the jobs, the latest first; `last` is the latest one that saved files in this directory
+    #[arg(value_name = "JOB_ID", required = true)]
+    job_id: Vec<String>,
 
     #[command(flatten)]
     common: UndoArgs,
@@ -57,14 +57,27 @@ struct UndoArgs {
 
 impl BatchUndoArgs {
     pub(crate) fn run(&self) -> CliResult {
-        self.common.run(UndoTarget::Batch(self.name.as_str(), self.runs.get()))
+        Ok(names::for_each(names::typed(self.name.iter().map(ServiceName::as_str)), |name| {
+            self.common.run(UndoTarget::Batch(&or_latest(name, logged_batches), self.runs.get()))
+        }))
     }
 }
 
 impl JobUndoArgs {
     pub(crate) fn run(&self) -> CliResult {
-        self.common.run(UndoTarget::Job(self.job_id.as_str()))
+        Ok(names::for_each(names::typed(self.job_id.iter().map(String::as_str)), |id| {
+            if logged_batches().iter().any(|batch| batch == id) {
+                return Err(format!("`{id}` is a batch; use `{PROGRAM} batch undo {id}`").into());
+            }
+            self.common.run(UndoTarget::Job(&or_latest(id, logged_jobs)))
+        }))
     }
+}
+
+/// Replaces `last` with the last of the `logged` names, unless it is one of them.
+fn or_latest(name: &str, logged: fn() -> Vec<String>) -> String {
+    let mut all = if name == names::LAST { logged() } else { Vec::new() };
+    if all.iter().any(|it| it == name) { name.to_owned() } else { all.pop().unwrap_or_else(|| name.to_owned()) }
 }
 
 impl UndoArgs {

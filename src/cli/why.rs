@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::parse_key;
+use mutirao_cli_support::CliResult;
 use mutirao_client::ask::{AskError, RequestChannel, ask};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::JobLocation;
@@ -22,6 +23,7 @@ use mutirao_wire::{
 use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable, gather};
 use crate::cli::lock::lease;
 use crate::cli::member::group;
+use crate::cli::names::{self, Access, Noun, Work};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::{app, batch, loan};
@@ -36,9 +38,9 @@ pub(crate) struct WhyArgs {
     to: ToArgs,
 
     /// A job, batch, worker, peer, member, neighbour, loan, lock or app, by any name or id that another command prints.
-    /// If omitted, list the master's latest decisions
+    /// `last` is your latest job. If omitted, list the master's latest decisions
     #[arg(value_name = "JOB|WORKER|PEER|LOAN")]
-    what: Option<String>,
+    what: Vec<String>,
 
     #[command(flatten)]
     scope: MasterScopeArgs,
@@ -51,14 +53,23 @@ pub(crate) struct WhyArgs {
 /// Sends the query and prints the explanation.
 pub(crate) fn run(args: &WhyArgs) -> u8 {
     let style = OutputStyle::for_stdout(args.json);
-    let Some(what) = &args.what else {
+    if args.what.is_empty() {
         return args.scope.sections(&args.to, style, |channel| latest(channel).map(render)).print();
-    };
+    }
+    names::for_each(names::typed(args.what.iter().map(String::as_str)), |what| explain(args, what, style))
+}
+
+fn explain(args: &WhyArgs, what: &str, style: OutputStyle) -> CliResult {
     let mut node = args.to.open();
     let found = if args.scope.local { explain_object(&mut node, what) } else { explain_anywhere(&mut node, what) };
     let found = found.map(|found| with_batch_and_app(&mut node, what, found));
-    match found.map(|found| with_lab(&mut node, what, found, args.json)) {
+    let output = match found.map(|found| with_lab(&mut node, what, found, args.json)) {
         Ok(found) if found.is_empty() => {
+            if what == names::LAST
+                && let Work::Job(JobRef::Id(id)) = names::latest(&mut args.to.join()?, Noun::Job, Access::Read)?
+            {
+                return explain(args, id.as_str(), style);
+            }
             let text = format!("no job, worker, peer, loan, lock, app, batch or group is called `{}`", printable(what));
             CommandOutput::error(AskError::Refused(
                 args.to.to.clone(),
@@ -66,8 +77,8 @@ pub(crate) fn run(args: &WhyArgs) -> u8 {
             ))
         }
         found => CommandOutput::answer(found.map(render), style, |text| text),
-    }
-    .print()
+    };
+    Ok(output.print())
 }
 
 fn render(found: Vec<Explanation>) -> WithLines<String> {

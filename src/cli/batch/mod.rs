@@ -6,15 +6,16 @@ pub(super) mod printer;
 mod results;
 pub(super) mod retried;
 
+use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use mutirao_batch::fields::{parse_key, parse_name};
-use mutirao_cli_support::CliResult;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::Client;
 use mutirao_client::ask::AskError;
 pub(super) use mutirao_client::batches::total;
@@ -36,8 +37,9 @@ use mutirao_wire::{
     quote, status_words,
 };
 
-use super::job::change::{RETRIED, change_many, ids};
-use super::submit::interruption::warn_on_interrupt;
+use super::job::change::{self, RETRIED};
+use super::names::{self, Access, Noun, Work};
+use super::submit::interruption::{say_on_interrupt, warn_on_interrupt};
 use super::submit::work::WaitLimit;
 use crate::cli::all_masters::ReportUnreachable;
 use crate::cli::confirmation::{self, NotConfirmed};
@@ -50,9 +52,9 @@ use missing::BatchCompleteness;
 /// Options of `node batch show`.
 #[derive(Args, Debug)]
 pub(crate) struct ShowArgs {
-    /// Show the progress of this batch [default: list all]
+    /// Show the progress of these batches; `last` is your latest one [default: list all]
     #[arg(value_parser = parse_name)]
-    name: Option<ServiceName>,
+    name: Vec<ServiceName>,
 
     #[command(flatten)]
     wait: BatchWaitArgs,
@@ -76,7 +78,7 @@ pub(crate) enum BatchCommand {
     /// Retry a batch's failed jobs, optionally with new limits or inputs
     Retry {
         #[command(flatten)]
-        batch: BatchArgs,
+        batch: BatchNames,
         /// Retry NOK and BURIED jobs; this is the default
         #[arg(long = "failed")]
         _failed: bool,
@@ -86,17 +88,17 @@ pub(crate) enum BatchCommand {
         wait: BatchWaitArgs,
     },
     /// Cancel a batch's waiting and running jobs
-    Cancel(BatchArgs),
+    Cancel(BatchNames),
     /// Mark a batch as fully submitted
-    Close(BatchArgs),
+    Close(BatchNames),
     /// Remove a batch with its jobs, results and files; running jobs are stopped
-    Rm(BatchArgs),
+    Rm(BatchNames),
     /// Restore your files to what they were before a batch's latest run
     Undo(super::undo::BatchUndoArgs),
     /// Print or save the results of a batch's finished jobs
     Results {
         #[command(flatten)]
-        batch: BatchArgs,
+        batch: BatchNames,
         /// Save each job's results in DIR/JOB_ID; the files are stdout, stderr, exit, status and command
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
@@ -116,12 +118,32 @@ pub(crate) enum BatchCommand {
     },
 }
 
+/// The batches that a command was given.
 #[derive(Args, Debug)]
-pub(crate) struct BatchArgs {
-    /// The name of the batch; in a lab, USER__NAME refers to another user's batch
-    #[arg(value_parser = parse_name)]
-    name: ServiceName,
+pub(crate) struct BatchNames {
+    /// The names of the batches; `last` is your latest one. In a lab, USER__NAME refers to another user's batch
+    #[arg(required = true, value_parser = parse_name)]
+    name: Vec<ServiceName>,
     #[command(flatten)]
+    request: RequestArgs,
+}
+
+impl BatchNames {
+    fn resolve(&self, access: Access) -> CliResult<Vec<Work>> {
+        let typed = names::typed(self.name.iter().map(ServiceName::as_str));
+        typed.into_iter().map(|name| names::resolve(&self.request.to, name, Noun::Batch, access)).collect()
+    }
+
+    /// Runs a command for each batch. `job_verb` is the command of `node job` to suggest for a job's id.
+    fn for_each(&self, access: Access, job_verb: &str, mut run: impl FnMut(BatchArgs) -> CliResult) -> CliResult {
+        let run = |work: Work| run(BatchArgs { name: work.batch(job_verb)?, request: self.request.clone() });
+        Ok(names::for_each(self.resolve(access)?, run))
+    }
+}
+
+/// One batch, and the masters to ask about it.
+pub(crate) struct BatchArgs {
+    name: ServiceName,
     request: RequestArgs,
 }
 
@@ -132,52 +154,87 @@ pub(crate) struct BatchWaitArgs {
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, requires = "name",
           default_missing_value = WaitLimit::FOR_EVER)]
     wait: Option<WaitLimit>,
+
+    #[arg(skip)]
+    started: OnceLock<Instant>,
 }
 
 impl BatchWaitArgs {
-    /// The deadline for waiting, or `None` to wait indefinitely.
+    /// If the command waits, makes Ctrl-C say that this does not stop the batch.
+    fn explain_interrupt(&self, name: &ServiceName) -> io::Result<()> {
+        let message = format!("unfinished jobs keep running; to cancel them: {PROGRAM} batch cancel {name}");
+        if self.wait.is_some() { say_on_interrupt(message) } else { Ok(()) }
+    }
+
+    /// The deadline for waiting, or `None` to wait indefinitely. All batches of a command share it.
     fn deadline(&self) -> Option<Instant> {
-        Instant::now().checked_add(self.wait.map_or(Some(Duration::ZERO), |limit| limit.0)?)
+        self.started.get_or_init(Instant::now).checked_add(self.wait.map_or(Some(Duration::ZERO), |limit| limit.0)?)
     }
 }
 
 /// Runs the command, and returns its exit code.
 pub(crate) fn run(command: BatchCommand) -> CliResult {
     match command {
-        BatchCommand::Show(ShowArgs { name: Some(name), wait, request }) => BatchArgs { name, request }.follow(&wait),
-        BatchCommand::Show(args) => list(&args.request, None),
+        BatchCommand::Show(args) if args.name.is_empty() => list(&args.request, None),
+        BatchCommand::Show(ShowArgs { name, wait, request }) => {
+            BatchNames { name, request }.for_each(Access::Read, "show", |batch| {
+                wait.explain_interrupt(&batch.name)?;
+                batch.follow(&wait)
+            })
+        }
         BatchCommand::Ls { owner, request } => list(&request, owner.as_ref()),
         BatchCommand::Retry { batch, changes, wait, .. } => {
-            let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
-            let code =
-                changes.retry_many(&batch.request.to, failed).into_output(RETRIED, batch.request.style()).print();
-            if code == exit::OK && wait.wait.is_some() {
+            // Retry all batches before waiting for the first.
+            let mut retried = Vec::new();
+            let code = batch.for_each(Access::Change, "retry", |batch| {
+                let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
+                let code =
+                    changes.retry_many(&batch.request.to, failed).into_output(RETRIED, batch.request.style()).print();
+                retried.extend((code == exit::OK && wait.wait.is_some()).then_some(batch));
+                Ok(code)
+            })?;
+            Ok(code.max(names::for_each(retried, |batch| {
+                wait.explain_interrupt(&batch.name)?;
                 if !SavedOutputs::postponed().is_empty() || OutputMerge::load_unfinished().next().is_some() {
                     warn_on_interrupt("repeat this command".to_owned())?;
                 }
                 Ok(batch.follow(&wait)?.max(batch.save_retried()?))
-            } else {
-                Ok(code)
-            }
+            })))
         }
-        BatchCommand::Cancel(batch) => {
-            let open = batch.jobs(|status| !status.is_ended())?;
-            confirmation::for_cancelling(&mut batch.request.to.open(), open.iter().map(|(_, job)| job))?;
-            // Cancel the newest jobs first. Otherwise each freed slot would start a job that is about to be cancelled.
-            Ok(change_many(&batch.request.to, ids(open.into_iter().rev()), Body::Cancel)
-                .into_output("cancelled", batch.request.style())
-                .print())
+        BatchCommand::Cancel(all) => Ok(names::for_each(all.resolve(Access::Change)?, |work| match work {
+            Work::Job(job) => change::cancel(&all.request, &job),
+            Work::Batch(name) => BatchArgs { name, request: all.request.clone() }.cancel(),
+        })),
+        BatchCommand::Close(all) => {
+            all.for_each(Access::Change, "show", |batch| batch.change(|_, _| Ok(()), Client::close_batch, "closed"))
         }
-        BatchCommand::Close(batch) => batch.change(|_, _| Ok(()), Client::close_batch, "closed"),
         BatchCommand::Undo(args) => args.run(),
-        BatchCommand::Rm(batch) => batch.change(confirmation::for_removing, Client::remove_batch, "removed"),
-        BatchCommand::Results { batch, table: true, bom, wait, .. } => {
+        BatchCommand::Rm(all) => all.for_each(Access::Change, "cancel", |batch| {
+            batch.change(confirmation::for_removing, Client::remove_batch, "removed")
+        }),
+        BatchCommand::Results { batch, table: true, .. } if batch.name.len() > 1 => {
+            Err(CommandError::usage("--table takes one batch, because each has its own columns"))
+        }
+        BatchCommand::Results { batch, table: true, bom, wait, .. } => batch.for_each(Access::Read, "show", |batch| {
+            wait.explain_interrupt(&batch.name)?;
             let until = wait.deadline();
             let (jobs, gaps) = batch.all_jobs(until)?;
             Ok(gaps.report(batch.print_table(mutirao_batch::table::in_input_order(jobs), until, bom)?))
-        }
-        BatchCommand::Results { batch, dir, save, wait, .. } => batch.results(dir.as_deref(), save, wait.deadline()),
+        }),
+        BatchCommand::Results { batch, dir, save, wait, .. } => batch.for_each(Access::Read, "show", |batch| {
+            wait.explain_interrupt(&batch.name)?;
+            batch.results(dir.as_deref(), save, wait.deadline())
+        }),
     }
+}
+
+/// Cancels a batch that was given to `node job cancel`, unless other users have jobs in it.
+pub(super) fn cancel_if_own(name: ServiceName, request: &RequestArgs) -> CliResult {
+    if !BatchSummary::fetch(&request.to.join()?, Some(&name))?.other_users(&name).is_empty() {
+        let hint = format!("to cancel it anyway: {PROGRAM} batch cancel {name}");
+        return Err(CommandError::from(format!("`{name}` is a batch with other users' jobs")).with_hint(hint));
+    }
+    BatchArgs { name, request: request.clone() }.cancel()
 }
 
 /// The error message for a batch that no master knows.
@@ -186,6 +243,12 @@ pub(super) fn not_found(name: &ServiceName) -> String {
 }
 
 impl BatchArgs {
+    fn cancel(&self) -> CliResult {
+        let open = self.jobs(|status| !status.is_ended())?;
+        confirmation::for_cancelling(&mut self.request.to.open(), open.iter().map(|(_, job)| job))?;
+        Ok(change::cancel_many(&self.request, open).print())
+    }
+
     fn change(
         &self,
         confirm: fn(&BatchSummary, &ServiceName) -> Result<(), NotConfirmed>,

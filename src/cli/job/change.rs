@@ -5,26 +5,29 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use mutirao_batch::fields::parse_key;
+use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::ask::{AskError, RequestChannel, ask, encode_line, job_line, refusal, unexpected};
+use mutirao_client::batches::current_user;
 use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::pipeline::SubmitOutcome;
 use mutirao_client::failover::ask_about;
-use mutirao_client::gather::matching;
+use mutirao_client::gather::{Gathered, PlacedJobs, matching};
 use mutirao_client::masters::OUTAGE_TIMEOUT;
 use mutirao_client::question::each_page_of_jobs;
+use mutirao_os::PROGRAM;
 use mutirao_wire::{
-    Address, Body, ErrorCode, JobAnswer, JobId, JobRecord, JobRef, JobStatus, JobsQuery, Message, RecordsQuery,
-    RequestId, literal,
+    Address, Body, ErrorCode, JobAnswer, JobId, JobRecord, JobRef, JobStatus, JobTask, JobsQuery, Message,
+    RecordsQuery, RequestId, literal,
 };
 use serde_json::json;
 
 use super::retry::RetryArgs;
 use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable};
-use crate::cli::confirmation;
+use crate::cli::names::{self, Access, Work};
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle, status_line};
-use crate::cli::submit::work::{JobArgs, parse_job_id};
+use crate::cli::submit::work::JobArgs;
+use crate::cli::{batch, confirmation};
 
 /// Options of `node job cancel`, `bury` and `requeue`.
 #[derive(Args, Debug)]
@@ -39,22 +42,26 @@ pub(crate) struct JobChangeArgs {
 /// The commands that change a job.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ChangeCommand {
-    /// Cancel a job
-    Cancel(JobChangeArgs),
+    /// Cancel jobs
+    #[command(mut_arg("job_id", JobArgs::or_all))]
+    Cancel {
+        #[command(flatten)]
+        jobs: JobChangeArgs,
+
+        /// Cancel all your waiting and running jobs
+        #[arg(long, conflicts_with_all = ["job_id", "key"])]
+        all: bool,
+    },
     /// Hold a waiting job until it is retried
     Bury(JobChangeArgs),
     /// Stop a running job and put it at the end of its queue; it resumes from its checkpoint, if it has one
     Requeue(JobChangeArgs),
     /// Retry a failed or buried job, optionally with new limits or inputs
     #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only this master's jobs")))]
+    #[command(mut_arg("job_id", JobArgs::or_all))]
     Kick {
-        /// Id of the job, as printed by `submit`
-        #[arg(value_name = "JOB_ID", required_unless_present_any = ["key", "all"], value_parser = parse_job_id)]
-        job_id: Option<JobId>,
-
-        /// Find the job by its idempotency key, not its id
-        #[arg(long, value_name = "KEY", conflicts_with = "job_id", value_parser = parse_key)]
-        key: Option<String>,
+        #[command(flatten)]
+        jobs: JobArgs,
 
         /// Retry all buried jobs
         #[arg(long, conflicts_with_all = ["job_id", "key"], conflicts_with_all = RetryArgs::ids())]
@@ -71,39 +78,75 @@ pub(crate) enum ChangeCommand {
     },
 }
 
-/// Changes the job and prints its status. A job that has already ended cannot be cancelled and stays unchanged.
-pub(crate) fn run(command: ChangeCommand) -> u8 {
-    let output = match command {
-        ChangeCommand::Cancel(args) => {
-            args.confirmed("Cancel", |to, job, style| send_change(to, Body::Cancel, job, style))
+/// Changes the jobs and prints their statuses. A job that has already ended cannot be cancelled and stays unchanged.
+pub(crate) fn run(command: ChangeCommand) -> CliResult {
+    match command {
+        ChangeCommand::Cancel { jobs, all: true } => cancel_own(&jobs.request),
+        ChangeCommand::Cancel { jobs, .. } => jobs.for_each(|work| match work {
+            Work::Job(job) => cancel(&jobs.request, &job),
+            Work::Batch(name) => batch::cancel_if_own(name, &jobs.request),
+        }),
+        ChangeCommand::Bury(args) => args.for_each(|work| {
+            let bury: JobChange = |to, job, style| send_change(to, Body::Bury, job, style);
+            confirmed(&args.request, &work.job("pause")?, "Bury", bury)
+        }),
+        ChangeCommand::Requeue(args) => {
+            args.for_each(|work| confirmed(&args.request, &work.job("pause")?, "Stop and requeue", requeue))
         }
-        ChangeCommand::Bury(args) => args.confirmed("Bury", |to, job, style| send_change(to, Body::Bury, job, style)),
-        ChangeCommand::Requeue(args) => args.confirmed("Stop and requeue", requeue),
-        ChangeCommand::Kick { job_id: Some(id), changes, request, .. } => changes.retry_one(&JobRef::Id(id), &request),
-        ChangeCommand::Kick { key: Some(key), changes, request, .. } => changes.retry_one(&JobRef::Key(key), &request),
+        ChangeCommand::Kick { jobs, all: false, changes, request, .. } => {
+            let jobs = jobs.resolve(&request.to, Access::Change)?;
+            if jobs.len() > 1 {
+                changes.check_for_several().map_err(CommandError::usage)?;
+            }
+            Ok(names::for_each(jobs, |work| Ok(changes.retry_one(&work.job("retry")?, &request).print())))
+        }
         ChangeCommand::Kick { changes, request, scope, .. } => {
             let changed =
                 if scope.local { retry_all_local(&mut request.to.open()) } else { retry_all(&request.to, &changes) };
-            changed.into_output(if scope.as_before { "kicked" } else { RETRIED }, request.style())
+            Ok(changed.into_output(if scope.as_before { "kicked" } else { RETRIED }, request.style()).print())
         }
-    };
-    output.print()
+    }
 }
 
 impl JobChangeArgs {
-    /// Makes the `change`, unless the job is another user's and the user does not confirm the `action`.
-    fn confirmed(
-        self,
-        action: &str,
-        change: fn(&mut dyn RequestChannel, &JobRef, OutputStyle) -> CommandOutput,
-    ) -> CommandOutput {
-        let job = self.job.job();
-        let mut connection = self.request.to.open();
-        match confirmation::for_job(&mut connection, action, &job) {
-            Ok(()) => change(&mut connection, &job, self.request.style()),
-            Err(error) => CommandOutput::error(error),
-        }
+    fn for_each(&self, change: impl FnMut(Work) -> CliResult) -> CliResult {
+        Ok(names::for_each(self.job.resolve(&self.request.to, Access::Change)?, change))
     }
+}
+
+type JobChange = fn(&mut dyn RequestChannel, &JobRef, OutputStyle) -> CommandOutput;
+
+/// Makes the `change`, unless the job is another user's and the user does not confirm the `action`.
+fn confirmed(request: &RequestArgs, job: &JobRef, action: &str, change: JobChange) -> CliResult {
+    let mut connection = request.to.open();
+    confirmation::for_job(&mut connection, action, job)?;
+    Ok(change(&mut connection, job, request.style()).print())
+}
+
+pub(crate) fn cancel(request: &RequestArgs, job: &JobRef) -> CliResult {
+    confirmed(request, job, "Cancel", |to, job, style| send_change(to, Body::Cancel, job, style))
+}
+
+/// Cancels the user's unfinished jobs at all masters.
+fn cancel_own(request: &RequestArgs) -> CliResult {
+    let mut connection = request.to.join()?;
+    let Some(user) = current_user(&mut connection) else {
+        let error = CommandError::from("--all cancels only your own jobs, but jobs have no user here");
+        return Err(error
+            .with_hint(format!("name the jobs or batches; `{PROGRAM} job ls` lists them"))
+            .before_any_change());
+    };
+    let query = literal!(RecordsQuery { owner: Some(user), ..RecordsQuery::default() });
+    let Gathered { found: mut jobs, unreachable } = matching(&connection, &query)?;
+    // Check the owner again, because an older master may ignore that filter.
+    jobs.retain(|(_, job)| job.options.owner == query.owner && !job.view.status.is_ended());
+    Ok(cancel_many(request, jobs).with_errors(unreachable).print())
+}
+
+/// Cancels these jobs, which are given oldest first.
+pub(crate) fn cancel_many(request: &RequestArgs, jobs: PlacedJobs) -> CommandOutput {
+    // Cancel the newest jobs first. Otherwise each freed slot would start a job that is about to be cancelled.
+    change_many(&request.to, ids(jobs.into_iter().rev()), Body::Cancel).into_output("cancelled", request.style())
 }
 
 /// Sends a change to the master that holds the job, and formats the job's new status.
@@ -115,6 +158,9 @@ fn send_change(
 ) -> CommandOutput {
     let outcome = ask_about(connection, job, &change(job.clone())).and_then(|reply| reply.read(connection.address()));
     CommandOutput::answer(outcome.map(|(line, answer)| (vec![line], answer)), style, |it: JobAnswer| {
+        if it.task == JobTask::Cancel && matches!(it.job.status, JobStatus::Ok | JobStatus::Nok) {
+            eprintln!("note: job {} had already finished, so it was not cancelled", it.job.job_id);
+        }
         status_line(&it, style.terminal)
     })
 }
@@ -255,7 +301,7 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
 #[cfg(test)]
 mod tests {
     use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
-    use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
+    use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus};
 
     use super::*;
     use crate::cli::exit;

@@ -86,10 +86,16 @@ impl RetryArgs {
         BulkChange::per_master(jobs, |master, jobs, count| self.retry_at(to, master, &jobs, count))
     }
 
-    fn retry_at(&self, to: &ToArgs, master: &Address, jobs: &[JobRecord], count: &mut u64) -> Result<(), String> {
+    /// Refuses `--input -`, because standard input can be read only once.
+    pub(super) fn check_for_several(&self) -> Result<(), &'static str> {
         if self.input.iter().any(|path| is_dash(path)) {
-            return Err("--input - is only for a single job; expected a file or a directory".to_owned());
+            return Err("--input - is only for a single job; expected a file or a directory");
         }
+        Ok(())
+    }
+
+    fn retry_at(&self, to: &ToArgs, master: &Address, jobs: &[JobRecord], count: &mut u64) -> Result<(), String> {
+        self.check_for_several()?;
         let mut retries = Vec::from_iter(jobs.iter().map(|job| RetryRequest {
             job: JobRef::Id(job.view.job_id.clone()),
             options: self.options(is_cancelled(job)),

@@ -16,6 +16,7 @@ use mutirao_client::failover::{ask_about, is_standby};
 use mutirao_client::files::bundle::packages_of;
 use mutirao_client::job_output::{Following, OutputWriter};
 use mutirao_client::waiting::{JobWaiter, record_of, status_query};
+use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::text::{printable, printable_with_tabs};
 use mutirao_wire::{
@@ -23,10 +24,11 @@ use mutirao_wire::{
 };
 
 use super::inspect::{InspectArgs, show_provenance};
+use crate::cli::names::{self, Access};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
 use crate::cli::submit::files::OutputSaver;
-use crate::cli::submit::interruption::warn_on_interrupt;
+use crate::cli::submit::interruption::{say_on_interrupt, warn_on_interrupt};
 use crate::cli::submit::work::{JobArgs, WaitLimit};
 
 /// How often a followed job's progress report is polled while the job is running, and while it is not.
@@ -72,25 +74,47 @@ pub(crate) struct ResultArgs {
     json: bool,
 }
 
-/// Prints the result of the job, or its status.
+/// Prints the result of each job, or its status.
 pub(crate) fn run(args: &ResultArgs) -> CliResult {
     if args.as_before && args.output && args.wait.is_none() {
         return Err(CommandError::usage("--output needs --wait"));
     }
+    let jobs = args.job.resolve(&args.to, Access::Read)?;
+    let are_several = jobs.len() > 1;
     if !args.save.is_empty() || args.save_dir.is_some() {
+        if are_several {
+            return Err(CommandError::usage("these jobs' files could replace each other; save one job at a time"));
+        }
         warn_on_interrupt("repeat this command".to_owned())?;
+    } else if args.wait.is_some() || args.output {
+        say_on_interrupt(format!("unfinished jobs keep running; `{PROGRAM} job cancel` stops them"))?;
     }
+    let started = Instant::now();
+    Ok(names::for_each(jobs, |work| {
+        let job = work.job(if args.output { "results" } else { "show" })?;
+        if are_several
+            && !args.json
+            && let JobRef::Id(id) = &job
+        {
+            eprintln!("job {id}");
+        }
+        Ok(show(args, &job, started))
+    }))
+}
+
+/// Shows one job. The limit of `--wait` counts from `started`.
+fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
     if args.inspect.is_given() {
         let dir = args.save_dir.as_deref();
         let style = OutputStyle::for_stdout(args.json);
-        return Ok(args.inspect.run(args.to.open(), &args.job.job(), args.output, dir, style));
+        return args.inspect.run(args.to.open(), job, args.output, dir, style);
     }
     let printed = Arc::new(Mutex::new(OutputWriter::new(Following::Late, io::stdout(), io::stderr())));
     let mut master = args.to.open();
     if args.output && !args.as_before {
-        follow_reports(&mut master, &args.job.job(), &printed);
+        follow_reports(&mut master, job, &printed);
     }
-    let outcome = fetch_job(args, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
+    let outcome = fetch_job(args, job, started, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
     let mut printed = lock(&printed);
     let errors = printed.finish(outcome.as_ref().ok());
     let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
@@ -113,7 +137,7 @@ pub(crate) fn run(args: &ResultArgs) -> CliResult {
         edits: None,
     };
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
-    Ok(saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print())
+    saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print()
 }
 
 /// Prints a job's software packages, if any, to standard error, because standard output is reserved for its result.
@@ -199,14 +223,15 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
 
 fn fetch_job(
     args: &ResultArgs,
+    job: &JobRef,
+    started: Instant,
     connection: &mut dyn RequestChannel,
     print: &mut dyn FnMut(&JobOutput),
     pause: &mut dyn FnMut(Duration),
 ) -> Result<NodeReply, AskError> {
-    let job = args.job.job();
     let wait = args.wait.or(args.output.then_some(WaitLimit(None)));
-    let Some(wait) = wait else { return ask_about(connection, &job, &status_query(job.clone(), None)) };
-    let until = wait.0.map(|wait| Instant::now() + wait);
+    let Some(wait) = wait else { return ask_about(connection, job, &status_query(job.clone(), None)) };
+    let until = wait.0.map(|wait| started + wait);
     let output = if args.output { Watch::Bytes } else { Watch::No };
     let mut waiting = JobWaiter {
         until,
@@ -217,7 +242,7 @@ fn fetch_job(
         notify: |text| eprintln!("{text}"),
         reports_running: true,
     };
-    waiting.run(connection, waiting.query(job))
+    waiting.run(connection, waiting.query(job.clone()))
 }
 
 fn format_result(args: &ResultArgs, outcome: Result<NodeReply, AskError>, streamed: bool) -> CommandOutput {
@@ -279,7 +304,14 @@ mod tests {
     fn run(words: &[&str], steps: impl IntoIterator<Item = ScriptStep>) -> (CommandOutput, Vec<Body>) {
         let args = parsed(words).unwrap();
         let mut script = ScriptedNode::new("127.0.0.1:9101", steps);
-        let outcome = fetch_job(&args, &mut script, &mut |_| {}, &mut |_| {});
+        let outcome = fetch_job(
+            &args,
+            &JobRef::Id(job(JobStatus::Ok).job_id),
+            Instant::now(),
+            &mut script,
+            &mut |_| {},
+            &mut |_| {},
+        );
         (format_result(&args, outcome, false), script.requests())
     }
 

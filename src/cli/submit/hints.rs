@@ -1,9 +1,20 @@
-//! Hints for users who pass a command to `node submit` as they would to a shell or to `sbatch`. Hints never change what
-//! is run.
+//! Hints for users who pass a command to `node submit` as they would to a shell or to `sbatch`. Hints never run
+//! anything else than what was typed.
 
+use std::env;
+use std::ffi::OsStr;
 use std::path::Path;
+use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use mutirao_cli_support::{CliResult, CommandError};
+use mutirao_client::ask::ask;
+use mutirao_os::PROGRAM;
+use mutirao_wire::shell::shell_word;
+use mutirao_wire::text::printable;
+use mutirao_wire::{Body, ServiceMethod};
+
+use crate::cli::node_args::ToArgs;
 
 /// Adds a tip to a `submit` usage error that was probably caused by omitting `--` before the command.
 pub(in crate::cli) fn with_separator_tip(mut error: clap::Error, typed: &[String]) -> clap::Error {
@@ -14,10 +25,56 @@ pub(in crate::cli) fn with_separator_tip(mut error: clap::Error, typed: &[String
         && !context(ContextKind::InvalidValue).starts_with(['{', '[', '"']);
     if is_word_of_command && typed.get(1).is_some_and(|word| word == "submit") && !typed.iter().any(|word| word == "--")
     {
-        let tip = "to run a command, put -- before it, as in: submit --wait -- python3 fit.py";
+        let word = context(ContextKind::InvalidValue);
+        let is_script = context(ContextKind::InvalidArg).contains("SERVICE") && Path::new(&word).is_file();
+        let example = if is_script { script_command(&word) } else { "submit --wait -- python3 fit.py".to_owned() };
+        let tip = format!("to run a command, put -- before it, as in: {example}");
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
+}
+
+/// The arguments that send a local script to a worker, and run it there.
+fn script_command(script: &str) -> String {
+    let path = Path::new(script);
+    let interpreter = match path.extension().and_then(OsStr::to_str) {
+        Some("py") => "python3 ",
+        Some("R" | "r") => "Rscript ",
+        Some("sh" | "bash" | "sbatch" | "slurm" | "pbs") => "bash ",
+        _ => "",
+    };
+    // `submit` sends an input without its directories.
+    let sent = format!("./{}", path.file_name().unwrap_or_default().display());
+    printable(&format!("submit --wait --input {} -- {interpreter}{}", shell_word(script), shell_word(&sent)))
+        .to_string()
+}
+
+/// Checks a service that nobody offers and that is named like a local file or program. A script such as `job.sh` is
+/// refused. Anything else only gets a note, because jobs may be submitted before their service's first worker connects.
+pub(super) fn check_service(to: &ToArgs, target: &ServiceMethod, has_params: bool) -> CliResult<()> {
+    let has_method = target.method.as_str() != "run";
+    let word = if has_method { format!("{}.{}", target.service, target.method) } else { target.service.to_string() };
+    let is_file = Path::new(&word).is_file();
+    let is_program = env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join(&word).is_file());
+    if !is_file && (!is_program || has_params) {
+        return Ok(());
+    }
+    let Ok(Body::CallsAnswer { instances, .. }) =
+        ask(&mut to.open(), Body::Calls, Duration::ZERO).map(|it| it.message.body)
+    else {
+        return Ok(());
+    };
+    if instances.iter().flat_map(|instance| &instance.services).any(|offer| offer.name == target.service) {
+        return Ok(());
+    }
+    let (kind, command) =
+        if is_file { ("file", script_command(&word)) } else { ("program", format!("submit --wait -- {word}")) };
+    let text = format!("`{word}` is read as a service, which no worker offers; to run the {kind}: {PROGRAM} {command}");
+    if is_file && has_method && !has_params {
+        return Err(CommandError::usage(format!("nothing was sent: {text} (for the service, add the PARAMS `null`)")));
+    }
+    eprintln!("note: {text}");
+    Ok(())
 }
 
 /// Returns a note if a command that runs without a shell appears to need one.

@@ -2,6 +2,7 @@
 //! cancel the job first.
 
 use std::io::{self, IsTerminal};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
@@ -40,12 +41,23 @@ pub(super) fn exit_with(message: &str, clean_up: impl FnOnce()) -> ! {
     process::exit(exit::INTERRUPTED.into());
 }
 
-/// Installs a signal handler that warns that outputs may be unsaved. `remedy` is the command that saves them.
+/// Makes a signal end the command with a warning that outputs may be unsaved. `remedy` is the command that saves them.
 pub(crate) fn warn_on_interrupt(remedy: String) -> io::Result<()> {
+    say_on_interrupt(format!("unfinished jobs keep running, and some outputs may not be saved; to save them: {remedy}"))
+}
+
+/// Makes a signal end the command with this message, which replaces any earlier one.
+pub(crate) fn say_on_interrupt(message: String) -> io::Result<()> {
+    static MESSAGE: Mutex<Option<String>> = Mutex::new(None);
+    let lock = || MESSAGE.lock().unwrap_or_else(PoisonError::into_inner);
+    if lock().replace(message).is_some() {
+        return Ok(());
+    }
     let signals = interrupts(false)?;
     let wait = move || {
         if signals.recv().is_ok() {
-            exit_with(&format!("some outputs may not be saved; to save them: {remedy}"), reraise_signal);
+            // The lock is held until the exit, which stops a command that goes on to its next job or batch.
+            exit_with(lock().as_deref().unwrap_or_default(), reraise_signal);
         }
     };
     thread::Builder::new().name("interrupt".to_owned()).spawn(wait).map(drop)

@@ -184,6 +184,11 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     if !args.for_make {
         warn_of_mistakes(args, &submit);
     }
+    if let Some(target) = &args.target
+        && !target.is_shell()
+    {
+        hints::check_service(&args.to, target, args.params.is_some())?;
+    }
     let plan = args.plan();
     let saved = &args.files.saved(&args.job);
     let line = &args.command.join(" ");
@@ -237,6 +242,11 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
             args.files.output_options()
         );
         interruption::warn_on_interrupt(remedy)?;
+    } else if args.wait.is_some() && !args.for_make {
+        let key = shell_word(draft.submit.key.as_deref().unwrap_or_default());
+        interruption::say_on_interrupt(format!(
+            "the job keeps running; to cancel it: {PROGRAM} job cancel --key {key}"
+        ))?;
     }
     let outcome = send(args, &draft, &mut master, &mut printed);
     interruption::yield_to_signal_thread();

@@ -150,7 +150,7 @@ impl SubmitMonitor {
                 let file = path.as_ref().and_then(|path| File::options().write(true).open(path).ok());
                 let _: Option<io::Result<()>> = file.map(|file| file.set_modified(SystemTime::now()));
             }
-            super::interruption::exit_with(&seen.unfinished(), || marks.stop());
+            super::interruption::exit_with(&seen.summary(", and the unfinished ones keep running"), || marks.stop());
         };
         thread::Builder::new().name("interrupt".to_owned()).spawn(await_interrupt).map_err(spawn_error)?;
         let seen = watch.clone();
@@ -189,8 +189,12 @@ impl SubmitMonitor {
 
     /// A message such as `412 of 1000 jobs were accepted; ...`, with the hint on how to resume.
     pub(crate) fn unfinished(&self) -> String {
+        self.summary("")
+    }
+
+    fn summary(&self, remark: &str) -> String {
         let progress = self.lock();
-        format!("{} jobs were accepted; {}", progress.accepted_text(), progress.resume_hint)
+        format!("{} jobs were accepted{remark}; {}", progress.accepted_text(), progress.resume_hint)
     }
 
     fn lock(&self) -> MutexGuard<'_, MonitorState> {

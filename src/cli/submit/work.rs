@@ -8,16 +8,20 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mutirao_batch::fields::{describe_json_error, parse_key};
 use mutirao_batch::inputs::Shell;
+use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::DurationArg;
 pub(crate) use mutirao_wire::ServiceMethod;
-use mutirao_wire::{InvalidInput, JobId, JobRef, Json, MAX_JSON_BYTES, ServiceName};
+use mutirao_wire::{InvalidInput, JobRef, Json, MAX_JSON_BYTES, ServiceName};
 
-/// A job, by id or key.
+use crate::cli::names::{self, Access, Noun, Work};
+use crate::cli::node_args::ToArgs;
+
+/// Jobs by name, or one job by its key.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct JobArgs {
-    /// Id of the job, as printed by `submit`
-    #[arg(value_name = "JOB_ID", required_unless_present = "key", value_parser = parse_job_id)]
-    job_id: Option<JobId>,
+    /// Ids of the jobs, as printed by `submit`; `last` is your latest job
+    #[arg(value_name = "JOB_ID", required_unless_present = "key")]
+    job_id: Vec<String>,
 
     /// Find the job by its idempotency key, not its id
     #[arg(long, value_name = "KEY", conflicts_with = "job_id", value_parser = parse_key)]
@@ -25,14 +29,17 @@ pub(crate) struct JobArgs {
 }
 
 impl JobArgs {
-    /// The selected job.
-    pub(crate) fn job(&self) -> JobRef {
-        self.job_id.clone().map(JobRef::Id).or(self.key.clone().map(JobRef::Key)).expect("the parser asks for one")
+    /// Makes the jobs optional for a command that has `--all`.
+    pub(crate) fn or_all(arg: clap::Arg) -> clap::Arg {
+        arg.required_unless_present("all")
     }
-}
 
-pub(crate) fn parse_job_id(text: &str) -> Result<JobId, &'static str> {
-    JobId::new(text).ok_or("expected the id of a job, such as 3fa9c1d2-7-42")
+    /// What the arguments refer to. All are resolved before a command changes any.
+    pub(in crate::cli) fn resolve(&self, to: &ToArgs, access: Access) -> CliResult<Vec<Work>> {
+        let named = names::typed(self.job_id.iter().map(String::as_str));
+        let named = named.into_iter().map(|name| names::resolve(to, name, Noun::Job, access));
+        named.chain(self.key.clone().map(|key| Ok(Work::Job(JobRef::Key(key))))).collect()
+    }
 }
 
 pub(crate) fn parse_service(text: &str) -> Result<ServiceName, &'static str> {

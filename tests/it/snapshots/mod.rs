@@ -46,6 +46,7 @@ stories!(
     job_options,
     jobs,
     joining,
+    names,
     no_node,
     starting,
     typos,

@@ -119,6 +119,22 @@ pub fn undo(target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoErr
     })
 }
 
+/// The logs of the commands that saved files in the current directory, oldest first.
+fn saving_logs() -> impl Iterator<Item = UndoLog> {
+    let logs = UndoLog::for_directory(&canonical(Path::new("."))).into_iter();
+    logs.filter(|log| matches!(log.header.action, LoggedAction::Run { .. } | LoggedAction::Save))
+}
+
+/// The batches that can be undone in the current directory, oldest first, with repetitions.
+pub fn logged_batches() -> Vec<String> {
+    saving_logs().filter_map(|log| log.header.batch).collect()
+}
+
+/// The jobs that can be undone in the current directory, oldest first, with repetitions.
+pub fn logged_jobs() -> Vec<String> {
+    saving_logs().flat_map(|log| log.changes().unwrap_or_default()).filter_map(|change| change.job).collect()
+}
+
 /// The logs of the target's latest runs, oldest first, and whether it has earlier ones.
 fn select_logs<'a>(logs: &'a [UndoLog], target: UndoTarget<'_>) -> io::Result<(Vec<&'a UndoLog>, bool)> {
     let logs = logs.iter().filter(|log| matches!(log.header.action, LoggedAction::Run { .. } | LoggedAction::Save));
