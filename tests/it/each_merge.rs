@@ -183,7 +183,81 @@ fn a_result_that_was_only_overwritten_is_not_left_outdated() {
     assert_contains(&project.sh(0, &format!("echo 'echo 2 > $1.out' > fit; {update}")), "run again on");
     assert_eq!(project.sh(0, "cat a.out b.out"), "2 2");
     project.sh(1, &format!("echo 'test $1 = a && echo 3 > $1.out' > fit; {update}"));
-    assert_contains(&project.sh(1, &format!("echo 'echo 4 > $1.out' > fit; {update}")), r#""a.out" may be outdated"#);
+    assert_contains(&project.sh(0, &format!("echo 'echo 4 > $1.out' > fit; {update}")), r#"changes to "fit""#);
+    assert_eq!(project.sh(0, "cat a.out b.out"), "4 4");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_partly_failed_run_is_repeated_on_the_old_files_or_refused() {
+    let project = MergeProject::new();
+    // Moves the times at which jobs were saved back by a day.
+    let next_day = r#"sed -i -E 's/,[0-9]{10}\]\}/,1700000000]}/' ../*/saved/*.edits/*"#;
+    let fit = "$M 'cd {} && sh ../fit' ::: x y";
+    let start =
+        format!("rm -rf x y; mkdir x y; echo 0 | tee x/r y/r y/bad; echo 'test ! -e bad && echo 1 >> r' > fit; {fit}");
+    let repair = "echo 'echo 2 >> r' > fit";
+
+    project.sh(1, &start);
+    let output = project.sh(0, &format!("{repair}; {fit}"));
+    assert_contains(&output, r#"1 of the finished jobs run again, to pick up changes to "fit""#);
+    assert_eq!(project.sh(0, "cat x/r y/r"), "0 2 0 2");
+    let batch = output.split(' ').find(|word| word.starts_with("each-")).unwrap();
+    assert_eq!(project.sh(0, &format!("$0 batch undo {batch} >/dev/null; cat x/r y/r")), "0 0");
+
+    for (obstacle, cause) in
+        [("echo mine >> x/r", "changed since"), ("$0 trash empty", "cannot be restored"), (next_day, "20 h ago")]
+    {
+        project.sh(1, &format!("{start} --again"));
+        let output = project.sh(1, &format!("{obstacle}; {repair}; {fit}"));
+        [cause, "nothing was started", "batch undo each-", "--again"]
+            .iter()
+            .for_each(|it| assert_contains(&output, it));
+        assert_eq!(project.sh(0, "cat y/r"), "0", "{obstacle}");
+    }
+    project.sh(0, &format!("$0 batch undo $({fit} 2>&1 | grep -o 'each-[0-9a-f]*') && {fit}"));
+    assert_eq!(project.sh(0, "cat x/r y/r"), "0 2 0 2");
+
+    // An edit of the job's own value is applied once, however it is spelled, and every later run says what it missed.
+    let append = "$M 'sh append {}' :::";
+    project.sh(1, &format!("echo 'test $1 = a && echo old >> $1' > append; {append} a b d/c"));
+    project.sh(1, &format!("echo 'test $1 != ./b && echo new >> $1' > append; {append} ./a ./b ./d/c"));
+    assert_contains(&project.sh(0, &format!("{append} ./a b d//c")), r#"outdated by changes to "append""#);
+    assert_eq!(project.sh(0, "cat a b d/c"), "1 old 2 new 3 new");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn discarding_a_scratch_file_merges_the_jobs_without_running_them_again() {
+    for options in ["", "--batch plots --update"] {
+        let project = MergeProject::new();
+        let plot = format!(r#"$M {options} "echo {{}} | tee R\[1].pdf {{}}.out >> $PWD/../runs" ::: a b d/c"#);
+        assert_contains(&project.sh(1, &plot), r"--discard 'R\[1\].pdf'");
+        project.sh(0, &plot.replace("$M", r"$M --discard 'R\[1\].pdf'"));
+        assert_eq!(
+            project.sh(0, "cat a.out b.out d/c.out; wc -l < ../runs; test ! -e .mutirao-conflicts"),
+            "a b d/c 3"
+        );
+        project.sh(0, "$M --batch later --detach --discard 'tmp/' 'mkdir tmp; echo {} | tee tmp/x {}.2' ::: a b");
+        project.sh(0, "$0 batch results later --wait && test -e a.2 -a -e b.2 -a ! -e tmp");
+    }
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn directories_for_outputs_exist_and_renamed_ones_stay_private() {
+    let project = MergeProject::new();
+    let each = "$0 each --input {} --output .";
+    project.sh(
+        0,
+        &format!(
+            "mkdir -p out/new copies; for n in 1 2; do {each} 'cp {{}} copies; cat {{}} > out/new/{{}}' ::: a b; done"
+        ),
+    );
+    assert_eq!(project.sh(0, "cat out/new/* copies/*"), "1 2 1 2");
+    project.sh(1, &format!("{each} 'ls d {{}}' ::: a"));
+    project.sh(0, "chmod 700 d; $M ::: 'echo more >> d/c; mv d e'");
+    assert_eq!(project.sh(0, "ls -ld e | cut -c-10"), "drwx------");
 }
 
 #[test]

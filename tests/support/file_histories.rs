@@ -4,6 +4,8 @@
 //! 1. An undo restores every file to its state before the run, and a redo to its state after the run.
 //! 2. A run either has the same effect as a shell loop on the same file system, or fails with a message. This also
 //!    holds for a run that was interrupted and repeated.
+//! 3. After a partly failed run and a repair of its script or settings, the files are those of a loop with the repaired
+//!    ones, or the run says that some are outdated. The repeated run may be killed, and collected later.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -41,6 +43,19 @@ const COMMANDS: [&str; 16] = [
     "echo TAG > common && rm {}",
 ];
 
+/// The files that several jobs write or read.
+const NOT_INPUTS: [&str; 4] = ["log", "common", "job.sh", "settings"];
+
+/// What a script does, with its input in `$1`, and a value from its settings in `$TAG`.
+const SCRIPTS: [&str; 6] = [
+    "echo $TAG >> $1",
+    "echo $TAG > results/$1",
+    "echo $TAG >> results/$1",
+    "echo $TAG >> new/$1",
+    "test -e new/$1 || echo $TAG > new/$1",
+    "mv results/$1 new/$1 && echo $TAG >> new/$1",
+];
+
 /// The permissions and the content of each file. Directories have neither.
 type ProjectSnapshot = BTreeMap<PathBuf, Option<(u32, String)>>;
 
@@ -65,6 +80,9 @@ pub(crate) fn check(parent: &Path, seeds: RangeInclusive<u64>) {
         for step in 0..STEPS {
             history.edit(step);
             history.run(step);
+            if step % 2 == 1 {
+                history.repair(step);
+            }
         }
     }
 }
@@ -78,7 +96,7 @@ impl ProjectHistory<'_> {
 
     fn files(&self) -> Vec<String> {
         let all = snapshot(&self.project).into_iter().filter(|(path, file)| file.is_some() && path.iter().count() == 1);
-        all.map(|(path, _)| path.display().to_string()).filter(|name| name != "log" && name != "common").collect()
+        all.map(|(path, _)| path.display().to_string()).filter(|name| !NOT_INPUTS.contains(&name.as_str())).collect()
     }
 
     /// Simulates the user editing one file, and adding new ones if few are left.
@@ -114,7 +132,6 @@ impl ProjectHistory<'_> {
         let signal = [None, Some(Signal::INT), Some(Signal::KILL), Some(Signal::KILL)][self.rng.below(4) as usize];
         println!("{words:?} {signal:?}");
         let mut stderr = self.interrupt(&words, signal);
-        let has_summary = |stderr: &str| stderr.lines().any(|line| line.contains(" OK") && line.ends_with(" failed"));
         if !has_summary(&stderr) && self.rng.below(4) > 0 {
             stderr = self.interrupt(&words, None);
             assert!(has_summary(&stderr), "{stderr}");
@@ -136,6 +153,71 @@ impl ProjectHistory<'_> {
             succeeds(&mut self.node(&["batch", "undo", &batch, "--runs", "2", "--redo"]));
             assert_eq!(snapshot(&self.project), after, "after the redo");
         }
+    }
+
+    /// Runs a script that fails for one input, repairs it, and finishes the work in one of the ways that a user might.
+    fn repair(&mut self, step: u64) {
+        self.edit(step);
+        let mut inputs = self.files();
+        inputs.truncate(3);
+        let project = self.project.clone();
+        let write = |name: &str, text: &str| fs::write(project.join(name), format!("{text}\n")).unwrap();
+        for dir in ["new", "results"].map(|name| project.join(name)) {
+            let _ = fs::remove_dir_all(&dir);
+            fs::create_dir(dir).unwrap();
+        }
+        inputs.iter().for_each(|input| write(&format!("results/{input}"), "last week"));
+        let action = SCRIPTS[self.rng.below(SCRIPTS.len() as u64) as usize];
+        let script = format!(". ./settings; test $1 != $BAD || exit 3; {action}");
+        let settings = format!("TAG=old{step} BAD={}", inputs[self.rng.below(3) as usize]);
+        let (repaired, text) = match self.rng.below(2) {
+            0 => ("settings", format!("TAG=new{step} BAD=none")),
+            _ => ("job.sh", format!("TAG=new{step}; {action}")),
+        };
+        let write_first_version =
+            || [("job.sh", &script), ("settings", &settings)].map(|(name, text)| write(name, text));
+        write_first_version();
+        write(repaired, &text);
+        let expected = self.after_loop("sh job.sh {}", &inputs).unwrap();
+        write_first_version();
+
+        let batch = format!("r{step}");
+        let mut words = vec!["each", "--batch", &batch, "--input", ".", "--output", "."];
+        let is_update = self.rng.below(3) == 0;
+        words.extend(is_update.then_some("--update"));
+        words.extend(["sh job.sh {}", ":::"].into_iter().chain(inputs.iter().map(String::as_str)));
+        let signals = [None, None, Some(Signal::INT), Some(Signal::KILL)];
+        let [first, second] = [(); 2].map(|()| signals[self.rng.below(4) as usize]);
+        println!("{words:?} {action:?} {first:?}, {repaired} {second:?}");
+        let mut said = self.interrupt(&words, first);
+        let was_seen = has_summary(&said);
+        write(repaired, &text);
+        if was_seen && self.rng.below(4) == 0 {
+            said = self.interrupt(&["batch", "retry", &batch, "--input", repaired, "--wait"], None);
+        } else {
+            said = self.interrupt(&words, second);
+            let is_submitted = said.contains(&format!("batch {batch}\n"));
+            if !has_summary(&said) && is_submitted && self.rng.below(2) == 0 {
+                said += &self.interrupt(&["batch", "results", &batch, "--wait"], None);
+                if said.contains("incomplete") {
+                    said += &self.interrupt(&words, None);
+                }
+            } else if !has_summary(&said) {
+                said += &self.interrupt(&words, None);
+            }
+        }
+        let after = snapshot(&self.project);
+        let may_differ = said.contains("may be outdated") || said.contains("keep the results");
+        assert!(after == expected || may_differ, "{said}\n{expected:#?}\n{after:#?}");
+        // Only an edit of the input itself is a reason to keep a result, and no edit is ever applied twice.
+        assert!(!said.contains("may be outdated") || action == SCRIPTS[0], "{said}");
+        let mut contents = after.values().flatten().map(|(_, text)| text);
+        let count = |text: &str| {
+            text.lines()
+                .filter(|line| [format!("old{step}"), format!("new{step}")].contains(&(*line).to_owned()))
+                .count()
+        };
+        assert!(contents.all(|text| count(text) <= 1), "{said}\n{after:#?}");
     }
 
     /// The result of running the command in a shell loop on a copy of the project. `None` if one of the commands fails.
@@ -179,6 +261,10 @@ impl ProjectHistory<'_> {
         wait_for("the command to end", || child.try_wait().unwrap());
         fs::read_to_string(stderr_path).unwrap()
     }
+}
+
+fn has_summary(stderr: &str) -> bool {
+    stderr.lines().any(|line| line.contains(" OK") && line.ends_with(" failed"))
 }
 
 fn size_of(path: &Path) -> u64 {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use credentials::is_credential;
 pub use credentials::{CREDENTIALS_IN_USE, has_credential_name};
 use exclusions::IgnoreRules;
-pub use exclusions::{Exclusions, IGNORE_FILE};
+pub use exclusions::{Exclusions, IGNORE_FILE, PathPatterns};
 use hash_cache::HashCache;
 pub use privacy::{Privacy, Withheld};
 

@@ -12,13 +12,14 @@ use mutirao_batch::fields::parse_checkpoint;
 use mutirao_batch::inputs::{EachInput, EachInputs, PathTemplate};
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::datasets::JobDatasets;
-use mutirao_client::files::edits::{EditCandidate, EditTracker};
-use mutirao_client::files::incidental::IncidentalFiles;
+use mutirao_client::files::edits::{EditCandidate, EditTracker, ForeseenJob, RepeatRefusal};
+use mutirao_client::files::incidental::{IncidentalFiles, output_directories};
 use mutirao_client::files::inputs::{self as files, Exclusions, InputNaming};
 use mutirao_client::files::merge::OutputMerge;
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_files::after::TakePattern;
 use mutirao_files::attached::WHOLE_DIRECTORY;
+use mutirao_files::scan::PathPatterns;
 use mutirao_files::{Object, TreePath, listing};
 use mutirao_wire::{JobId, Json};
 
@@ -47,6 +48,11 @@ pub(super) struct EachFileArgs {
     /// all the jobs' changes into the current directory; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
     pub(super) output: Vec<PathBuf>,
+
+    /// Leave matching outputs, such as Rplots.pdf, out of the merge of --output .; same syntax as .gitignore; can be
+    /// repeated
+    #[arg(long, value_name = "PATTERN", help_heading = "Files")]
+    pub(super) discard: Vec<String>,
 }
 
 impl EachFileArgs {
@@ -64,6 +70,10 @@ impl EachFileArgs {
         let mut saved = SavedOutputs::new(job.options().batch.as_ref(), destinations, job.update);
         let command = args.command_digest();
         saved.merging_command = self.output.iter().any(is_here).then_some(command);
+        if saved.merging_command.is_none() && !self.discard.is_empty() {
+            return Err("--discard applies to merged outputs, so it needs `--output .`".to_owned());
+        }
+        PathPatterns::new(&self.discard).map_err(|error| format!("--discard: {error}"))?;
         let updated = job.update.then(|| job.options().batch.map(|batch| batch.to_string())).flatten();
         // Open the tracker before reading any files, because doing so may roll back the edits of a killed command.
         let open_edits =
@@ -235,24 +245,36 @@ impl BatchPaths {
         self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
     }
 
-    /// Returns the earlier job that has already applied this input's edits, if any. `own` holds the input files
-    /// specific to this job. Call it once per input.
+    /// Returns the earlier job that is kept for this input, if any. `own` holds the input files specific to this job.
+    /// Call it once per input.
     pub(super) fn already_applied_by(
         &self,
         input: &EachInput,
         own: Option<&files::InputFiles>,
         has_dependencies: bool,
-    ) -> Option<JobId> {
-        let edits = self.edits.as_ref()?;
+    ) -> Result<Option<JobId>, RepeatRefusal> {
+        let tracked = self.edits.as_ref().zip(self.edit_candidate(input, own, has_dependencies));
+        tracked.map_or(Ok(None), |(edits, candidate)| edits.already_applied_by(&candidate, &self.saved))
+    }
+
+    /// Describes an input's job ahead of its turn, if it may edit files.
+    pub(super) fn foresee(&self, input: &EachInput, has_dependencies: bool) -> Option<ForeseenJob> {
+        let own = self.own_files(input).ok().flatten().map(|(own, _)| own);
+        let candidate = self.edit_candidate(input, own.as_ref(), has_dependencies)?;
+        Some(self.edits.as_ref()?.foresee(&candidate, &self.saved))
+    }
+
+    fn edit_candidate<'a>(
+        &self,
+        input: &'a EachInput,
+        own: Option<&'a files::InputFiles>,
+        has_dependencies: bool,
+    ) -> Option<EditCandidate<'a>> {
+        self.edits.as_ref()?;
+        let paths = Vec::from_iter(input.values.iter().cloned().map(path_from_bytes));
         let targets = if self.merge.is_some() {
-            Vec::from_iter(
-                input
-                    .values
-                    .iter()
-                    .cloned()
-                    .map(path_from_bytes)
-                    .filter(|path| TreePath::from_path(path).is_some_and(|it| !it.is_empty())),
-            )
+            let is_in_project = |path: &&PathBuf| TreePath::from_path(path).is_some_and(|it| !it.is_empty());
+            Vec::from_iter(paths.iter().filter(is_in_project).cloned())
         } else {
             let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
             Vec::from_iter(
@@ -265,10 +287,30 @@ impl BatchPaths {
         }
         let EachInput { number, line, .. } = input;
         let values = values_of(input);
-        edits.already_applied_by(
-            EditCandidate { number: *number, values, line, targets, own_inputs: own, has_dependencies },
-            &self.saved,
-        )
+        Some(EditCandidate { number: *number, values, paths, line, targets, own_inputs: own, has_dependencies })
+    }
+
+    /// The directories that this input's job needs for its outputs, and that no shared input provides.
+    pub(super) fn missing_directories(&self, input: &EachInput) -> Vec<TreePath> {
+        let shared =
+            Vec::from_iter(self.shared.iter().chain(&self.shared_datasets).filter_map(|it| TreePath::from_path(it)));
+        if self.merge.is_none() || shared.iter().any(TreePath::is_empty) {
+            return Vec::new();
+        }
+        let mut directories = output_directories(&input.line, &self.saved);
+        directories.retain(|dir| !shared.iter().any(|sent| dir == sent || dir.is_below(sent)));
+        directories
+    }
+
+    /// Scans the inputs that only this input's job has, if there are any.
+    fn own_files(&self, input: &EachInput) -> Result<Option<(files::InputFiles, IncidentalFiles)>, String> {
+        let (paths, datasets) = (self.inputs_of(input), self.own_datasets(input));
+        if paths.is_empty() && datasets.iter().all(|path| path.is_absolute()) {
+            return Ok(None);
+        }
+        let mut own = files::InputFiles::find_for_batch(&paths, &datasets, InputNaming::AsTyped, &self.exclusions)?;
+        let incidental = own.exclude_saved_outputs(&self.saved);
+        Ok(Some((own, incidental)))
     }
 
     /// The files that are normally not counted as inputs, such as saved outputs, but that this job's command names and
@@ -319,15 +361,11 @@ impl BatchPaths {
                 return Err(format!("--output {} is also the output path of input {other}; {advice}", path.display()));
             }
         }
-        let paths = self.inputs_of(input);
-        for path in paths.iter().cloned().chain(outputs.iter().cloned().map(path_from_bytes)) {
+        for path in self.inputs_of(input).into_iter().chain(outputs.iter().cloned().map(path_from_bytes)) {
             self.warn_if_elsewhere(&path, &input.line);
         }
-        let datasets = self.own_datasets(input);
-        let mut inputs = (!paths.is_empty() || datasets.iter().any(|path| path.is_relative()))
-            .then(|| files::InputFiles::find_for_batch(&paths, &datasets, InputNaming::AsTyped, &self.exclusions))
-            .transpose()?;
-        let incidental = inputs.as_mut().map(|own| own.exclude_saved_outputs(&self.saved)).unwrap_or_default();
+        let (mut inputs, incidental) = self.own_files(input)?.unzip();
+        let incidental = incidental.unwrap_or_default();
         if let Some((merge, own)) = self.merge.as_ref().zip(inputs.as_mut()) {
             merge.add_inputs(own);
         }

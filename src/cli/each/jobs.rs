@@ -71,9 +71,8 @@ impl<'a> JobTemplate<'a> {
         // An earlier job may have renamed or deleted this input, so an error only matters if the job still has to run.
         let files = self.paths.files_of(&input);
         let own = files.as_ref().ok().and_then(|files| files.inputs.as_ref());
-        let has_dependencies =
-            self.options.after.is_some() || self.args.files.dataset.iter().any(|it| it.is_absolute());
-        if let Some(job) = self.paths.already_applied_by(&input, own, has_dependencies) {
+        let kept = self.paths.already_applied_by(&input, own, self.has_dependencies());
+        if let Some(job) = kept.map_err(|refusal| input_error(refusal.to_string()))? {
             let outputs = self.paths.outputs_of(&input);
             let draft = JobDraft { done_by: Some(job), ..JobDraft::new(submit, self.options.clone()) };
             return Ok(self.complete(draft, input.number.to_string(), input, outputs));
@@ -114,6 +113,12 @@ impl<'a> JobTemplate<'a> {
                 draft.content = own.digest();
             }
         }
+        // Add these after the digests, which must not change when a directory has been created since the last run.
+        let directories = self.paths.missing_directories(&input);
+        if !directories.is_empty() {
+            let own = draft.files.get_or_insert_default();
+            own.add_directories(directories).map_err(|error| input_error(error.to_string()))?;
+        }
         if !self.args.dry_run {
             self.paths.expect_outputs(&input);
         }
@@ -121,6 +126,11 @@ impl<'a> JobTemplate<'a> {
             after.take = take;
         }
         Ok(self.complete(draft, key_suffix, input, outputs))
+    }
+
+    /// Whether the jobs read something whose changes the client cannot see.
+    pub(super) fn has_dependencies(&self) -> bool {
+        self.options.after.is_some() || self.args.files.dataset.iter().any(|it| it.is_absolute())
     }
 
     fn complete(

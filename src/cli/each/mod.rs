@@ -155,11 +155,16 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
         return args.end_without_inputs();
     };
     if args.dry_run {
-        let jobs = [Ok(first)].into_iter().chain(inputs).map(|input| template.job(input?));
+        let mut inputs = InputStream::start(first, inputs)?;
+        resume::examine_finished_jobs(&mut template, &mut inputs)?;
+        let jobs = inputs.ahead.into_iter().chain(inputs.rest).map(|input| template.job(input?));
         return preview(plan, jobs.map(|job| Ok(job.map_err(unsent)?.0)), args.request.json);
     }
     let first_job = template.check_first(&first, &mut plan)?;
     let mut inputs = InputStream::start(first, inputs)?;
+    if resume::examine_finished_jobs(&mut template, &mut inputs)? {
+        args.share_inputs(&mut plan, &mut template.paths)?;
+    }
     resume::resume(&mut plan, &template, &first_job, &mut inputs)?;
     template.paths.is_resumed = plan.is_resumed();
     let batch = template.name_batch(&mut plan)?;
@@ -177,12 +182,17 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
 /// Tells the user if this run resumes an interrupted one, and starts the monitor that explains delays in submitting the
 /// jobs.
 fn watch(run: &BatchRun, batch: &BatchName, printer: &ResultPrinter<'_>) -> CliResult<SubmitMonitor> {
-    if run.plan.is_resumed() {
+    if run.plan.record.has_conflicts {
+        eprintln!("merging the jobs of the last run again, without the discarded files. To rerun them, add --again");
+    } else if run.plan.is_resumed() {
         let age = age_text(run.plan.record.age);
         eprintln!(
             "continuing a run that was interrupted {age} ago: only the remaining jobs will run. To run all jobs \
              again, add --again"
         );
+        if !run.plan.is_private {
+            eprintln!("note: the jobs run in a shared directory, so changes to their files since then cannot be seen");
+        }
         if run.plan.record.is_old() {
             eprintln!("note: the results reused from that run are up to {} old", age_text(run.plan.record.since_start));
         }
@@ -203,15 +213,25 @@ impl EachArgs {
             self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
         plan.wait = if self.detach { None } else { Some(None) };
+        plan.discards_files = !self.files.discard.is_empty();
+        self.share_inputs(&mut plan, paths)?;
+        Ok(plan)
+    }
+
+    /// Reads the inputs that all jobs get, if they have directories of their own.
+    fn share_inputs(&self, plan: &mut BatchPlan, paths: &mut BatchPaths) -> CliResult<()> {
         if paths.transfers_files || self.job.bundle.is_some() {
             let mut inputs = paths.shared_inputs()?;
             if let Some(bundle) = &self.job.bundle {
                 bundle.send_with(&mut inputs)?;
             }
-            paths.edits.iter().for_each(|edits| edits.set_shared_inputs(&inputs));
+            paths
+                .edits
+                .iter()
+                .for_each(|edits| edits.set_shared_inputs(&inputs, self.job.inherited.as_ref(), &paths.saved));
             plan.share(inputs);
         }
-        Ok(plan)
+        Ok(())
     }
 
     /// A digest of what the jobs do to their files. It excludes limits, the batch and the master, which may change when

@@ -87,11 +87,11 @@ impl<'a> EachCollector<'a> {
         let saver = JobSaver { saved: paths.saved.clone(), dir, expects_files, ..JobSaver::default() };
         let mut collector = Collector::new(saver)?;
         if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
-            merge.start(&plan.record.run, shared, &plan.content);
+            merge.start(&plan.record.run, shared, &plan.content, &args.files.discard);
             collector.saver.merges.push(Arc::clone(merge));
         }
         if let Some(edits) = &paths.edits {
-            edits.start(&plan.record.run);
+            edits.start(&plan.record.run, Some(batch));
             collector.saver.edits.push(Arc::clone(edits));
         }
         let printer = ResultPrinter { request: &args.request, batch, bar, collector, links: Default::default() };

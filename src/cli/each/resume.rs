@@ -9,6 +9,7 @@ use std::{io, thread};
 
 use crossbeam_channel::{Receiver, bounded};
 use mutirao_batch::inputs::{EachInput, Shell};
+use mutirao_cli_support::CliResult;
 use mutirao_client::batches::supports_batch;
 use mutirao_client::engine::{BatchPlan, Error};
 use mutirao_wire::batch::digest;
@@ -27,6 +28,10 @@ const READ_AHEAD: usize = 256;
 /// run.
 const LOOK_AHEAD: usize = 100_000;
 const INPUT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How long to wait for each input while the finished jobs of an earlier run are examined. A job whose input comes
+/// later cannot have its changes taken back.
+const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A stream of inputs that supports looking ahead.
 pub(super) struct InputStream {
@@ -51,13 +56,29 @@ impl InputStream {
 
     /// Peeks at the inputs that are available promptly, without consuming them.
     pub(super) fn look_ahead(&mut self) -> impl Iterator<Item = EachInput> {
-        (0..LOOK_AHEAD).map_while(|nth| {
+        self.peek(LOOK_AHEAD, INPUT_TIMEOUT)
+    }
+
+    /// Peeks at up to `count` inputs, waiting up to `timeout` for each.
+    fn peek(&mut self, count: usize, timeout: Duration) -> impl Iterator<Item = EachInput> {
+        (0..count).map_while(move |nth| {
             if nth == self.ahead.len() {
-                self.ahead.extend(self.rest.recv_timeout(INPUT_TIMEOUT));
+                self.ahead.extend(self.rest.recv_timeout(timeout));
             }
             self.ahead.get(nth)?.clone().ok()
         })
     }
+}
+
+/// Decides about the jobs whose files an unfinished run has saved. Returns whether the changes of some were taken back,
+/// so that the shared inputs must be read again.
+pub(super) fn examine_finished_jobs(template: &mut JobTemplate<'_>, inputs: &mut InputStream) -> CliResult<bool> {
+    let Some(edits) = template.paths.edits.clone().filter(|edits| edits.is_unfinished()) else { return Ok(false) };
+    // Leave the files alone if no job could replace them.
+    template.args.request.to.join()?;
+    let ahead = inputs.peek(LOOK_AHEAD + edits.earlier_jobs(), EXAMINATION_TIMEOUT);
+    let jobs = ahead.filter_map(|input| template.paths.foresee(&input, template.has_dependencies())).collect();
+    Ok(edits.prepare(jobs, &mut template.paths.saved)?)
 }
 
 /// Makes the plan resume the interrupted run that these inputs belong to, if there is one. `first` is the first job.

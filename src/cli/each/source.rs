@@ -86,9 +86,12 @@ impl<'a> EachJobSource<'a> {
         } else if self.progress.refused.count > 0 {
             return Err(watch.unfinished().into());
         } else if is_finished {
-            sent.submitter.record.finish();
-            if let Some(merge) = &self.template.paths.merge {
-                merge.finish();
+            let merge = self.template.paths.merge.as_ref();
+            if merge.is_some_and(|merge| merge.has_conflicts()) && !self.template.args.job.update {
+                sent.submitter.record.finish_with_conflicts();
+            } else {
+                sent.submitter.record.finish();
+                merge.iter().for_each(|merge| merge.finish());
             }
             self.template.paths.edits.iter().for_each(|edits| edits.finish());
         } else {

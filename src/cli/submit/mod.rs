@@ -198,14 +198,13 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     if let Some((edits, inputs)) = edits.as_ref().zip(draft.files.as_ref()) {
         let has_dependencies = draft.options.after.is_some() || args.files.dataset.iter().any(|it| it.is_absolute());
         let targets = among_inputs.clone();
-        edits.set_shared_inputs(inputs);
+        edits.set_shared_inputs(inputs, None, saved);
         if !args.dry_run {
-            edits.start(&new_key());
+            edits.start(&new_key(), draft.options.batch.as_ref());
         }
-        draft.done_by = edits.already_applied_by(
-            EditCandidate { number: 0, values: "", line, targets, own_inputs: None, has_dependencies },
-            saved,
-        );
+        let paths = Vec::new();
+        let job = EditCandidate { number: 0, values: "", paths, line, targets, own_inputs: None, has_dependencies };
+        draft.done_by = edits.already_applied_by(&job, saved)?;
     }
     if args.dry_run {
         return preview(plan, [Ok(draft)], args.json);

@@ -58,6 +58,8 @@ pub struct BatchPlan {
     pub shows_answers: bool,
     /// Whether an interrupted run is discarded instead of continued.
     pub again: bool,
+    /// Whether some outputs are left out of the merge, so that a run that has ended with conflicts can be continued.
+    pub discards_files: bool,
     /// Whether a user is watching, and can interrupt an update that warns about cancelling work.
     pub is_interactive: bool,
     /// Asks the user a question, and returns whether they agree. `None` if nobody can answer.
@@ -97,6 +99,7 @@ impl BatchPlan {
             wait: None,
             shows_answers: false,
             again: false,
+            discards_files: false,
             is_interactive: false,
             confirm: None,
             is_private: false,
@@ -164,7 +167,7 @@ impl BatchPlan {
         self.resume(work, accepts);
         self.record.match_by_input();
         if self.is_resumed() {
-            self.mode = BatchMode::Continue(if reruns_failed || self.record.was_halted {
+            self.mode = BatchMode::Continue(if reruns_failed || self.record.was_halted || self.record.has_conflicts {
                 KeepPolicy::UnlessFailed
             } else {
                 KeepPolicy::UnlessCancelled
@@ -193,7 +196,7 @@ impl BatchPlan {
         let base = state_directory().map_err(io::Error::other)?;
         let mut record = SubmissionRecord::open(&base, self.to.address(), &self.with_variables(work), accepts)?;
         let is_cancelled = |body| matches!(body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Cancelled);
-        if self.again || record.is_old() && record.was_halted {
+        if self.again || record.is_old() && record.was_halted || record.has_conflicts && !self.discards_files {
             record.restart()?;
         } else if let Some(last) = record.last.take().map(JobRef::Id) {
             let reply = ask_about(&mut self.to.duplicate_interactive(), &last, &status_query(last.clone(), None));

@@ -8,6 +8,7 @@
 //!   0,1,3fa9c1d2-7-41                                      an accepted job: its number in the run, its mark, and its id
 //!   =5be1c07a9d3f2e64                                      the digest of an input that the run has read
 //!   !                                                      `--halt` has stopped the run
+//!   ?                                                      the run has ended, but its jobs wrote the same files
 //!   +                                                      it can be resumed after more than 20 hours
 //!   .                                                      the run has read all its inputs
 //! ```
@@ -63,6 +64,8 @@ pub struct SubmissionRecord {
     records_inputs: bool,
     /// Whether `--halt` stopped the interrupted run.
     pub was_halted: bool,
+    /// Whether the run has ended with conflicts between its jobs' files. Only a command that discards files resumes it.
+    pub has_conflicts: bool,
     /// The id of the interrupted run that [`SubmissionRecord::restart`] has discarded.
     pub discarded_run: Option<String>,
     /// The time since the previous run was interrupted.
@@ -99,6 +102,7 @@ impl SubmissionRecord {
             since_start: Duration::ZERO,
             records_inputs: false,
             was_halted: false,
+            has_conflicts: false,
             discarded_run: None,
             age: Duration::ZERO,
             file: None,
@@ -169,6 +173,8 @@ impl SubmissionRecord {
                 record.inputs.extend(u64::from_str_radix(input, 16));
             } else if line == "." {
                 record.has_all_inputs = true;
+            } else if line == "?" {
+                record.has_conflicts = true;
             } else if line == "!" {
                 record.was_halted = true;
             } else if let [number, mark, id] = line.splitn(3, ',').collect::<Vec<_>>()[..]
@@ -197,6 +203,7 @@ impl SubmissionRecord {
     pub fn restart(&mut self) -> io::Result<()> {
         self.discarded_run = Some(std::mem::replace(&mut self.run, new_key())).filter(|_| !self.masters.is_empty());
         self.was_halted = false;
+        self.has_conflicts = false;
         self.masters.clear();
         self.forget_jobs()
     }
@@ -259,6 +266,11 @@ impl SubmissionRecord {
     /// abandoned it.
     pub fn mark_halted(&mut self) {
         self.write_marker("!");
+    }
+
+    /// Keeps the record of a run that has ended, for a command that merges its jobs without the conflicting files.
+    pub fn finish_with_conflicts(mut self) {
+        self.write_marker("?");
     }
 
     /// Records that the run has read all its inputs.

@@ -4,8 +4,8 @@
 //! checks whether the inputs have changed. A file that an option or the command names always counts as an input.
 
 use std::collections::{HashMap, HashSet};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use mutirao_files::project::outermost;
 use mutirao_files::{Object, Tree, TreeNode, TreePath};
@@ -96,6 +96,17 @@ impl InputFiles {
         incidental
     }
 
+    /// Adds these directories, empty, unless they are inputs already.
+    pub fn add_directories(&mut self, directories: Vec<TreePath>) -> io::Result<()> {
+        for name in directories {
+            if self.scan.tree.resolve(&name).is_none() {
+                self.root = None;
+                self.scan.tree.insert(name, TreeNode::Directory)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Adds the files returned by [`IncidentalFiles::named`] to the inputs.
     pub fn add_named(&mut self, files: Vec<(TreePath, PathBuf)>, saved: &SavedOutputs) -> io::Result<()> {
         for (name, path) in files {
@@ -138,6 +149,32 @@ pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<TreePath> {
     words.filter_map(|word| TreePath::from_path(Path::new(&word))).filter(|name| !name.is_empty()).collect()
 }
 
+/// The local directories into which a merged job's shell line seems to write: those above a path that is new or an
+/// earlier output, and those that it names and that hold nothing else. A job must never see a directory of data as
+/// empty.
+pub fn output_directories(line: &str, saved: &SavedOutputs) -> Vec<TreePath> {
+    if line.contains("mkdir") {
+        return Vec::new();
+    }
+    let named = NamedPaths::of(line);
+    let has_only_outputs = |dir: &Path| {
+        let is_output = |entry: fs::DirEntry| {
+            saved.has_created(&entry.path()) || entry.file_name().as_encoded_bytes().starts_with(b".")
+        };
+        fs::read_dir(dir).is_ok_and(|entries| entries.flatten().all(is_output))
+    };
+    let directory = |name: &TreePath| {
+        let path = name.to_path().ok()?;
+        if path.is_dir() {
+            return has_only_outputs(&path).then(|| name.clone());
+        }
+        let is_pattern = name.to_bytes().iter().any(|byte| b"*?[$".contains(byte));
+        let is_written = named.overwritten.contains(name) || !path.exists() || saved.has_created(&path);
+        (is_written && !is_pattern && path.parent()?.is_dir()).then(|| name.parent())
+    };
+    named.read.iter().chain(&named.overwritten).filter_map(directory).filter(|name| !name.is_empty()).collect()
+}
+
 /// The paths that a shell line names, by how it uses them. A program that it starts may use any others.
 pub(super) struct NamedPaths {
     /// The paths that the line may read.
@@ -161,6 +198,10 @@ impl NamedPaths {
 
     pub(super) fn read(&self) -> impl Iterator<Item = &TreePath> {
         self.read.iter()
+    }
+
+    pub(super) fn reads(&self, name: &TreePath) -> bool {
+        self.read.contains(name)
     }
 
     /// Whether the line names this path or a directory above it, other than `.`.

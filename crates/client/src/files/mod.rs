@@ -84,11 +84,18 @@ pub fn format_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String
 
 fn format_many_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>, max_named: usize) -> String {
     let cwd = crate::user_files::canonical(Path::new("."));
-    let mut paths = paths.into_iter();
-    let quoted =
-        paths.by_ref().take(max_named).map(|it| format!("{:?}", it.as_ref().strip_prefix(&cwd).unwrap_or(it.as_ref())));
-    let named = Vec::from_iter(quoted).join(", ");
-    match paths.count() {
+    let quote = |path: &Path| format!("{:?}", path.strip_prefix(&cwd).unwrap_or(path));
+    list(paths.into_iter().map(|path| quote(path.as_ref())), max_named)
+}
+
+/// Like [`format_paths`], for names that are already quoted.
+fn format_names<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    list(names.into_iter().cloned(), MAX_NAMED)
+}
+
+fn list(mut names: impl Iterator<Item = String>, max_named: usize) -> String {
+    let named = Vec::from_iter(names.by_ref().take(max_named)).join(", ");
+    match names.count() {
         0 => named,
         more => format!("{named} and {more} more"),
     }

@@ -108,6 +108,12 @@ impl SavedOutputs {
         }
     }
 
+    /// Forgets the inputs, and treats the files as they are now as those from before the command.
+    pub(super) fn start_afresh(&mut self) {
+        self.started_at = nanoseconds_of(SystemTime::now());
+        self.state().inputs.clear();
+    }
+
     /// A clone that attributes its changes to one job, so that they can be undone separately.
     pub fn for_job(&self, job: &JobId) -> SavedOutputs {
         SavedOutputs { files: self.files.for_job(job), ..self.clone() }
@@ -488,6 +494,13 @@ impl SavedOutputs {
             return Ok(());
         }
         self.remove(&canonical(folder), &|entry| entry.source == FileSource::Written)
+    }
+
+    /// Removes the unedited outputs below this canonical path, without mentioning them in the report.
+    pub(super) fn remove_quietly(&self, top: &Path) -> io::Result<()> {
+        let removed = self.remove(top, &|entry| entry.source == FileSource::Written);
+        self.state().removed.retain(|path| !path.starts_with(top));
+        removed
     }
 
     /// Removes the obsolete outputs below `top` for which `is_selected` is true. Their journal entries stay until the

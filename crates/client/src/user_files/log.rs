@@ -60,7 +60,7 @@ pub struct FileChange {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) kept: Option<StoredPath>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) job: Option<String>,
+    pub(crate) job: Option<String>,
 }
 
 impl FileChange {

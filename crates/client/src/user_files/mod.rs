@@ -315,7 +315,12 @@ impl UserFiles {
 
     /// Creates a directory in an existing one. Fails with `AlreadyExists` if anything is there.
     pub fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.apply(FileChange::new(path, FileVersion::Absent, FileVersion::Directory), |entry| entry.create_dir(0o777))
+        self.create_dir_with_mode(path, 0o777)
+    }
+
+    /// Like [`UserFiles::create_dir`], for a directory that gets no permissions beyond `mode`.
+    pub(crate) fn create_dir_with_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
+        self.apply(FileChange::new(path, FileVersion::Absent, FileVersion::Directory), |entry| entry.create_dir(mode))
     }
 
     /// Creates a directory and its parents, and returns the new ones. The path need not be canonical, but its links

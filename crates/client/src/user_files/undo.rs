@@ -8,7 +8,7 @@
 //! A *command* is one invocation of the client, and has one undo log. A *run* is one submission of jobs, and spans
 //! several commands if it was resumed.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -203,6 +203,32 @@ pub fn roll_back_killed(log_id: &str, job: &str) -> Option<UndoReport> {
     Some(revert(&files, &changes, &[]))
 }
 
+/// Reverts the wanted changes of earlier commands in the directory of `files`, and logs that there. Each of the `needed`
+/// paths must get the version from before its first wanted change. Otherwise nothing is changed, and the error lists
+/// those that cannot.
+pub(crate) fn take_back(
+    files: &UserFiles,
+    is_wanted: &dyn Fn(&FileChange) -> bool,
+    mut needed: BTreeSet<PathBuf>,
+) -> Result<UndoReport, BTreeSet<PathBuf>> {
+    let directory = locked(&files.recorder).header.directory.clone();
+    let (mut changes, mut moved) = (Vec::new(), Vec::new());
+    for change in UndoLog::for_directory(&directory).iter().flat_map(UndoLog::changes).flatten() {
+        if is_wanted(&change) {
+            changes.push(change);
+        } else if !changes.is_empty() {
+            moved.push(change);
+        }
+    }
+    let (reversals, ..) = plan_reversals(&changes, &moved);
+    let originals = HashMap::<&Path, _>::from_iter(changes.iter().rev().map(|change| (&*change.path.0, change.old)));
+    needed.retain(|path| {
+        let reached = reversals.get(path.as_path()).map_or_else(|| FileVersion::at(path), |it| it.change.old);
+        !originals.get(path.as_path()).is_some_and(|original| original.matches(reached))
+    });
+    if needed.is_empty() { Ok(revert(files, &changes, &moved)) } else { Err(needed) }
+}
+
 impl UserFiles {
     /// Reverts the changes made through this job's handle. The caller must not hold [`delay_exit`].
     pub fn roll_back(&self) -> UndoReport {
@@ -248,9 +274,11 @@ impl VersionSources {
     }
 }
 
-/// Reverts `changes`. The changes in `moved` are not reverted, but the old versions that they kept may be used to
-/// restore files.
-fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> UndoReport {
+/// The reversals of `changes` whose old versions are available, and a report of the other paths.
+fn plan_reversals<'a>(
+    changes: &'a [FileChange],
+    moved: &[FileChange],
+) -> (BTreeMap<&'a Path, PathReversal<'a>>, VersionSources, UndoReport) {
     let mut report = UndoReport::default();
     let mut sources = VersionSources::default();
     for change in changes.iter().chain(moved) {
@@ -265,6 +293,13 @@ fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> Un
         report.lost.extend(is_lost.then(|| path.to_path_buf()));
         !is_lost
     });
+    (reversals, sources, report)
+}
+
+/// Reverts `changes`. The changes in `moved` are not reverted, but the old versions that they kept may be used to
+/// restore files.
+fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> UndoReport {
+    let (reversals, mut sources, mut report) = plan_reversals(changes, moved);
     let _exit = delay_exit();
     let mut blocked = HashSet::new();
     for (path, reversal) in reversals.iter().rev().filter(|(_, it)| !it.found.matches(it.change.old)) {

@@ -14,7 +14,7 @@ use mutirao_wire::text::to_utf8;
 
 use crate::local::with_path;
 use crate::project::is_bookkeeping;
-use crate::{TreePath, refused, too_large};
+use crate::{Tree, TreeNode, TreePath, refused, too_large};
 
 /// The file whose patterns apply to its directory and everything below it.
 pub const IGNORE_FILE: &str = ".mutiraoignore";
@@ -24,6 +24,37 @@ const FILE_CHECK_BYTES: u64 = 256 << 20;
 
 /// A stream, whose size is not known in advance, is checked against the master's limit once it reaches this size.
 const STREAM_CHECK_BYTES: u64 = 1 << 20;
+
+/// Patterns from the command line, in the syntax of `.gitignore`.
+#[derive(Clone, Default)]
+pub struct PathPatterns(Option<Gitignore>);
+
+impl PathPatterns {
+    /// Fails if a pattern is invalid.
+    pub fn new(patterns: &[String]) -> io::Result<PathPatterns> {
+        let given =
+            patterns.iter().map(|it| it.strip_prefix("./").map_or_else(|| it.clone(), |rest| format!("/{rest}")));
+        (!patterns.is_empty()).then(|| matcher(given)).transpose().map(PathPatterns)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Whether the patterns match this path or a directory above it.
+    pub fn matches(&self, name: &TreePath, is_dir: bool) -> bool {
+        let Some((patterns, path)) = self.0.as_ref().zip(name.to_path().ok()) else { return false };
+        !path.has_root() && patterns.matched_path_or_any_parents(path, is_dir).is_ignore()
+    }
+
+    /// Removes the matching entries from a tree.
+    pub fn remove_from(&self, tree: &mut Tree) {
+        if !self.is_empty() {
+            let matching = tree.iter().filter(|(name, node)| self.matches(name, **node == TreeNode::Directory));
+            Vec::from_iter(matching.map(|(name, _)| name.clone())).iter().for_each(|name| _ = tree.remove(name));
+        }
+    }
+}
 
 /// Describes which files a CLI command leaves out when it scans its inputs.
 #[derive(Clone, Default)]
@@ -41,9 +72,7 @@ impl Exclusions {
     /// Excludes paths that match `patterns`, the command's output directory, and the files to which its stdout and
     /// stderr are redirected. Fails if a pattern is invalid.
     pub fn new(patterns: &[String], output_dir: Option<&Path>) -> io::Result<Exclusions> {
-        let given =
-            patterns.iter().map(|it| it.strip_prefix("./").map_or_else(|| it.clone(), |rest| format!("/{rest}")));
-        let patterns = (!patterns.is_empty()).then(|| matcher(given)).transpose()?;
+        let PathPatterns(patterns) = PathPatterns::new(patterns)?;
         let directories = output_dir.and_then(|dir| fs::canonicalize(dir).ok()).into_iter().collect();
         Ok(Exclusions { patterns, directories, files: redirected_files(), max_bytes: None })
     }

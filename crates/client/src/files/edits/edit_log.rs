@@ -4,7 +4,7 @@
 //! The line that marks a job as saved is its commit record. If it is missing, the next run of the command rolls that
 //! job back.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
@@ -47,6 +47,9 @@ pub(super) enum SaveStage {
 pub(super) struct EditJob {
     /// Identifies the input across runs: the digest of its values, and the number of identical inputs before it.
     pub input: (u64, u32),
+    /// The digest of the input's values as normalised paths.
+    #[serde(default)]
+    pub normalised: Option<u64>,
     pub id: String,
     pub run: String,
     /// The output paths at which the job may overwrite its own input files. With `--output .`, these are the job's
@@ -57,11 +60,16 @@ pub(super) struct EditJob {
     /// The digests of the paths that the job's command line names and may read.
     pub named: Vec<u64>,
     pub stage: SaveStage,
+    /// What had changed when a later run kept the job, as in a message.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub outdated_by: BTreeSet<String>,
 }
 
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub(super) struct EditRun {
     pub id: String,
+    #[serde(default)]
+    pub batch: Option<String>,
     /// The batch that this run updates with `--update`. `None` without that option.
     pub updated: Option<String>,
     /// Whether the run has submitted all its jobs, and recorded which of them still have files to be saved.
@@ -90,6 +98,24 @@ pub(super) struct EditLog {
 impl EditJob {
     pub(super) fn edits(&self) -> &[FileEdit] {
         if let SaveStage::Saved(edits, _) = &self.stage { edits } else { &[] }
+    }
+
+    /// The paths that the job has edited in place.
+    pub(super) fn edited_paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.edits().iter().filter(|edit| edit.is_in_place).map(|edit| edit.path.0.clone())
+    }
+
+    /// When the job's files were saved, in Unix seconds.
+    pub(super) fn saved_at(&self) -> Option<u64> {
+        if let SaveStage::Saved(_, time) = self.stage { Some(time) } else { None }
+    }
+}
+
+impl EditRun {
+    /// Whether the run was stopped, and the user has named its batch. A generated name ends with the start of the id.
+    pub(super) fn is_long_lived(&self) -> bool {
+        let short_id = self.id.get(..8).unwrap_or(&self.id);
+        !self.has_ended && self.batch.as_ref().is_none_or(|batch| !batch.ends_with(short_id))
     }
 }
 

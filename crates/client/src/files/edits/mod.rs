@@ -1,63 +1,44 @@
-//! Remembers which jobs of a command have edited the user's files in place, so that repeating the command does not
-//! apply those edits again.
+//! Remembers which jobs of a command have changed the user's files, so that repeating the command neither applies an
+//! edit twice nor leaves a stale result.
 //!
 //! Here a *command* is what the user typed, such as a `node each` line, and a *run* is one submission of its jobs. An
-//! *input* is usually the set of values from which one job is made.
+//! *input* is usually the set of values from which one job is made. The jobs of a complete run are forgotten, unless it
+//! was an `--update`.
 //!
-//! Whether a repeated command skips an input whose job has already edited files:
-//!
-//! | situation | is the input skipped? |
-//! |---|---|
-//! | the earlier run was stopped or partly failed | yes |
-//! | the earlier run completed | only by an `--update` of the same batch, if the job's other inputs are unchanged |
-//! | the edited files have their original content again | no |
-//!
-//! After an unfinished run with `--output .`, a job that only wrote outputs is skipped too. This requires that no file
-//! has changed, apart from files that only the failed jobs name.
+//! ```text
+//!   edit_log  stores what each job was sent and has changed;  history: compares that with the files as they are
+//!   rule      decides whether a finished job is kept, run or refused;  report: tells the user
+//! ```
 
 mod edit_log;
+mod history;
+mod report;
+mod rule;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use mutirao_files::TreePath;
-use mutirao_os::{PROGRAM, wall_clock};
-use mutirao_wire::JobId;
+use mutirao_os::wall_clock;
 use mutirao_wire::batch::digest;
+use mutirao_wire::{BatchName, JobId};
 
-use self::edit_log::{EditJob, EditLog, EditLogLine, EditRun, FileEdit, InputSnapshot, SaveStage};
+use self::edit_log::{EditJob, EditLog, EditLogLine, EditRun, FileEdit, SaveStage};
+use self::history::{EditHistory, digest_of};
+pub use self::report::RepeatRefusal;
+use self::report::{RefusalCause, RepeatOutcome};
+use self::rule::{FilesState, FinishedJob, JobEffect, Repetition, Verdict, decide};
 use super::incidental::NamedPaths;
 use super::inputs::InputFiles;
 use super::saved::SavedOutputs;
-use super::{SaveReport, format_paths};
+use super::{SaveReport, format_names, format_paths, note};
 use crate::engine::record::RESUME_WINDOW;
+use crate::engine::terminal::InheritedEnv;
 use crate::json_lines::StoredPath;
-use crate::user_files::{DirListingCache, FileVersion, canonical, canonical_parent, locked};
-
-/// The state that earlier runs had left when this command started.
-#[derive(Default)]
-struct EditHistory {
-    unfinished_runs: HashSet<String>,
-    /// The versions that jobs have left at each path.
-    results: HashMap<PathBuf, Vec<FileVersion>>,
-    /// The digests of the paths that jobs have edited.
-    touched: HashSet<u64>,
-    /// For each earlier run's id, how its shared inputs differ from the current ones.
-    changes: HashMap<String, SnapshotDiff>,
-    /// The digests of the paths on the command lines of jobs whose files were not saved, such as failed jobs.
-    named_by_failed: HashSet<u64>,
-    listings: DirListingCache,
-}
-
-/// The differences between two input snapshots, excluding the jobs' own edits.
-#[derive(Default)]
-struct SnapshotDiff {
-    /// The digests of the paths that were modified or deleted.
-    modified: HashSet<u64>,
-    added: HashSet<u64>,
-}
+use crate::user_files::undo::take_back;
+use crate::user_files::{FileChange, FileVersion, UserFiles, canonical, canonical_parent, locked};
 
 #[derive(Default)]
 struct EditTrackerState {
@@ -66,19 +47,27 @@ struct EditTrackerState {
     /// The record of the current submission. Its id is empty until the run starts, and nothing is logged before then.
     run: EditRun,
     is_run_stored: bool,
+    is_dry_run: bool,
     /// How often each input has occurred so far.
     counts: HashMap<u64, u32>,
+    /// The digests of the values under which earlier jobs have edited files, by those of the normalised values.
+    spellings: HashMap<u64, u64>,
+    /// The verdicts that [`EditTracker::prepare`] has reached, by input.
+    verdicts: HashMap<(u64, u32), Judgement>,
     /// The jobs that may edit files, by input number. Once accepted, they move to `accepted`, keyed by job id.
     unsent: HashMap<u64, EditJob>,
     accepted: HashMap<String, EditJob>,
-    /// `skipped` has the ids of earlier jobs whose edits are reused instead of running them again. `continued_runs` has
-    /// the ids of the unfinished runs that those jobs belong to.
-    skipped: HashSet<String>,
-    continued_runs: HashSet<String>,
-    /// Files to warn the user about. `maybe_outdated` has those edited by jobs that were skipped but may need to run
-    /// again. `repeated` has those that will be edited a second time, because their jobs do run again.
-    maybe_outdated: Vec<PathBuf>,
-    repeated: Vec<PathBuf>,
+    outcome: RepeatOutcome,
+}
+
+/// The verdict on a finished job, with its reasons.
+struct Judgement {
+    verdict: Verdict,
+    files: FilesState,
+    /// The job's own files that are not as it left them.
+    changed_files: Vec<PathBuf>,
+    /// What has changed for the job, as in a message.
+    changes: BTreeSet<String>,
 }
 
 /// Tracks the in-place edits of one command in the current directory. The submitting and collecting threads share it.
@@ -89,6 +78,8 @@ pub struct EditTracker(Mutex<EditTrackerState>);
 pub struct EditCandidate<'a> {
     pub number: u64,
     pub values: &'a str,
+    /// The same values, read as paths.
+    pub paths: Vec<PathBuf>,
     /// The job's shell command line.
     pub line: &'a str,
     /// The output paths at which the job may overwrite its own input files. With `--output .`, these are the job's
@@ -98,6 +89,9 @@ pub struct EditCandidate<'a> {
     /// Whether the job also depends on something other than its inputs, such as another job.
     pub has_dependencies: bool,
 }
+
+/// A job of a repeated command, as [`EditTracker::foresee`] has seen it.
+pub struct ForeseenJob(EditJob, bool);
 
 impl EditTracker {
     /// Loads the edits made by earlier runs of a command. `command` is a digest of what the jobs run, and `updated` is
@@ -113,20 +107,16 @@ impl EditTracker {
             None if again => log.jobs.clear(),
             _ => {}
         }
-        let mut history = EditHistory { unfinished_runs: log.unfinished_runs(), ..EditHistory::default() };
-        let failed = log.jobs.values().filter(|job| !matches!(job.stage, SaveStage::Saved(..)));
-        history.named_by_failed = failed.flat_map(|job| job.named.iter().copied()).collect();
-        let cwd = canonical(Path::new("."));
-        for edit in log.jobs.values().flat_map(EditJob::edits) {
-            history.results.entry(edit.path.0.clone()).or_default().push(edit.to);
-            history
-                .touched
-                .extend(edit.path.strip_prefix(&cwd).ok().and_then(TreePath::from_path).map(|name| digest_of(&name)));
-        }
+        let edits_value = |job: &&EditJob| {
+            job.edits().iter().any(|edit| job.targets.iter().any(|target| edit.path.starts_with(&target.0)))
+        };
+        let spellings = log.jobs.values().filter(edits_value).filter_map(|job| Some((job.normalised?, job.input.0)));
         EditTracker(Mutex::new(EditTrackerState {
+            spellings: spellings.collect(),
+            history: EditHistory::of(&log),
             log,
-            history,
             run: EditRun { updated, ..EditRun::default() },
+            is_dry_run: saved.is_none(),
             ..EditTrackerState::default()
         }))
     }
@@ -147,55 +137,98 @@ impl EditTracker {
         log.jobs.values().any(|job| !job.edits().is_empty() && history.unfinished_runs.contains(&job.run))
     }
 
-    /// Records the inputs shared by all jobs.
-    pub fn set_shared_inputs(&self, inputs: &InputFiles) {
+    /// The number of jobs that earlier runs have recorded.
+    pub fn earlier_jobs(&self) -> usize {
+        locked(&self.0).log.jobs.len()
+    }
+
+    /// Records the inputs and variables shared by all jobs.
+    pub fn set_shared_inputs(&self, inputs: &InputFiles, inherited: Option<&InheritedEnv>, saved: &SavedOutputs) {
         let EditTrackerState { log, history, run, .. } = &mut *locked(&self.0);
-        run.inputs = snapshot(inputs);
-        history.changes =
-            log.runs.values().map(|it| (it.id.clone(), history.compare(&it.inputs, &run.inputs))).collect();
+        run.inputs = history.snapshot(inputs, saved);
+        run.inputs.extend(inherited.map(|inherited| history.variables(inherited)).unwrap_or_default());
+        history.set_shared(log, &run.inputs);
+    }
+
+    /// Describes the next job for [`EditTracker::prepare`].
+    pub fn foresee(&self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> ForeseenJob {
+        let state = &mut *locked(&self.0);
+        let job = state.describe(candidate, saved);
+        state.history.add_named(&job);
+        ForeseenJob(job, candidate.has_dependencies)
+    }
+
+    /// Decides about the finished jobs that these would replace, before anything is sent. Those that must run again on
+    /// the old versions of their files have their changes taken back. Returns whether any file was changed, so that the
+    /// inputs must be read again. After a refusal, nothing was changed, unless it says that a file cannot be restored.
+    pub fn prepare(&self, jobs: Vec<ForeseenJob>, saved: &mut SavedOutputs) -> Result<bool, RepeatRefusal> {
+        let state = &mut *locked(&self.0);
+        state.counts.clear();
+        let mut judged = Vec::new();
+        for ForeseenJob(new, has_dependencies) in jobs {
+            let Some(earlier) = state.log.jobs.get(&new.input).cloned() else { continue };
+            judged.extend(state.judge(&earlier, &new, has_dependencies).map(|judgement| (earlier, judgement)));
+        }
+        let with = |verdict| Vec::from_iter(judged.iter().filter(|(_, judgement)| judgement.verdict == verdict));
+        state.refusal(&with(Verdict::Refuse)).map_or(Ok(()), Err)?;
+        let outdated = if state.is_dry_run { Vec::new() } else { with(Verdict::RunOnOldVersions) };
+        let has_changed = !outdated.is_empty();
+        if has_changed {
+            state.take_back(&outdated, saved)?;
+        }
+        state.verdicts = judged.into_iter().map(|(earlier, judgement)| (earlier.input, judgement)).collect();
+        Ok(has_changed)
     }
 
     /// Starts or resumes the run with this id.
-    pub fn start(&self, run: &str) {
-        run.clone_into(&mut locked(&self.0).run.id);
+    pub fn start(&self, run: &str, batch: Option<&BatchName>) {
+        let own = &mut locked(&self.0).run;
+        run.clone_into(&mut own.id);
+        own.batch = batch.map(ToString::to_string);
     }
 
-    /// The earlier job whose edits for this input must not be applied again, if there is one. Call it once for each
-    /// input.
-    pub fn already_applied_by(&self, candidate: EditCandidate<'_>, saved: &SavedOutputs) -> Option<JobId> {
+    /// The earlier job that is kept for this input, if there is one. Call it once for each input. Fails if the job can
+    /// neither be kept nor run, which [`EditTracker::prepare`] tells in advance for the inputs that it was given.
+    pub fn already_applied_by(
+        &self,
+        candidate: &EditCandidate<'_>,
+        saved: &SavedOutputs,
+    ) -> Result<Option<JobId>, RepeatRefusal> {
         let state = &mut *locked(&self.0);
-        let values = digest([candidate.values]);
-        let count = state.counts.entry(values).or_default();
-        let input = (values, std::mem::replace(count, *count + 1));
-        // A job may write through a symlink, or replace it.
-        let links = candidate.targets.iter().filter(|path| path.is_symlink()).map(|path| canonical_parent(path));
-        let targets = candidate.targets.iter().map(|path| canonical(path)).chain(links).map(StoredPath).collect();
-        let own_inputs = candidate.own_inputs.map(snapshot).unwrap_or_default();
-        let named = NamedPaths::of(candidate.line).read().map(digest_of).collect();
-        let new = EditJob {
-            input,
-            id: String::new(),
-            run: state.run.id.clone(),
-            targets,
-            own_inputs,
-            named,
-            stage: SaveStage::Awaited,
-        };
-        let Some(earlier) =
-            state.log.jobs.get(&input).cloned().filter(|it| state.is_applied(it, &new, candidate.has_dependencies))
-        else {
+        let new = state.describe(candidate, saved);
+        let earlier = state.log.jobs.get(&new.input).cloned();
+        let foreseen = state.verdicts.remove(&new.input);
+        let is_late = foreseen.is_none();
+        let judgement = foreseen.or_else(|| state.judge(earlier.as_ref()?, &new, candidate.has_dependencies));
+        let Some((earlier, judgement)) = earlier.zip(judgement) else {
             state.unsent.insert(candidate.number, new);
-            return None;
+            return Ok(None);
         };
-        earlier.edits().iter().for_each(|edit| saved.protect(&edit.path));
-        state.skipped.insert(earlier.id.clone());
-        let is_continued = state.history.unfinished_runs.contains(&earlier.run) && !state.run.id.is_empty();
-        if is_continued && state.continued_runs.insert(earlier.run.clone()) {
+        let verdict = judgement.verdict;
+        if verdict == Verdict::Refuse || (verdict == Verdict::RunOnOldVersions && is_late && !state.is_dry_run) {
+            let paths = BTreeSet::from_iter(earlier.edits().iter().map(|edit| edit.path.0.clone()));
+            return Err(RepeatRefusal { batch: state.batch_of(&earlier), paths, cause: RefusalCause::Late });
+        }
+        let outcome = &mut state.outcome;
+        let is_continued = state.history.unfinished_runs.contains(&earlier.run) && verdict != Verdict::Run;
+        if is_continued && !state.run.id.is_empty() && outcome.continued_runs.insert(earlier.run.clone()) {
             saved.files.continue_run(&earlier.run);
         }
+        if verdict == Verdict::RunOnEdits {
+            outcome.repeated.extend(earlier.edited_paths());
+        }
+        if !matches!(verdict, Verdict::Keep | Verdict::KeepOutdated) {
+            state.unsent.insert(candidate.number, new);
+            return Ok(None);
+        }
+        earlier.edits().iter().for_each(|edit| saved.protect(&edit.path));
+        outcome.kept.insert(earlier.id.clone());
+        outcome.oldest = outcome.oldest.into_iter().chain(earlier.saved_at()).min();
+        outcome.outdated += usize::from(verdict == Verdict::KeepOutdated);
+        outcome.changes.extend(judgement.changes.iter().cloned());
         let id = JobId::new(&earlier.id);
-        state.store(EditJob { id: earlier.id, stage: earlier.stage, ..new });
-        id
+        state.store(EditJob { id: earlier.id, stage: earlier.stage, outdated_by: judgement.changes, ..new });
+        Ok(id)
     }
 
     /// Records the job id for the input with this number. `is_detached` means that a later command will save its files.
@@ -212,7 +245,7 @@ impl EditTracker {
     /// Whether this job from an earlier run is reused instead of being run again. If so, its files must not be saved a
     /// second time.
     pub fn is_skipped(&self, job: &JobId) -> bool {
-        locked(&self.0).skipped.contains(job.as_str())
+        locked(&self.0).outcome.kept.contains(job.as_str())
     }
 
     /// Calls `save` to save a finished job's files through `saved`, which must be [that job's](SavedOutputs::for_job),
@@ -247,96 +280,134 @@ impl EditTracker {
 
     /// The messages for the user about this batch's skipped and repeated edits.
     pub fn report(&self, batch: &str) -> SaveReport {
-        let state = locked(&self.0);
-        let mut report = SaveReport::default();
-        let start_over = format!("To start over, type `{PROGRAM} batch undo {batch}` and repeat the command");
-        if !state.skipped.is_empty() {
-            let advice = if state.continued_runs.is_empty() { "" } else { &format!(". {start_over}") };
-            report.notes.push(format!(
-                "{} of the jobs were not run again, because their changes are in your files already; --again runs them \
-                 anyway{advice}",
-                state.skipped.len()
-            ));
-        }
-        if !state.maybe_outdated.is_empty() {
-            report.errors.push(format!(
-                "{} may be outdated: jobs edited these files, but the files or the jobs' programs have changed \
-                 since. {start_over}",
-                format_paths(&state.maybe_outdated)
-            ));
-        }
-        if !state.repeated.is_empty() {
-            report.warnings.push(format!(
-                "inputs have changed, so jobs run again on {}, which they had modified before. If that applies an \
-                 edit twice, `{PROGRAM} batch undo {batch}` reverts it",
-                format_paths(&state.repeated)
-            ));
-        }
-        report
+        locked(&self.0).outcome.report(batch)
     }
 }
 
+/// Which of the inputs that a retry `replaces` make successful jobs outdated, and how many jobs those are. `succeeded`
+/// and `retried` have the command lines of the batch's jobs.
+pub fn outdated_by_retry(replaces: &[PathBuf], succeeded: &[String], retried: &[String]) -> (usize, BTreeSet<PathBuf>) {
+    let replaced = Vec::from_iter(replaces.iter().map(|path| (path, TreePath::from_path(path).unwrap_or_default())));
+    let names = |line: &String| {
+        let named = NamedPaths::of(line);
+        HashSet::<&PathBuf>::from_iter(replaced.iter().filter(|(_, it)| named.reads(it)).map(|(path, _)| *path))
+    };
+    let named_by_any = HashSet::<_>::from_iter(succeeded.iter().chain(retried).flat_map(names));
+    let mut outdated = (0, BTreeSet::new());
+    for own in succeeded.iter().map(names) {
+        let changed = Vec::from_iter(replaces.iter().filter(|path| own.contains(path) || !named_by_any.contains(path)));
+        let (effect, files) = (JobEffect::WroteOutputs, FilesState::AsLeft);
+        let job = FinishedJob { effect, files, is_changed: !changed.is_empty(), is_recent: true };
+        if decide(Repetition::Retry, job) == Verdict::KeepOutdated {
+            outdated.0 += 1;
+            outdated.1.extend(changed.into_iter().cloned());
+        }
+    }
+    outdated
+}
+
 impl EditTrackerState {
-    /// Whether the `earlier` job's saved changes make the `new` job unnecessary, so that repeating a command does not
-    /// edit a file twice. This is only considered if the earlier run is unfinished, or if both runs update the same
-    /// batch. Also collects the files to warn about.
-    fn is_applied(&mut self, earlier: &EditJob, new: &EditJob, has_dependencies: bool) -> bool {
-        let SaveStage::Saved(edits, time) = &earlier.stage else { return false };
-        let is_unfinished = self.history.unfinished_runs.contains(&earlier.run);
-        let updated = self.log.runs.get(&earlier.run).and_then(|run| run.updated.as_ref());
-        let is_update = self.run.updated.is_some();
-        let updates_its_batch = is_update && updated == self.run.updated.as_ref();
-        if !is_unfinished && !updates_its_batch {
-            return false;
+    /// The record for the next job, which has no id yet.
+    fn describe(&mut self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> EditJob {
+        let cwd = canonical(Path::new("."));
+        let normalise = |path: &PathBuf| {
+            let path = canonical_parent(path);
+            path.strip_prefix(&cwd).unwrap_or(&path).as_os_str().as_encoded_bytes().to_vec()
+        };
+        let normalised = digest(candidate.paths.iter().map(normalise));
+        let typed = digest([candidate.values]);
+        // `./a` is the same input as `a`.
+        let values = match self.spellings.get(&normalised) {
+            Some(earlier) if !self.log.jobs.contains_key(&(typed, 0)) => *earlier,
+            _ => typed,
+        };
+        let count = self.counts.entry(values).or_default();
+        let input = (values, std::mem::replace(count, *count + 1));
+        // A job may write through a symlink, or replace it.
+        let links = candidate.targets.iter().filter(|path| path.is_symlink()).map(|path| canonical_parent(path));
+        EditJob {
+            input,
+            normalised: Some(normalised),
+            id: String::new(),
+            run: self.run.id.clone(),
+            targets: candidate.targets.iter().map(|path| canonical(path)).chain(links).map(StoredPath).collect(),
+            own_inputs: candidate.own_inputs.map(|own| self.history.snapshot(own, saved)).unwrap_or_default(),
+            named: NamedPaths::of(candidate.line).read().map(digest_of).collect(),
+            stage: SaveStage::Awaited,
+            outdated_by: BTreeSet::new(),
         }
-        // Reuse a job's result only for `RESUME_WINDOW`, so that a command that is run daily runs in full the next day.
-        // This rule does not apply to `--update`, which compares the inputs itself.
-        let is_recent = !is_update && wall_clock().as_secs() < time + RESUME_WINDOW.as_secs();
-        let own = self.history.compare(&earlier.own_inputs, &new.own_inputs);
-        let in_place = Vec::from_iter(edits.iter().filter(|edit| edit.is_in_place));
-        if in_place.is_empty() {
-            let is_repair = |path: &u64| self.history.named_by_failed.contains(path) && !new.named.contains(path);
-            let shared = self.history.changes.get(&earlier.run);
-            return is_recent
-                && !has_dependencies
-                && own.paths().next().is_none()
-                && shared.is_some_and(|changes| changes.paths().all(is_repair))
-                && edits.iter().all(|edit| FileVersion::at(&edit.path).matches(edit.to));
+    }
+
+    /// Applies the [rule](decide) to the `earlier` job, which `new` would replace. `None` if its files were not saved,
+    /// or its run is complete and `new` does not update it.
+    fn judge(&mut self, earlier: &EditJob, new: &EditJob, has_dependencies: bool) -> Option<Judgement> {
+        let is_recent = wall_clock().as_secs() < earlier.saved_at()? + RESUME_WINDOW.as_secs();
+        let run = self.log.runs.get(&earlier.run);
+        let repetition = match (self.history.unfinished_runs.contains(&earlier.run), &self.run.updated) {
+            (true, None) => Repetition::Resume { is_long_lived: run.is_some_and(EditRun::is_long_lived) },
+            (true, Some(_)) => Repetition::Update,
+            (false, Some(batch)) if run?.updated.as_ref() == Some(batch) => Repetition::NextUpdate,
+            (false, _) => return None,
+        };
+        let files = self.history.files_of(earlier, new);
+        let mut changes = BTreeSet::new();
+        let is_changed = if repetition == Repetition::NextUpdate {
+            has_dependencies || self.history.has_changed_since_update(earlier, new)
+        } else {
+            changes = &self.history.changed_inputs(earlier, new) | &earlier.outdated_by;
+            changes.extend(files.changed.first().map(|path| format_paths([path])));
+            changes.extend(has_dependencies.then(|| "any of their dependencies".to_owned()));
+            !changes.is_empty()
+        };
+        let verdict =
+            decide(repetition, FinishedJob { effect: files.effect, files: files.state, is_changed, is_recent });
+        Some(Judgement { verdict, files: files.state, changed_files: files.changed, changes })
+    }
+
+    /// The batch of a job's run. Version 0.6 did not record it.
+    fn batch_of(&self, job: &EditJob) -> String {
+        let known = self.log.runs.get(&job.run).and_then(|run| run.batch.clone().or(run.updated.clone()));
+        known.unwrap_or_else(|| "NAME".to_owned())
+    }
+
+    fn refusal(&self, refused: &[&(EditJob, Judgement)]) -> Option<RepeatRefusal> {
+        let batch = self.batch_of(&refused.first()?.0);
+        let edited = refused.iter().filter(|(_, judgement)| judgement.files == FilesState::EditedSince);
+        let paths = BTreeSet::from_iter(edited.flat_map(|(_, judgement)| judgement.changed_files.iter().cloned()));
+        if !paths.is_empty() {
+            return Some(RepeatRefusal { batch, paths, cause: RefusalCause::Edited });
         }
-        let found = Vec::from_iter(in_place.iter().map(|edit| self.history.version_after(edit)));
-        let mut both = in_place.iter().zip(&found);
-        if both.clone().all(|(edit, found)| found.matches(edit.from)) {
-            return false;
+        let paths = refused.iter().flat_map(|(job, _)| job.edited_paths()).collect();
+        Some(RepeatRefusal { batch, paths, cause: RefusalCause::Old })
+    }
+
+    /// Takes back what these jobs have changed, apart from the files that are no longer as they left them. That counts
+    /// as part of their run, so an undo of any later run that continues it ends at the original files.
+    fn take_back(&self, jobs: &[&(EditJob, Judgement)], saved: &mut SavedOutputs) -> Result<(), RepeatRefusal> {
+        let first = &jobs[0].0;
+        let batch = self.batch_of(first);
+        let files = UserFiles::default();
+        BatchName::new(batch.as_str()).iter().for_each(|batch| files.start_run(batch, &first.run, false));
+        let ids = HashSet::<_>::from_iter(jobs.iter().map(|(job, _)| job.id.as_str()));
+        let left_alone = HashSet::<_>::from_iter(jobs.iter().flat_map(|(_, judgement)| &judgement.changed_files));
+        let edited = jobs.iter().flat_map(|(job, _)| job.edited_paths()).filter(|path| !left_alone.contains(path));
+        let is_wanted = |change: &FileChange| {
+            change.job.as_deref().is_some_and(|job| ids.contains(job)) && !left_alone.contains(&change.path.0)
+        };
+        let refuse = |paths| RepeatRefusal { batch: batch.clone(), paths, cause: RefusalCause::CannotRestore };
+        let report = take_back(&files, &is_wanted, edited.collect()).map_err(refuse)?;
+        saved.record_restored(&report);
+        saved.start_afresh();
+        if !report.failed.is_empty() {
+            return Err(refuse(report.failed.into_iter().map(|(path, _)| path).collect()));
         }
-        let paths = in_place.iter().map(|edit| edit.path.0.clone());
-        if !both.all(|(edit, found)| self.history.results[&*edit.path].iter().any(|result| result.matches(*found))) {
-            // A file was changed after the job had edited it. If the job ran recently, it is still skipped, and the
-            // user is told. Otherwise the file counts as a new input.
-            if is_recent {
-                self.maybe_outdated.extend(paths);
-            }
-            return is_recent;
-        }
-        let mut changes = [&own].into_iter().chain(self.history.changes.get(&earlier.run));
-        let edits_its_value = in_place.iter().any(|edit| new.targets.iter().any(|it| edit.path.starts_with(&it.0)));
-        if is_unfinished {
-            // A job that did not edit its own input may just have overwritten an old result. If its program has changed
-            // since, that result may be outdated.
-            let has_new_program = changes.any(|it| new.named.iter().any(|path| it.modified.contains(path)));
-            if has_new_program && !edits_its_value {
-                self.maybe_outdated.extend(paths);
-            }
-            return true;
-        }
-        // If each job edits its own input, a new shared file does not count as a change, because it is most likely the
-        // input of a new job.
-        let is_changed = has_dependencies
-            || !own.added.is_empty()
-            || changes.any(|it| !it.modified.is_empty() || (!it.added.is_empty() && !edits_its_value));
-        if is_changed {
-            self.repeated.extend(paths);
-        }
-        !is_changed
+        let changes = BTreeSet::from_iter(jobs.iter().flat_map(|(_, judgement)| &judgement.changes));
+        note(&format!(
+            "{} of the finished jobs run again, to pick up changes to {}. Their earlier results were moved to the trash",
+            jobs.len(),
+            format_names(changes)
+        ));
+        Ok(())
     }
 
     fn store(&mut self, job: EditJob) {
@@ -347,39 +418,6 @@ impl EditTrackerState {
             self.log.add(EditLogLine::Run(self.run.clone()));
         }
         self.log.add(EditLogLine::Job(job));
-    }
-}
-
-impl SnapshotDiff {
-    fn paths(&self) -> impl Iterator<Item = &u64> {
-        self.modified.iter().chain(&self.added)
-    }
-}
-
-impl EditHistory {
-    /// The current version of the file that an edit changed. If the edit deleted the file, the name must match in case
-    /// too, because a case-insensitive disk still finds a renamed file under its old name.
-    fn version_after(&mut self, edit: &FileEdit) -> FileVersion {
-        if edit.to == FileVersion::Absent {
-            self.listings.exact_version(&edit.path)
-        } else {
-            FileVersion::at(&edit.path)
-        }
-    }
-
-    fn compare(&self, old: &InputSnapshot, new: &InputSnapshot) -> SnapshotDiff {
-        let untouched = |all: &InputSnapshot| {
-            HashMap::<u64, u64>::from_iter(all.iter().copied().filter(|(path, _)| !self.touched.contains(path)))
-        };
-        let [old, new] = [old, new].map(untouched);
-        SnapshotDiff {
-            modified: old
-                .iter()
-                .filter(|(path, content)| new.get(path) != Some(content))
-                .map(|(path, _)| *path)
-                .collect(),
-            added: new.keys().filter(|path| !old.contains_key(path)).copied().collect(),
-        }
     }
 }
 
@@ -408,14 +446,4 @@ fn edits_of(job: &EditJob, merged: &[PathBuf], line: &str, saved: &SavedOutputs)
     let edits = Vec::from_iter(edits.into_values().filter(changes_content).map(classify));
     let may_be_resumed = saved.merging_command.is_some() && !saved.is_update;
     if may_be_resumed || edits.iter().any(|edit| edit.is_in_place) { edits } else { Vec::new() }
-}
-
-fn digest_of(name: &TreePath) -> u64 {
-    digest([name.to_bytes()])
-}
-
-fn snapshot(inputs: &InputFiles) -> InputSnapshot {
-    let tree = inputs.compared();
-    let contents = tree.iter().filter_map(|(name, node)| Some((name, FileVersion::of(node).content()?)));
-    contents.map(|(name, content)| (digest_of(name), digest([content.hash]))).collect()
 }

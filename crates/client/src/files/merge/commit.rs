@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use mutirao_files::local::with_path;
 use mutirao_files::{FileEntry, TreeNode};
 
-use super::modes::ModePolicy;
+use super::modes::{ModePolicy, modes_of_renamed_directories};
 use super::plan::{MergePlan, PlannedWrite, stamp_at, starts_with};
 use super::report::MergeDifference;
 use crate::files::incidental::NamedPaths;
@@ -135,6 +135,7 @@ impl MergeCommit<'_> {
             removed.map_err(|error| (removal.path.clone(), error))?;
         }
         let consumes_input = self.consumes_input(edits);
+        let directory_modes = modes_of_renamed_directories(self.plan);
         for (write, is_edit) in self.plan.writes.iter().zip(edits) {
             let PlannedWrite { path, found, .. } = write;
             let was_own = write.earlier.is_some_and(|it| it.is_same_batch && (!it.is_edited || self.saved.is_update));
@@ -146,7 +147,10 @@ impl MergeCommit<'_> {
             };
             let written = match &write.node {
                 _ if write.is_present() => self.accept_existing(write, source),
-                TreeNode::Directory => self.saved.put(path, None, FileSource::Written, true, || files.create_dir(path)),
+                TreeNode::Directory => {
+                    let mode = directory_modes.get(&write.name).copied().unwrap_or(0o777);
+                    self.saved.put(path, None, FileSource::Written, true, || files.create_dir_with_mode(path, mode))
+                }
                 TreeNode::Link(text) => {
                     put(&mut || files.create_link(text, path, write.bounds.as_ref().ok_or(ErrorKind::InvalidInput)?))
                 }

@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use mutirao_files::TreePath;
 use mutirao_files::listing::{escape, unescape};
+use mutirao_files::scan::PathPatterns;
 use mutirao_wire::batch::digest;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,8 @@ use crate::user_files::FileVersion;
 enum MergeLogLine {
     /// A command started or resumed the run. That command merges all jobs, including those that were merged before.
     Started,
+    /// The patterns of the outputs that are not merged.
+    Discards(Vec<String>),
     Sent {
         fingerprint: u64,
         digest: String,
@@ -59,6 +62,8 @@ struct LastChange {
 pub(super) struct MergeLog {
     file: Option<Journal>,
     path: PathBuf,
+    /// Matches the outputs that are not merged.
+    pub(super) discarded: PathPatterns,
     /// The version of each project file that was sent to the jobs.
     sent: BTreeMap<TreePath, FileVersion>,
     /// The last change of each path.
@@ -128,6 +133,12 @@ impl MergeLog {
         }
     }
 
+    pub(super) fn record_discards(&mut self, patterns: &[String]) {
+        if !patterns.is_empty() {
+            self.add(MergeLogLine::Discards(patterns.to_vec()));
+        }
+    }
+
     pub(super) fn record_kept(&mut self, job: &str) {
         self.add(MergeLogLine::Kept { job: job.to_owned() });
     }
@@ -149,11 +160,13 @@ impl MergeLog {
     fn apply(&mut self, line: MergeLogLine) {
         match line {
             MergeLogLine::Started => {
+                self.discarded = PathPatterns::default();
                 self.sent.clear();
                 self.merged.values_mut().for_each(|change| change.is_unsent = false);
                 self.kept.clear();
                 self.failed.clear();
             }
+            MergeLogLine::Discards(patterns) => self.discarded = PathPatterns::new(&patterns).unwrap_or_default(),
             MergeLogLine::Sent { fingerprint, digest, entries } => {
                 self.digests.insert(fingerprint, digest);
                 for (name, version) in entries.iter().filter_map(|(path, it)| Some((unescape(path)?, *it))) {

@@ -80,10 +80,12 @@ impl OutputMerge {
     }
 
     /// Starts or continues the run with this id. `shared` are the inputs of all jobs, which `digest` identifies.
-    pub fn start(&self, run: &str, shared: &InputFiles, digest: &str) {
+    /// Outputs that match the valid [patterns](mutirao_files::scan::PathPatterns) in `discards` are left out.
+    pub fn start(&self, run: &str, shared: &InputFiles, digest: &str, discards: &[String]) {
         let mut log = locked(&self.log);
         let name = self.prefix.get().cloned().unwrap_or_default() + run;
         *log = MergeLog::start(&name).inspect_err(log::warn_unrecorded).unwrap_or_default();
+        log.record_discards(discards);
         log.record_sent(shared, digest.to_owned());
     }
 
@@ -107,6 +109,11 @@ impl OutputMerge {
     /// Whether this job has failed in the run or was postponed, and has not been merged since.
     pub fn awaits(&self, job: &JobId) -> bool {
         locked(&self.log).failed.contains(job.as_str())
+    }
+
+    /// Whether jobs were not merged because they wrote the same files, which a later command might discard.
+    pub fn has_conflicts(&self) -> bool {
+        locked(&self.differences).has_conflicts()
     }
 
     /// Closes the log of a run that will not be resumed.
@@ -133,7 +140,10 @@ impl OutputMerge {
             tree.remove(&name);
         }
         let attached = OutputsSummary::from_result(&outputs.result).unwrap_or_default();
-        let deleted = self.deleted_by(job, &attached, &mut tree)?;
+        let mut deleted = self.deleted_by(job, &attached, &mut tree)?;
+        let discarded = locked(&self.log).discarded.clone();
+        deleted.retain(|name| !discarded.matches(name, name.to_path().is_ok_and(|path| path.is_dir())));
+        discarded.remove_from(&mut tree);
         let named = &NamedPaths::of(job.line);
         let origin = is_from_neighbour(&outputs.result);
         let modes = ModePolicy { keeps_read_only: attached.modes_kept, is_guest: origin != Some(false) };
@@ -150,6 +160,9 @@ impl OutputMerge {
         }
         if edited.is_some() {
             self.record_merged(plan, &attached);
+            if !discarded.is_empty() {
+                remove_conflict_folder(id, saved);
+            }
             if modes.is_guest {
                 record_guest_changes(plan, named, saved, origin.is_none());
             }
@@ -238,6 +251,16 @@ impl OutputMerge {
     /// run's batch.
     pub fn report(&self, batch: &str) -> SaveReport {
         locked(&self.differences).report(batch)
+    }
+}
+
+/// Removes the files that an earlier command saved for a job that it could not merge.
+fn remove_conflict_folder(job: &JobId, saved: &SavedOutputs) {
+    let folder = canonical(&folder_of(Path::new(CONFLICTS_DIR), job));
+    if folder.is_dir() {
+        // A folder that stays does no harm.
+        let _: io::Result<()> = saved.remove_quietly(&folder);
+        let _: Option<io::Result<()>> = folder.parent().map(|all| saved.files.remove_dir(all));
     }
 }
 

@@ -1,8 +1,11 @@
 //! Decides the permissions of a merged file. A job's `chmod` is applied, with two limits: a new file gets no permission
 //! that the local umask denies, and a guest lets nobody read or write a file who could not before.
 
-use mutirao_files::FileEntry;
+use std::collections::HashMap;
 
+use mutirao_files::{FileEntry, TreePath};
+
+use super::plan::MergePlan;
 use crate::files::sinks::executable;
 use crate::user_files::{FileVersion, narrowed};
 
@@ -42,6 +45,26 @@ impl ModePolicy {
         base.mode()
             .is_some_and(|sent| self.merged(file, base, base, sent) != for_own_job.merged(file, base, base, sent))
     }
+}
+
+/// The permissions of the directories that a job may have renamed, by their new names. Jobs do not get the permissions
+/// of directories, so a new one is limited by each removed one that had an entry of the same name.
+pub(super) fn modes_of_renamed_directories(plan: &MergePlan) -> HashMap<TreePath, u32> {
+    let directories = plan.removals.iter().filter(|removal| removal.found == FileVersion::Directory);
+    let removed = HashMap::<_, _>::from_iter(directories.filter_map(|it| Some((&it.name, it.stamp?.mode | 0o700))));
+    let mut by_entry = HashMap::new();
+    for removal in &plan.removals {
+        if let Some(mode) = removed.get(&removal.name.parent()) {
+            *by_entry.entry(removal.name.last()).or_insert(0o777) &= mode;
+        }
+    }
+    let mut modes = HashMap::new();
+    for write in &plan.writes {
+        if let Some(mode) = by_entry.get(&write.name.last()) {
+            *modes.entry(write.name.parent()).or_insert(0o777) &= mode;
+        }
+    }
+    modes
 }
 
 #[cfg(test)]

@@ -2,14 +2,16 @@
 //! commands one after another in the current directory.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use mutirao_files::project::{CONFLICTS_DIR, PARENT};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
+use mutirao_wire::shell::shell_word;
+use mutirao_wire::text::printable;
 
 use crate::files::outputs::unknown_replacement;
-use crate::files::{SaveReport, format_paths};
+use crate::files::{MAX_NAMED, SaveReport, format_paths};
 
 /// A way in which a merge differs from running the commands in a local loop. Variants from [`MergeDifference::InGit`]
 /// onwards prevent the job from being merged.
@@ -43,12 +45,18 @@ impl MergeDifference {
         self >= MergeDifference::InGit
     }
 
-    fn describe(self, names: &str, batch: &str) -> String {
+    fn describe(self, paths: &BTreeSet<PathBuf>, batch: &str) -> String {
+        let names = &format_paths(paths);
         let fetch = format!("`{PROGRAM} batch results {batch} --output-dir DIR` saves all files of the jobs");
         let undo = format!("`{PROGRAM} batch undo {batch}` brings them back");
         let own_file = format!(
             "Give each job its own file, such as log.{{#}}, or print the text and redirect the output of `{PROGRAM} each`"
         );
+        let discard = || {
+            let options = paths.iter().take(MAX_NAMED).map(|path| format!(" --discard {}", pattern_for(path)));
+            let options = String::from_iter(options);
+            format!("If you do not need them, repeat the command with{options}, which reruns no job")
+        };
         match self {
             MergeDifference::Trashed => format!("the jobs deleted {names}; for 30 days, {undo}"),
             MergeDifference::EarlierResult => format!("the jobs replaced {names}, which another run had saved; {undo}"),
@@ -105,15 +113,30 @@ impl MergeDifference {
             }
             MergeDifference::Cumulative => format!(
                 "several jobs appended to or updated a counter in {names}, each in its own copy. Only the first \
-                 change is applied. {own_file}"
+                 change is applied. {own_file}. {}",
+                discard()
             ),
             MergeDifference::Conflict => {
                 format!(
-                    "several jobs made conflicting changes to {names}. Only the first change is applied. {own_file}"
+                    "several jobs made conflicting changes to {names}. Only the first change is applied. {own_file}. {}",
+                    discard()
                 )
             }
         }
     }
+}
+
+/// A pattern that matches only this relative path, as a word for a shell.
+fn pattern_for(path: &Path) -> String {
+    let mut pattern = String::new();
+    for part in path.iter().map(|part| part.to_string_lossy()) {
+        pattern.extend((!pattern.is_empty()).then_some('/'));
+        for ch in part.chars() {
+            pattern.extend(r"\*?[]{}!#".contains(ch).then_some('\\'));
+            pattern.push(ch);
+        }
+    }
+    shell_word(&printable(&pattern))
 }
 
 /// The differences of one command, each with the paths that it affects.
@@ -129,6 +152,10 @@ impl MergeDifferences {
         self.paths.entry(difference).or_default().insert(path);
     }
 
+    pub(super) fn has_conflicts(&self) -> bool {
+        [MergeDifference::Cumulative, MergeDifference::Conflict].iter().any(|it| self.paths.contains_key(it))
+    }
+
     /// Builds the messages for the user. `batch` is the name of the run's batch.
     pub(super) fn report(&self, batch: &str) -> SaveReport {
         let mut report = SaveReport::default();
@@ -138,7 +165,7 @@ impl MergeDifferences {
                 _ if difference.is_obstacle() => &mut report.errors,
                 _ => &mut report.notes,
             };
-            list.push(difference.describe(&format_paths(paths), batch));
+            list.push(difference.describe(paths, batch));
         }
         if self.rejected > 0 {
             report.errors.push(format!(
