@@ -238,7 +238,7 @@ fn discarding_a_scratch_file_merges_the_jobs_without_running_them_again() {
             project.sh(0, "cat a.out b.out d/c.out; wc -l < ../runs; test ! -e .mutirao-conflicts"),
             "a b d/c 3"
         );
-        project.sh(0, "$M --batch later --detach --discard 'tmp/' 'mkdir tmp; echo {} | tee tmp/x {}.2' ::: a b");
+        project.sh(0, "$0 each --input . --output . --batch later --detach --discard 'tmp/' 'mkdir tmp; echo {} | tee tmp/x {}.2' ::: a b");
         project.sh(0, "$0 batch results later --wait && test -e a.2 -a -e b.2 -a ! -e tmp");
     }
 }

@@ -5,12 +5,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_client::ask::job_line;
-use mutirao_client::command_result::runs_command;
+use mutirao_client::batches::jobs_of;
+use mutirao_client::command_result::{command_text, runs_command};
 use mutirao_client::failover::ask_about;
 use mutirao_client::files::amend::amend;
-use mutirao_client::files::is_dash;
+use mutirao_client::files::edits::outdated_by_retry;
+use mutirao_client::files::{format_paths, is_dash};
 use mutirao_client::retry::{RetriedJob, request, retry};
 use mutirao_client::waiting::status_query;
+use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSummary;
 use mutirao_wire::{Address, Body, ErrorCode, JobRecord, JobRef, JobStatus, RetryOptions, RetryRequest, literal};
 
@@ -60,6 +63,7 @@ impl RetryArgs {
         match retry(&mut master, job, &self.options(self.cancelled), &self.input, &exclusions) {
             Ok(RetriedJob { line, job, before }) => {
                 self.note_unchanged_files(before.iter());
+                self.warn_of_outdated_jobs(&request.to, &Vec::from_iter(&before));
                 CommandOutput::answer(Ok((vec![line], &job)), request.style(), |job| {
                     job_line(job, request.style().terminal)
                 })
@@ -83,6 +87,7 @@ impl RetryArgs {
             eprintln!("note: cancelled jobs were skipped ({left_out}); --cancelled retries them too");
         }
         self.note_unchanged_files(jobs.iter().map(|(_, job)| job));
+        self.warn_of_outdated_jobs(to, &Vec::from_iter(jobs.iter().map(|(_, job)| job)));
         BulkChange::per_master(jobs, |master, jobs, count| self.retry_at(to, master, &jobs, count))
     }
 
@@ -107,6 +112,25 @@ impl RetryArgs {
         let upload = || amend(&mut connection, &self.input, &exclusions, jobs.iter().zip(&mut retries));
         let _hold = (!self.input.is_empty()).then(upload).transpose().map_err(|error| format!("--input: {error}"))?;
         change_at(to, master, &Vec::from_iter(retries.into_iter().map(request)), count)
+    }
+
+    /// Warns if successful jobs of the batch have used the inputs that are replaced for these `retried` ones.
+    fn warn_of_outdated_jobs(&self, to: &ToArgs, retried: &[&JobRecord]) {
+        let Some(batch) = retried.first().and_then(|job| job.options.batch.as_ref()) else { return };
+        if self.input.is_empty() {
+            return;
+        }
+        let Ok(all) = jobs_of(&to.open(), batch) else { return };
+        let succeeded = all.found.iter().map(|(_, job)| job).filter(|job| job.view.status == JobStatus::Ok);
+        let succeeded = Vec::from_iter(succeeded.map(command_text));
+        let retried = Vec::from_iter(retried.iter().copied().map(command_text));
+        if let (count @ 1.., paths) = outdated_by_retry(&self.input, &succeeded, &retried) {
+            eprintln!(
+                "warning: {count} successful jobs keep the results that they got from the earlier version of {}. To \
+                 redo them too, type `{PROGRAM} batch undo {batch}` and repeat the original command",
+                format_paths(paths)
+            );
+        }
     }
 
     fn note_unchanged_files<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord> + Clone) {
