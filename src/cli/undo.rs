@@ -1,6 +1,7 @@
 //! `node batch undo` and `node job undo`: restore the user's files from the trash, without contacting a master.
 
 use std::num::NonZeroUsize;
+use std::path::Path;
 
 use clap::Args;
 use mutirao_batch::fields::parse_name;
@@ -87,10 +88,12 @@ impl UndoArgs {
             UndoTarget::Batch(name, _) => ("batch", name),
             UndoTarget::Job(id) => ("job", id),
         };
-        let why = match undo(target, self.redo) {
+        let why = match undo(Path::new("."), target, self.redo) {
             Ok(mut report) => {
                 report.removed.sort();
-                SavedOutputs::default().record_restored(&report);
+                let saved = SavedOutputs::default();
+                saved.record_restored(&report);
+                report.targets.iter().for_each(|id| saved.set_undone(id, !self.redo));
                 return Ok(self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print());
             }
             Err(UndoError::NoRecord(Some(dir))) => {

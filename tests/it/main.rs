@@ -22,6 +22,7 @@ pub(crate) mod doctor;
 mod documentation;
 #[cfg(unix)]
 mod each;
+mod each_collect;
 mod each_later;
 #[cfg(target_os = "linux")]
 mod each_memory;

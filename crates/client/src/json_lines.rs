@@ -161,6 +161,19 @@ impl From<&Path> for StoredPath {
     }
 }
 
+/// Stores a list of paths as [`StoredPath`] does, for `#[serde(with)]`.
+pub(crate) mod paths {
+    use super::{Deserialize, Deserializer, PathBuf, Serializer, StoredPath};
+
+    pub(crate) fn serialize<S: Serializer>(paths: &[PathBuf], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(paths.iter().cloned().map(StoredPath))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
+        Ok(Vec::<StoredPath>::deserialize(deserializer)?.into_iter().map(|path| path.0).collect())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -22,8 +22,7 @@ pub(super) use mutirao_client::batches::total;
 use mutirao_client::batches::{BatchSummary, jobs_of, unfinished};
 use mutirao_client::command_result::{command_text, last_stderr_line, runs_command};
 use mutirao_client::connection::{Connection, LIVENESS_INTERVAL};
-use mutirao_client::files::merge::OutputMerge;
-use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::files::pending::PendingOutputs;
 use mutirao_client::gather::{Gathered, PlacedJobs};
 use mutirao_client::masters::OUTAGE_TIMEOUT;
 use mutirao_client::question::{WithLines, question};
@@ -102,10 +101,13 @@ pub(crate) enum BatchCommand {
         /// Save each job's results in DIR/JOB_ID; the files are stdout, stderr, exit, status and command
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
-        /// Download the --output files of `mutirao each` here. This is the default in the directory from which the jobs
-        /// were submitted with --detach
+        /// Download the --output files of `mutirao each` here. In the directory where the run started, those that are
+        /// not saved yet are downloaded anyway
         #[arg(long, conflicts_with = "table")]
         save: bool,
+        /// Print the outputs in the order of the inputs
+        #[arg(short, long)]
+        keep_order: bool,
         /// Print CSV with one row per job; lists its inputs, exit code, duration, worker, and its output or output
         /// fields
         #[arg(long, conflicts_with_all = ["dir", "json"])]
@@ -188,17 +190,19 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
             let mut retried = Vec::new();
             let code = batch.for_each(Access::Change, "retry", |batch| {
                 let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
+                let ids = failed.iter().map(|(_, job)| job.view.job_id.clone()).collect();
+                retried::note_unsaved(failed.iter().map(|(_, job)| job), wait.wait.is_some());
                 let code =
                     changes.retry_many(&batch.request.to, failed).into_output(RETRIED, batch.request.style()).print();
-                retried.extend((code == exit::OK && wait.wait.is_some()).then_some(batch));
+                retried.extend((code == exit::OK && wait.wait.is_some()).then_some((batch, ids)));
                 Ok(code)
             })?;
-            Ok(code.max(names::for_each(retried, |batch| {
+            Ok(code.max(names::for_each(retried, |(batch, ids)| {
                 wait.explain_interrupt(&batch.name)?;
-                if !SavedOutputs::postponed().is_empty() || OutputMerge::load_unfinished().next().is_some() {
+                if !PendingOutputs::of(".".as_ref()).is_empty() {
                     warn_on_interrupt("repeat this command".to_owned())?;
                 }
-                Ok(batch.follow(&wait)?.max(batch.save_retried()?))
+                Ok(batch.follow(&wait)?.max(batch.save_retried(&ids)?))
             })))
         }
         BatchCommand::Cancel(all) => Ok(names::for_each(all.resolve(Access::Change)?, |work| match work {
@@ -221,10 +225,12 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
             let (jobs, gaps) = batch.all_jobs(until)?;
             Ok(gaps.report(batch.print_table(mutirao_batch::table::in_input_order(jobs), until, bom)?))
         }),
-        BatchCommand::Results { batch, dir, save, wait, .. } => batch.for_each(Access::Read, "show", |batch| {
-            wait.explain_interrupt(&batch.name)?;
-            batch.results(dir.as_deref(), save, wait.deadline())
-        }),
+        BatchCommand::Results { batch, dir, save, keep_order, wait, .. } => {
+            batch.for_each(Access::Read, "show", |batch| {
+                wait.explain_interrupt(&batch.name)?;
+                batch.results(dir.as_deref(), save, keep_order, wait.deadline())
+            })
+        }
     }
 }
 

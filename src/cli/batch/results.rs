@@ -1,20 +1,25 @@
 //! `node batch results`: prints the outputs of finished jobs, and saves any `--output` files that have not been fetched
 //! yet. With `--table`, it prints them as CSV instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, BufWriter, IsTerminal};
 use std::path::Path;
-use std::time::Instant;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
-use mutirao_batch::collect::{Collector, JobSaver, Rerun};
+use mutirao_batch::collect::{Collector, FinishedJob, InputOrder, JobSaver, Rerun};
 use mutirao_batch::table::{CsvResultTable, in_input_order, missing_rows};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::command_result::command_text;
 use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::results::{CollectedStatus, collect_results};
 use mutirao_client::engine::saving::FileLinkPools;
-use mutirao_wire::JobRecord;
+use mutirao_client::files::pending::{PendingJob, PendingOutputs};
+use mutirao_client::user_files::canonical;
+use mutirao_client::user_files::undo::{is_running, other_directories_of};
+use mutirao_os::PROGRAM;
 use mutirao_wire::text::one_line;
+use mutirao_wire::{JobId, JobRecord, JobStatus};
 
 use super::BatchArgs;
 use super::printer::{ResultPrinter, exit_code_for, report};
@@ -26,10 +31,26 @@ use crate::cli::submit::progress::{progress_bar, show};
 impl BatchArgs {
     /// Prints or saves the results, and returns the exit code. With `saves_all`, every `--output` file is saved, not
     /// only those that an earlier command in this directory left unsaved.
-    pub(super) fn results(&self, dir: Option<&Path>, saves_all: bool, until: Option<Instant>) -> CliResult {
+    pub(super) fn results(
+        &self,
+        dir: Option<&Path>,
+        saves_all: bool,
+        keeps_order: bool,
+        until: Option<Instant>,
+    ) -> CliResult {
         let (all, gaps) = self.all_jobs(until)?;
-        let (saver, jobs) = JobSaver::for_results(&self.name, in_input_order(all), dir, saves_all)?;
-        if saver.expects_files {
+        let all = in_input_order(all);
+        // With `--output-dir`, save the `--output` paths only on request: the user expects no files outside that
+        // directory.
+        let mut pending =
+            if saves_all || dir.is_none() { self.pending(&all, saves_all, until) } else { HashMap::new() };
+        // Only jobs submitted by `node each` have an input row. The others are saved by the rules of `node submit`.
+        let single = all.iter().filter(|job| job.options.row.is_none() && !saves_all);
+        let mut single = HashMap::<_, _>::from_iter(single.filter_map(|job| pending.remove_entry(&job.view.job_id)));
+        let numbers = HashMap::<_, _>::from_iter(all.iter().map(|job| job.view.job_id.clone()).zip(1..));
+        let (saver, jobs) = JobSaver::for_results(&self.name, &all, pending, dir, saves_all)?;
+        let has_single = !single.is_empty();
+        if saver.expects_files || has_single {
             warn_on_interrupt("repeat this command".to_owned())?;
         }
         let total = jobs.len();
@@ -38,13 +59,66 @@ impl BatchArgs {
         let mut printer =
             ResultPrinter { request, batch, bar: progress_bar(total), collector, links: Default::default() };
         let exchange = PipelinedRequests::long_polling(&request.to.open(), show);
+        let mut order = InputOrder::default();
+        let mut print = |job: &FinishedJob<'_>| printer.show(job, b"");
         let outcome = collect_results(&jobs, exchange, until, &mut |jobs, _| {
-            jobs.iter().filter(|job| job.ended).try_for_each(|job| printer.show(job, b""))
+            let mut ended = jobs.iter().filter(|job| job.ended);
+            ended.try_for_each(|job| if keeps_order { order.add(numbers[job.id], job, &mut print) } else { print(job) })
         });
+        let outcome = outcome.and_then(|counts| Ok(order.release(true, &mut print).map(|()| counts)?));
         printer.report_saving();
-        let code = printer.finish(outcome, Some(total as u64), Some(Rerun::Retry));
+        let mut code = exit::OK;
+        if outcome.is_ok() && has_single {
+            code = self.save_succeeded(|job| single.remove(&job.view.job_id).unwrap_or_default())?;
+        }
+        if printer.bar.suspend(|| self.note_directories(&all, request.json || dir.is_some())) || has_single {
+            printer.collector.tally.left_on_master = 0;
+        }
+        let code = code.max(printer.finish(outcome, Some(total as u64), Some(Rerun::Retry)));
         printer.collector.saver.saved.report();
         Ok(gaps.report(code))
+    }
+
+    /// What is left to save of these jobs in the current directory. While their own command still runs, it saves the
+    /// files itself, so this waits for it no later than `until`.
+    fn pending(&self, jobs: &[JobRecord], includes_undone: bool, until: Option<Instant>) -> HashMap<JobId, PendingJob> {
+        let here = Path::new(".");
+        let load = |skips_interrupted| {
+            let mut all = PendingOutputs::of(here);
+            all.skips_interrupted = skips_interrupted;
+            all.includes_undone = includes_undone;
+            let pending = jobs.iter().map(|job| (job.view.job_id.clone(), all.of_job(job)));
+            HashMap::from_iter(pending.filter(|(_, pending)| !pending.is_empty()))
+        };
+        let is_running = || is_running(self.name.as_str(), here);
+        if !self.request.json && is_running() && !load(false).is_empty() {
+            eprintln!("note: the command that started this batch is still running, and saves its outputs");
+            while is_running() && until.is_none_or(|until| Instant::now() < until) {
+                sleep(Duration::from_millis(200));
+            }
+        }
+        load(self.request.json || is_running())
+    }
+
+    /// Names the directories in which outputs of these jobs are left to save, and returns whether there are any.
+    /// `includes_own` means that this command does not save those of the current directory.
+    fn note_directories(&self, jobs: &[JobRecord], includes_own: bool) -> bool {
+        let (batch, here) = (self.name.as_str(), Path::new("."));
+        let mut directories = other_directories_of(batch, here);
+        directories.extend(includes_own.then(|| canonical(here)));
+        directories.retain(|directory| {
+            let pending = PendingOutputs::of(directory);
+            let mut wanted = jobs.iter().filter(|job| job.view.status == JobStatus::Ok || !job.view.status.is_ended());
+            wanted.any(|job| !pending.of_job(job).is_empty()) && !is_running(batch, directory)
+        });
+        for directory in &directories {
+            let moved = if directory.is_dir() { "" } else { ", or wherever that directory is now" };
+            eprintln!(
+                "note: some outputs of this batch are not in their places yet; to save them, run `{PROGRAM} batch \
+                 results {batch} --wait` in {directory:?}{moved}"
+            );
+        }
+        !directories.is_empty()
     }
 
     /// Prints the table of these jobs, waiting for them no later than `until`. Returns the exit code.
@@ -107,6 +181,7 @@ impl BatchArgs {
                 "note: {missing} inputs have no row: their jobs were not accepted, have expired, or cannot be reached"
             );
         }
+        self.note_directories(&jobs, true);
         let code = report(counts, 0);
         Ok(if is_incomplete || table.shortened + missing > 0 { exit::FAILURE } else { code })
     }

@@ -14,6 +14,7 @@ use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::results::{CollectedJob, CollectedStatus, OutcomeCounts, ResultsError, collect_results};
 use mutirao_client::engine::saving::JobDescription;
 use mutirao_client::engine::spill_map::SpillQueue;
+use mutirao_client::files::saved::OutputKind;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, BatchName, Body, JobId, JobStatus};
 
@@ -84,6 +85,10 @@ impl<'a> EachCollector<'a> {
         paths.saved.files.start_run(batch, &plan.record.run, is_shared);
         let dir = args.results.clone();
         let expects_files = dir.is_some() || paths.edits.is_some();
+        if expects_files {
+            paths.saved.set_undone(&plan.record.run, false);
+        }
+        dir.iter().for_each(|dir| paths.saved.expect_folders(dir));
         let saver = JobSaver { saved: paths.saved.clone(), dir, expects_files, ..JobSaver::default() };
         let mut collector = Collector::new(saver)?;
         if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
@@ -128,6 +133,9 @@ impl<'a> EachCollector<'a> {
         let is_finished = is_over && collector.delivery != Delivery::Failed;
         self.printer.report_saving();
         let is_complete = outcome.is_ok() && self.printer.collector.delivery == Delivery::Complete;
+        if let (Some(dir), true) = (&self.args.results, is_complete && is_finished && progress.counts.failed == 0) {
+            self.printer.collector.saver.saved.settle(dir, OutputKind::Folders);
+        }
         let rerun = if self.args.job.update { Rerun::RepeatUpdate } else { Rerun::Retry };
         // Don't suggest a retry after a halt, because it would omit the inputs that were never started.
         let code = self.printer.finish(outcome, total, progress.halted.is_none().then_some(rerun));

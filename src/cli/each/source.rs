@@ -2,6 +2,7 @@
 //! invalid or refused, `--halt` triggers, or the outputs are no longer being read.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, Select, TryRecvError};
@@ -14,6 +15,7 @@ use mutirao_client::engine::record::SubmissionRecord;
 use mutirao_client::engine::saving::folder_of;
 use mutirao_client::engine::submitter::SubmitVerdict;
 use mutirao_client::engine::{Error, JobSource, NextJob, SubmitSummary};
+use mutirao_client::files::saved::OutputKind;
 use mutirao_client::waiting::check_no_worker;
 use mutirao_os::PROGRAM;
 use mutirao_wire::{Address, BatchName, Body, JobId};
@@ -44,6 +46,8 @@ pub(super) struct EachJobSource<'a> {
 struct InputProgress {
     /// The number of the last input that was supplied.
     last: u64,
+    /// The `--output` paths of that input.
+    outputs: Vec<PathBuf>,
     /// The unfinished jobs by input number, tracked only if their count is limited. Accepted jobs also have their
     /// master and id.
     in_flight: BTreeMap<u64, Option<(Address, JobId)>>,
@@ -181,6 +185,12 @@ impl JobSource for EachJobSource<'_> {
         match next.map(|input| self.template.job(input?)) {
             Ok(Ok((draft, key_suffix, about))) => {
                 self.progress.last = about.0;
+                self.progress.outputs = about.2.iter().cloned().map(path_from_bytes).collect();
+                if draft.done_by.is_none() {
+                    let saved = &self.template.paths.saved;
+                    let key = format!("{}-{key_suffix}", saved.files.run_id().unwrap_or_default());
+                    saved.expect_job(&key, &self.progress.outputs, OutputKind::Named);
+                }
                 if self.template.args.max_in_flight().is_some() {
                     self.progress.in_flight.insert(about.0, None);
                 }
@@ -262,6 +272,13 @@ impl JobSource for EachJobSource<'_> {
         // because a job is reused only if it had the current version of the files.
         if let (Some(merge), false) = (&self.template.paths.merge, self.template.args.job.update) {
             merge.keep(job);
+        }
+        let BatchPaths { saved, merge, edits, .. } = &self.template.paths;
+        if !edits.as_ref().is_some_and(|edits| edits.is_skipped(job)) {
+            saved.expect_kept(job, &self.progress.outputs);
+            if let (Some(merge), true) = (merge, self.template.args.job.update) {
+                merge.take_over(job);
+            }
         }
     }
 

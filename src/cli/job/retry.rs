@@ -62,6 +62,7 @@ impl RetryArgs {
         };
         match retry(&mut master, job, &self.options(self.cancelled), &self.input, &exclusions) {
             Ok(RetriedJob { line, job, before }) => {
+                note_unsaved(before.iter(), false);
                 self.note_unchanged_files(before.iter());
                 self.warn_of_outdated_jobs(&request.to, &Vec::from_iter(&before));
                 CommandOutput::answer(Ok((vec![line], &job)), request.style(), |job| {
@@ -133,8 +134,7 @@ impl RetryArgs {
         }
     }
 
-    fn note_unchanged_files<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord> + Clone) {
-        note_unsaved(jobs.clone());
+    fn note_unchanged_files<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord>) {
         if self.input.is_empty() {
             // Job records do not say whether a job has input files. Assume that it has some, unless it is a command
             // that sets its own working directory (`dir`).

@@ -20,7 +20,7 @@ use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::edits::EditTracker;
 use mutirao_client::files::inputs::{Exclusions, InputFiles, InputNaming};
 use mutirao_client::files::outputs::JobOutputs;
-use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::files::saved::{OutputKind, SavedOutputs};
 use mutirao_client::files::{TRANSFER_OBSERVER, TransferObserver, is_dash, max_file_bytes, replace};
 use mutirao_files::attached::{internal_outputs, requested_output};
 use mutirao_files::local::with_path;
@@ -276,14 +276,18 @@ impl OutputSaver<'_> {
 
     /// Like [`OutputSaver::save`], but also records which inputs an `--update` job has edited in place.
     fn save_and_record(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
-        let Some((edits, line)) = self.edits else { return self.save(outputs, job) };
+        let (edits, line) = self.edits.unzip();
+        let is_ok = job.status == JobStatus::Ok;
         let mut took_result = false;
-        edits.on_accepted(0, &job.job_id, false);
-        EditTracker::record([edits], (&job.job_id, line), self.saved, || {
-            took_result = self.save(outputs, job)?;
-            Ok((job.status == JobStatus::Ok).then(Vec::new))
+        edits.into_iter().for_each(|edits| edits.on_accepted(0, &job.job_id, false));
+        self.saved.saving(&job.job_id, if is_ok { self.files } else { &[] }, || {
+            let edited = EditTracker::record(edits, (&job.job_id, line.unwrap_or_default()), self.saved, || {
+                took_result = self.save(outputs, job)?;
+                Ok(is_ok.then(Vec::new))
+            });
+            Ok(edited?.is_some())
         })?;
-        edits.finish();
+        edits.into_iter().for_each(EditTracker::finish);
         Ok(took_result)
     }
 
@@ -299,6 +303,9 @@ impl OutputSaver<'_> {
         // A failed job's output must not replace a good file.
         if job.status != JobStatus::Ok {
             return all.map(|()| false);
+        }
+        if let (Some(dir), Ok(())) = (self.dir, &all) {
+            self.saved.settle(dir, OutputKind::Directory);
         }
         let mut found = Vec::new();
         let mut missing = Vec::new();

@@ -27,7 +27,7 @@ use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft, long_output_set, new_key, single};
 use mutirao_client::files::edits::{EditCandidate, EditTracker};
-use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::files::saved::{OutputKind, SavedOutputs};
 use mutirao_client::job_output::{Following, OutputWriter};
 use mutirao_client::waiting::{JobWaiter, check_no_worker};
 use mutirao_conventions::software;
@@ -223,6 +223,10 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     args.files.saver(saved).check()?;
     let mut master = plan.prepare_one(&mut draft, args.key.is_some())?;
     args.files.expect_outputs(&mut draft.submit, saved);
+    if let (Some(_), Some(key)) = (&draft.options.batch, &draft.submit.key) {
+        saved.expect_job(key, &args.files.output, OutputKind::Named);
+        saved.expect_job(key, args.files.output_dir.as_slice(), OutputKind::Directory);
+    }
     // A preempted job continues from its checkpoint, so the output of each attempt continues that of the one before.
     let is_resumed = draft.options.preemptible && draft.options.checkpoint.is_some();
     let following = if draft.options.retry_on_exit || is_resumed { Following::EveryAttempt } else { Following::NewJob };

@@ -1,9 +1,10 @@
 //! Decides where the files of a finished job go.
 //!
 //! *Named* outputs are the paths of `--output`. A *merge* applies all of a job's changes to the user's directory, for
-//! `--output .`. Both are *postponed* if the job fails or was submitted with `--detach`: a later command in the same
-//! directory then finds them in the client's records.
+//! `--output .`. Both are *pending* until they are saved. If the job fails, or its run is detached or stopped, a later
+//! command in the same directory finds them in the client's records.
 
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -14,6 +15,7 @@ use mutirao_client::engine::saving::{JobDescription, save_folder, save_named};
 use mutirao_client::files::edits::EditTracker;
 use mutirao_client::files::merge::{JobToMerge, OutputMerge};
 use mutirao_client::files::outputs::JobOutputs;
+use mutirao_client::files::pending::PendingJob;
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_files::listing::unescape;
 use mutirao_wire::command::CommandSpec;
@@ -38,59 +40,63 @@ pub struct JobSaver {
     pub edits: Vec<Arc<EditTracker>>,
     /// Whether any job has files to save.
     pub expects_files: bool,
-    /// Whether earlier commands submitted the jobs. A merge then applies only to those jobs that it still awaits.
-    pub is_later: bool,
+    /// What is left to save of each job, if earlier commands submitted them.
+    pub pending: Option<HashMap<JobId, PendingJob>>,
 }
 
 impl JobSaver {
-    /// A saver for jobs that earlier commands submitted. `destinations` are the `output_dirs` of [`SavedOutputs::new`].
-    pub fn later(batch: &BatchName, destinations: Vec<PathBuf>, merges: Vec<Arc<OutputMerge>>) -> JobSaver {
+    /// A saver for jobs that earlier commands submitted. `dir` is as in [`JobSaver::dir`].
+    pub fn later(batch: &BatchName, pending: HashMap<JobId, PendingJob>, dir: Option<&Path>) -> JobSaver {
+        let dir = dir.map(Path::to_owned);
+        let destinations = BTreeSet::from_iter(pending.values().flat_map(|job| &job.output_dirs).chain(&dir).cloned());
+        let expects_files = !destinations.is_empty();
         let saved = SavedOutputs::new(Some(batch), destinations, false);
-        let edits = EditTracker::with_unsaved_jobs().into_iter().map(Arc::new).collect();
-        JobSaver { saved, dir: None, merges, edits, expects_files: true, is_later: true }
+        let edits = if pending.is_empty() { Vec::new() } else { EditTracker::with_unsaved_jobs(&saved) };
+        let edits = edits.into_iter().map(Arc::new).collect();
+        let mut merges = Vec::from_iter(pending.values().filter_map(|job| job.merge.clone()));
+        merges.sort_by_key(Arc::as_ptr);
+        merges.dedup_by_key(|merge| Arc::as_ptr(merge));
+        JobSaver { saved, dir, merges, edits, expects_files, pending: Some(pending) }
     }
 
     /// Plans the collection of jobs that earlier commands submitted, and returns them ready to be awaited. With
-    /// `saves_all`, every named output is saved, and not only the postponed ones.
+    /// `saves_all`, every named output is saved, and not only the `pending` ones.
     pub fn for_results(
         batch: &BatchName,
-        all: Vec<JobRecord>,
+        all: &[JobRecord],
+        pending: HashMap<JobId, PendingJob>,
         dir: Option<&Path>,
         saves_all: bool,
     ) -> Result<(JobSaver, Receiver<(JobId, JobDescription)>), NoNamedOutputs> {
-        // With `--output-dir`, save the `--output` paths only on request: the user expects no files outside that
-        // directory.
-        let saves = saves_all || dir.is_none();
-        let awaits_any = |merge: &OutputMerge| saves && all.iter().any(|job| merge.awaits(&job.view.job_id));
-        let merges = Vec::from_iter(OutputMerge::load_unfinished().filter(awaits_any).map(Arc::new));
-        let mut postponed = SavedOutputs::postponed();
-        let mut destinations =
-            Vec::from_iter(dir.or((!merges.is_empty()).then_some(Path::new("."))).map(Path::to_owned));
+        let mut saver = JobSaver::later(batch, pending, dir);
+        saver.expects_files |= saves_all;
         let (add, jobs) = crossbeam_channel::unbounded();
         for job in all {
-            let outputs = match postponed.remove(job.view.job_id.as_str()) {
-                // Only jobs submitted by `node each` have an input row.
-                Some(unsaved) if saves && job.options.row.is_some() => {
-                    destinations.extend(unsaved.iter().map(|unsaved| PathBuf::from(&unsaved.output_dir)));
-                    unsaved.into_iter().map(|unsaved| unsaved.path.into()).collect()
-                }
-                _ if saves_all && merges.is_empty() => named_outputs(&job)?,
+            let outputs = match saver.pending_of(&job.view.job_id) {
+                Some(pending) if !pending.files.is_empty() => pending.files.clone(),
+                _ if saves_all && saver.merges.is_empty() => named_outputs(job)?,
                 _ => Vec::new(),
             };
-            let text = command_text(&job);
+            let text = command_text(job);
             let work = JobDescription { text, is_shell: runs_command(&job.view), has_files: true, outputs };
-            add.send((job.view.job_id, work)).expect("the receiver is still here");
+            add.send((job.view.job_id.clone(), work)).expect("the receiver is still here");
         }
-        destinations.sort();
-        destinations.dedup();
-        let expects_files = saves_all || !destinations.is_empty();
-        let dir = dir.map(Path::to_owned);
-        Ok((JobSaver { dir, expects_files, ..JobSaver::later(batch, destinations, merges) }, jobs))
+        Ok((saver, jobs))
+    }
+
+    /// What an earlier command has left to save of this job.
+    pub fn pending_of(&self, job: &JobId) -> Option<&PendingJob> {
+        self.pending.as_ref()?.get(job)
+    }
+
+    /// The directory in which this job gets a folder.
+    fn folder_in(&self, job: &JobId) -> Option<&PathBuf> {
+        self.dir.as_ref().or_else(|| self.pending_of(job)?.folder_in.as_ref())
     }
 
     /// Whether the user has given a destination for files of this job.
     pub(super) fn wants(&self, job: &FinishedJob<'_>) -> bool {
-        self.dir.is_some() || !self.merges.is_empty() || !job.info.outputs.is_empty()
+        self.folder_in(job.id).is_some() || !self.merges.is_empty() || !job.info.outputs.is_empty()
     }
 
     /// Whether this job was skipped because an earlier run already applied its edits.
@@ -108,28 +114,39 @@ impl JobSaver {
             Ok(true)
         } else {
             let ended = JobToMerge { id: job.id, is_ok: job.status.is_ok(), line: &job.info.text, outputs };
-            self.apply(&ended, saved, || save_named(outputs, &job.info.outputs, saved))
+            self.apply(&ended, &job.info.outputs, saved, || save_named(outputs, &job.info.outputs, saved))
         };
-        let in_folder = self.dir.as_ref().map_or(Ok(()), |dir| save_folder(job, outputs, dir, saved));
+        let in_folder = self.folder_in(job.id).map_or(Ok(()), |dir| save_folder(job, outputs, dir, saved));
         is_applied.and_then(|is_applied| in_folder.map(|()| is_applied))
     }
 
-    /// Merges a job's changes, saves its named outputs with `save_named`, and records its in-place edits. `saved` must
-    /// be [`SavedOutputs::for_job`]. Returns false if the job has failed or cannot be merged.
+    /// Merges a job's changes, saves its `named` outputs with `save_named`, and records its in-place edits. `saved`
+    /// must be [`SavedOutputs::for_job`]. Returns false if the job has failed or cannot be merged.
     pub fn apply(
         &self,
         job: &JobToMerge<'_>,
+        named: &[PathBuf],
         saved: &SavedOutputs,
         save_named: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<bool> {
-        let edited = EditTracker::record(self.edits.iter().map(Arc::as_ref), (job.id, job.line), saved, || {
-            let merge = self.merges.iter().find(|merge| !self.is_later || merge.awaits(job.id));
-            // Without a merge, save the named outputs only if the job succeeded, so that a failed job's outputs cannot
-            // replace good files.
-            let edited = merge.map_or(Ok(job.is_ok.then(Vec::new)), |merge| merge.apply(job, saved))?;
-            edited.map(|edited| save_named().map(|()| edited)).transpose()
-        });
-        Ok(edited?.is_some())
+        let merge = match self.pending {
+            Some(_) => self.pending_of(job.id).and_then(|pending| pending.merge.as_ref()),
+            None => self.merges.first(),
+        };
+        let save = || {
+            EditTracker::record(self.edits.iter().map(Arc::as_ref), (job.id, job.line), saved, || {
+                // Without a merge, save the named outputs only if the job succeeded, so that a failed job's outputs cannot
+                // replace good files.
+                let edited = merge.map_or(Ok(job.is_ok.then(Vec::new)), |merge| merge.apply(job, saved))?;
+                edited.map(|edited| save_named().map(|()| edited)).transpose()
+            })
+        };
+        // The job stays pending until its edits are recorded, because a later command would otherwise roll them back.
+        let is_applied = saved.saving(job.id, if job.is_ok { named } else { &[] }, || Ok(save()?.is_some()))?;
+        if let (Some(merge), true) = (merge, is_applied) {
+            merge.settle(job.id);
+        }
+        Ok(is_applied)
     }
 
     /// A warning if `dir` has more folders than this number of jobs, which `DIR/*/stdout` would mix with their results.

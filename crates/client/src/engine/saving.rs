@@ -14,6 +14,7 @@ use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Address, JobId, Json, Stream};
+use serde::{Deserialize, Serialize};
 
 use super::naming::name_in_job;
 use super::results::{CollectedJob, CollectedStatus};
@@ -24,6 +25,7 @@ use crate::files::replace;
 use crate::files::saved::SavedOutputs;
 
 /// The details of a job that are needed to save its outputs.
+#[derive(Clone, Default, Deserialize, Serialize)]
 pub struct JobDescription {
     /// The job's command, or else its parameters.
     pub text: String,
@@ -32,6 +34,7 @@ pub struct JobDescription {
     /// include it.
     pub has_files: bool,
     /// The destinations of the files that `--output` names.
+    #[serde(with = "crate::json_lines::paths")]
     pub outputs: Vec<PathBuf>,
 }
 

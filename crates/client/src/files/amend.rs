@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use mutirao_auth::nonce;
 use mutirao_files::link::{InputAmendment, LinkPool, LinkRequest, TransferPeer};
 use mutirao_files::{Object, listing};
-use mutirao_wire::{JobId, JobOptions, JobRecord, RetryRequest, ServiceName, quote};
+use mutirao_wire::{JobId, JobOptions, JobRecord, JobStatus, RetryRequest, ServiceName, quote};
 
 use super::inputs::{Exclusions, InputFiles, InputNaming, name_of};
 use super::upload::{FileSetHold, SharedInputs};
@@ -33,11 +33,12 @@ pub fn amend<'a>(
     let inputs = InputFiles::find(paths, InputNaming::AsTyped, exclusions)?;
     let paths = names_in(&inputs, paths)?;
     let mut uploaded = JobOptions::default();
-    let (_, hold) = SharedInputs::begin(inputs, &nonce(), master, &mut uploaded)?;
+    let (sent, hold) = SharedInputs::begin(inputs, &nonce(), master, &mut uploaded)?;
     let from = uploaded.files.expect("an upload names its set").to_string();
     let pool = LinkPool::default();
     let connect = |_| open_link(master);
-    let amendment = Some(InputAmendment { from, paths, for_replacement: false });
+    let amendment = Some(InputAmendment { from, paths: paths.clone(), for_replacement: false });
+    let mut retried = Vec::new();
     let mut added = BTreeSet::new();
     for (job, retry) in jobs {
         let request = LinkRequest {
@@ -53,7 +54,11 @@ pub fn amend<'a>(
         })?);
         retry.tree = job.options.tree || uploaded.tree;
         added.extend(answer.added);
+        if matches!(job.view.status, JobStatus::Nok | JobStatus::Buried) || retry.options.cancelled {
+            retried.push(job);
+        }
     }
+    super::pending::record_retry(Path::new("."), &retried, &paths, &sent.shared);
     if !added.is_empty() {
         let names = Vec::from_iter(added.iter().filter_map(|it| listing::unescape(it)).map(|it| format!("{it:?}")));
         note(&format!(

@@ -2,17 +2,19 @@
 //! several commands may append concurrently. A lost or corrupt line only makes its file unknown, and unknown files are
 //! never deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::Object;
-use mutirao_os::state_directory;
+use mutirao_wire::batch::digest;
 use serde::{Deserialize, Serialize};
 
 use crate::json_lines::{self, Journal, StoredPath};
+use crate::user_files::canonical;
+use crate::user_files::records::{DirectoryMove, journal_of};
 
 /// The origin of the file at an output's path.
 #[derive(Clone, Copy, Deserialize, PartialEq, Serialize)]
@@ -41,15 +43,46 @@ pub(super) struct JournalEntry {
     pub command: Option<u64>,
 }
 
-/// A path of `--output` that was not saved, because its job has failed.
-#[derive(Clone, Deserialize, Serialize)]
-pub struct PostponedOutput {
+/// What is saved at the path of a [`PostponedOutput`].
+#[derive(Clone, Copy, Default, Deserialize, PartialEq, Serialize)]
+pub enum OutputKind {
+    /// One output, for `--output`.
+    #[default]
+    Named,
+    /// All files of the job, for `submit --output-dir`.
+    Directory,
+    /// A folder for each job of a run, for `each --output-dir`.
+    Folders,
+}
+
+#[derive(Clone, Copy, Default, Deserialize, PartialEq, Serialize)]
+pub(super) enum OutputStage {
+    /// The job has failed or was detached.
+    #[default]
+    Postponed,
+    /// A command waits for the job.
+    Expected,
+    /// A command has begun to save the output, so a file at or below its path does not show that it is complete.
+    Saving,
+}
+
+/// A destination of outputs that are not saved yet.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct PostponedOutput {
+    /// The job's id. Empty if it was not known.
     pub job: String,
+    /// The job's key, if its id was not known. For [`OutputKind::Folders`], the start of the keys.
+    pub key: Option<String>,
     /// The path as the user typed it.
     pub path: OsString,
     /// The output directory of the path.
     #[serde(rename = "place")]
     pub output_dir: OsString,
+    pub run: Option<String>,
+    pub batch: Option<String>,
+    pub kind: OutputKind,
+    pub stage: OutputStage,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -58,6 +91,10 @@ pub(super) enum JournalChange {
     Set(JournalEntry),
     Gone,
     Unsaved(PostponedOutput),
+    /// Nothing is left to save at the path.
+    Settled,
+    /// Whether the run or job with this id is undone. The line's path is empty.
+    Undone(String, bool),
 }
 
 /// The result of replaying all journal changes, keyed by canonical path.
@@ -65,6 +102,7 @@ pub(super) enum JournalChange {
 pub(super) struct JournalState {
     pub entries: BTreeMap<PathBuf, JournalEntry>,
     pub unsaved: BTreeMap<PathBuf, PostponedOutput>,
+    pub undone: BTreeSet<String>,
 }
 
 impl JournalState {
@@ -81,12 +119,19 @@ impl JournalState {
         match change {
             JournalChange::Set(entry) => {
                 for ancestor in path.ancestors() {
-                    self.unsaved.remove(ancestor);
+                    let is_replaced =
+                        |it: &PostponedOutput| it.stage != OutputStage::Saving && it.kind == OutputKind::Named;
+                    if self.unsaved.get(ancestor).is_some_and(is_replaced) {
+                        self.unsaved.remove(ancestor);
+                    }
                 }
                 self.entries.insert(path, entry);
             }
             JournalChange::Gone => _ = self.entries.remove(&path),
             JournalChange::Unsaved(unsaved) => _ = self.unsaved.insert(path, unsaved),
+            JournalChange::Settled => _ = self.unsaved.remove(&path),
+            JournalChange::Undone(id, true) => _ = self.undone.insert(id),
+            JournalChange::Undone(id, false) => _ = self.undone.remove(&id),
         }
     }
 }
@@ -103,8 +148,13 @@ pub(super) struct SaveJournal {
 
 impl SaveJournal {
     pub(super) fn state(&mut self) -> &JournalState {
-        let read = || JournalState::read(&json_lines::open_to_read(&location()?)?);
-        self.state.get_or_insert_with(|| read().unwrap_or_default())
+        self.state.get_or_insert_with(|| SaveJournal::read(&canonical(Path::new("."))))
+    }
+
+    /// Reads the journal of this canonical directory. One that is missing or unreadable counts as empty.
+    pub(super) fn read(directory: &Path) -> JournalState {
+        let file = journal_of(directory).and_then(|path| json_lines::open_to_read(&path));
+        file.and_then(|file| JournalState::read(&file)).unwrap_or_default()
     }
 
     /// Appends a change, and warns the user once if that fails.
@@ -133,16 +183,30 @@ impl SaveJournal {
 }
 
 pub(super) fn location() -> io::Result<PathBuf> {
-    let base = state_directory().map_err(io::Error::other)?;
-    Ok(base.join("saved").join(json_lines::name_for(&std::env::current_dir()?)))
+    journal_of(&canonical(Path::new(".")))
+}
+
+pub(super) fn digest_of(dir: &Path) -> u64 {
+    digest([dir.as_os_str().as_encoded_bytes()])
+}
+
+/// Updates the digest of the output directory in a line whose path is about to be moved.
+pub(crate) fn move_digest(line: &mut serde_json::Value, step: &DirectoryMove<'_>) {
+    if let Ok((StoredPath(path), JournalChange::Set(entry))) = Deserialize::deserialize(&*line)
+        && let Some(dir) = path.ancestors().find(|dir| digest_of(dir) == entry.output_dir_digest)
+    {
+        let entry = JournalEntry { output_dir_digest: digest_of(&step.apply(dir)), ..entry };
+        line[1] = serde_json::json!(JournalChange::Set(entry));
+    }
 }
 
 /// The lines of a compacted journal. Entries whose files are missing are dropped, except for `newest`, whose file is
 /// about to be written.
 fn live_lines(file: &File, newest: &Path) -> io::Result<Vec<u8>> {
-    let JournalState { mut entries, unsaved } = JournalState::read(file)?;
+    let JournalState { mut entries, unsaved, undone } = JournalState::read(file)?;
     entries.retain(|path, _| path == newest || path.symlink_metadata().is_ok());
     let entries = entries.into_iter().map(|(path, entry)| (StoredPath(path), JournalChange::Set(entry)));
     let unsaved = unsaved.into_iter().map(|(path, unsaved)| (StoredPath(path), JournalChange::Unsaved(unsaved)));
-    json_lines::lines(entries.chain(unsaved))
+    let undone = undone.into_iter().map(|id| (StoredPath(PathBuf::new()), JournalChange::Undone(id, true)));
+    json_lines::lines(entries.chain(unsaved).chain(undone))
 }

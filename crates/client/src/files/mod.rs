@@ -5,6 +5,7 @@
 //!   inputs    finds the inputs of jobs;  upload: makes file sets of them;  uploader: sends what a master lacks
 //!   outputs   lists and downloads a job's outputs;  sinks: writes them to hidden files
 //!   saved     decides what an output replaces;  journal: records saved outputs;  incidental: unintended inputs
+//!   pending   the outputs that earlier commands have left unsaved
 //!   merge     applies the jobs' changes to the current directory;  guests: those of them that get a warning
 //!   edits     tracks in-place edits, so that repeating a command does not apply them twice
 //!   datasets  large inputs that jobs only read
@@ -23,10 +24,11 @@ pub mod edits;
 mod guests;
 pub mod incidental;
 pub mod inputs;
-mod journal;
+pub(crate) mod journal;
 pub mod live;
 pub mod merge;
 pub mod outputs;
+pub mod pending;
 pub mod provenance;
 pub mod reproduce;
 pub mod saved;

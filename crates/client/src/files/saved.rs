@@ -16,14 +16,13 @@ use std::time::SystemTime;
 
 use mutirao_files::{FileEntry, Object};
 use mutirao_os::{FileStamp, PROGRAM, is_write_protected, nanoseconds_of};
-use mutirao_wire::batch::digest;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{BatchName, JobId};
 
 use super::guests::GuestChanges;
 pub(super) use super::journal::FileSource;
-pub use super::journal::PostponedOutput;
-use super::journal::{JournalChange, JournalEntry, SaveJournal};
+pub use super::journal::OutputKind;
+use super::journal::{JournalChange, JournalEntry, OutputStage, PostponedOutput, SaveJournal, digest_of};
 use super::{format_paths, is_dash, note, warn};
 use crate::user_files::links::LinkBounds;
 use crate::user_files::undo::UndoReport;
@@ -49,6 +48,8 @@ pub struct SavedOutputs {
     /// The digest of the command, if it uses `--output .`. Except with `--update`, its jobs then receive earlier
     /// outputs as inputs, as they would if they ran locally.
     pub merging_command: Option<u64>,
+    /// The run whose outputs are being saved, if another command has started it.
+    pub earlier_run: Option<String>,
     /// The command's start time, in Unix nanoseconds.
     started_at: i64,
     state: Arc<Mutex<SavedOutputsState>>,
@@ -103,6 +104,7 @@ impl SavedOutputs {
             output_dirs: output_dirs.into_iter().map(|dir| canonical(&dir)).collect(),
             is_update,
             merging_command: None,
+            earlier_run: None,
             started_at: nanoseconds_of(SystemTime::now()),
             state: Arc::default(),
         }
@@ -423,7 +425,13 @@ impl SavedOutputs {
         if !reverted.is_empty() {
             note(&format!("older outputs have replaced the newer results in {}{undo}", format_paths(&reverted)));
         }
-        if self.files.trashed_bytes() >= MEASURE_THRESHOLD
+        if let size @ 1.. = self.files.trash_on_full_disks() {
+            note(&format!(
+                "the disk is short of space, and the trash holds {} of old versions on it; `{PROGRAM} trash empty` \
+                 frees that space, but they can then no longer be restored",
+                bytes_text(size)
+            ));
+        } else if self.files.trashed_bytes() >= MEASURE_THRESHOLD
             && let size @ LARGE_TRASH_BYTES.. = trash::size()
         {
             note(&format!(
@@ -443,27 +451,88 @@ impl SavedOutputs {
         self.state().protected.insert(canonical(path));
     }
 
-    /// Leaves the paths of a failed job's `--output` as they are, and records them for a retry.
+    /// Records the destinations of the job with this key. Call it before submitting the job.
+    pub fn expect_job(&self, key: &str, paths: &[PathBuf], kind: OutputKind) {
+        let key = Some(key.to_owned());
+        self.record_unsaved(paths, &PostponedOutput { key, kind, stage: OutputStage::Expected, ..Default::default() });
+    }
+
+    /// Records the `--output` paths of an earlier job that this run keeps.
+    pub fn expect_kept(&self, job: &JobId, paths: &[PathBuf]) {
+        let stage = OutputStage::Expected;
+        self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), stage, ..Default::default() });
+    }
+
+    /// Records that each job of this run gets a folder in `dir`.
+    pub fn expect_folders(&self, dir: &Path) {
+        let key = if self.is_update { None } else { self.files.run_id() };
+        let (kind, stage, batch) = (OutputKind::Folders, OutputStage::Expected, self.batch.clone());
+        self.record_unsaved(&[dir.to_owned()], &PostponedOutput { key, kind, stage, batch, ..Default::default() });
+    }
+
+    /// Leaves the paths of a failed or detached job's `--output` as they are, and records them for a later command.
     pub fn postpone(&self, job: &JobId, paths: &[PathBuf]) {
+        self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), ..Default::default() });
+        paths.iter().filter(|path| !is_dash(path)).for_each(|path| self.protect(path));
+    }
+
+    /// Calls `save` for a job's `--output` paths. They count as unsaved unless it returns true.
+    pub fn saving(&self, job: &JobId, paths: &[PathBuf], save: impl FnOnce() -> io::Result<bool>) -> io::Result<bool> {
+        let stage = OutputStage::Saving;
+        self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), stage, ..Default::default() });
+        // Resolve the paths first, because an output may be a symlink.
+        let recorded = Vec::from_iter(paths.iter().filter(|path| !is_dash(path)).map(|path| canonical(path)));
+        let is_saved = save()?;
+        if is_saved {
+            recorded.iter().for_each(|path| self.state().journal.record(path, JournalChange::Settled));
+        }
+        Ok(is_saved)
+    }
+
+    /// Records that nothing is left to save at this destination.
+    pub fn settle(&self, typed: &Path, kind: OutputKind) {
+        let path = self.unsaved_path(typed, kind);
+        self.state().journal.record(&path, JournalChange::Settled);
+    }
+
+    /// Records whether the run or job with this id is undone. No later command saves the rest of an undone one.
+    pub fn set_undone(&self, id: &str, is_undone: bool) {
+        self.state().journal.record(Path::new(""), JournalChange::Undone(id.to_owned(), is_undone));
+    }
+
+    /// The path under which a destination is recorded. Several runs may share a directory, but an update replaces the
+    /// earlier ones of its batch.
+    fn unsaved_path(&self, typed: &Path, kind: OutputKind) -> PathBuf {
+        let owner = match kind {
+            OutputKind::Named => return canonical(typed),
+            OutputKind::Folders if self.is_update => self.batch.clone(),
+            _ => self.earlier_run.clone().or_else(|| self.files.run_id()),
+        };
+        canonical(typed).join(format!(".run-{}", owner.unwrap_or_default()))
+    }
+
+    fn record_unsaved(&self, paths: &[PathBuf], output: &PostponedOutput) {
         for typed in paths.iter().filter(|path| !is_dash(path)) {
-            let path = &canonical(typed);
-            let unsaved = PostponedOutput {
-                job: job.to_string(),
-                path: typed.into(),
-                output_dir: self.output_dir_of(path).into(),
-            };
-            self.state().journal.record(path, JournalChange::Unsaved(unsaved));
-            self.protect(path);
+            let path = self.unsaved_path(typed, output.kind);
+            let output_dir = self.output_dir_of(&path).into();
+            let unsaved =
+                PostponedOutput { path: typed.into(), output_dir, run: self.files.run_id(), ..output.clone() };
+            self.state().journal.record(&path, JournalChange::Unsaved(unsaved));
         }
     }
 
-    /// The outputs that were postponed and have not been written since, by job id.
-    pub fn postponed() -> BTreeMap<String, Vec<PostponedOutput>> {
-        let mut jobs = BTreeMap::<_, Vec<_>>::new();
-        for unsaved in SaveJournal::default().state().unsaved.values() {
-            jobs.entry(unsaved.job.clone()).or_default().push(unsaved.clone());
+    /// Records that a retry has sent these versions of files, so that the outputs of its jobs may replace them.
+    pub(super) fn accept_repaired(&self, files: impl Iterator<Item = (PathBuf, Object)>) {
+        let journal = &mut self.state().journal;
+        for (path, content) in files {
+            let state = journal.state();
+            let unsaved = path.ancestors().find_map(|top| Some((top, state.unsaved.get(top)?.clone())));
+            if let (Some((top, unsaved)), Some(entry)) = (unsaved, state.entries.get(&path).cloned()) {
+                let entry = JournalEntry { content: Some(content), source: FileSource::Input, ..entry };
+                journal.record(&path, JournalChange::Set(entry));
+                journal.record(top, JournalChange::Unsaved(unsaved));
+            }
         }
-        jobs
     }
 
     /// Removes the batch's obsolete outputs, after an update has saved all the new ones. The error names a file that
@@ -542,8 +611,4 @@ impl SavedOutputs {
 fn at_or_below<T: Clone>(all: &BTreeMap<PathBuf, T>, top: &Path) -> Vec<(PathBuf, T)> {
     let below = all.range(top.to_owned()..).take_while(|(path, _)| path.starts_with(top));
     below.map(|(path, value)| (path.clone(), value.clone())).collect()
-}
-
-fn digest_of(dir: &Path) -> u64 {
-    digest([dir.as_os_str().as_encoded_bytes()])
 }

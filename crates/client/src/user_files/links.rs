@@ -18,6 +18,7 @@ use mutirao_files::project::is_in_git;
 use mutirao_os::{FileStamp, state_directory};
 use serde::{Deserialize, Serialize};
 
+use super::records::DirectoryMove;
 use super::{canonical, canonical_parent, locked};
 use crate::json_lines::{self, Journal, StoredPath};
 
@@ -90,9 +91,24 @@ pub(super) fn record(path: &Path, text: Object, bounds: &LinkBounds) -> io::Resu
     Journal::open(&location)?.append_compacting(&location, &new, live_lines)
 }
 
+/// Records the links that were moved with a directory at their new paths.
+pub(super) fn add_moved(step: &DirectoryMove<'_>) -> io::Result<()> {
+    let Ok(records) = json_lines::open_to_read(&location()?).map(|file| read(&file)) else { return Ok(()) };
+    let moved = |path: &StoredPath| StoredPath(step.apply(path));
+    for LinkRecord { path, text, bounds } in records.values() {
+        let new = step.apply(path);
+        if new.is_symlink() && !records.contains_key(&(new.clone(), *text)) {
+            record(&new, *text, &LinkBounds { root: moved(&bounds.root), target: bounds.target.as_ref().map(moved) })?;
+        }
+    }
+    Ok(())
+}
+
 /// The bounds of the link at this canonical path, if a job has returned it.
 fn bounds_of(link: &Path) -> Option<LinkBounds> {
-    let location = location().ok()?;
+    let location = location().ok().filter(|location| location.exists())?;
+    // The link may have been recorded under an earlier path of one of its directories.
+    super::records::follow_renames(link.parent()?);
     let stamp = FileStamp::at(&location).ok()?;
     let mut loaded = locked(&LOADED);
     if loaded.as_ref().is_none_or(|(known, _)| *known != stamp) {

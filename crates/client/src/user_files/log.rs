@@ -1,8 +1,9 @@
 //! The undo log of one command: a file of JSON lines that starts with an [`UndoLogHeader`]. It is a write-ahead log, so
 //! it may list changes that never happened, but it misses none.
 //!
-//! Logs are in `logs/DIRECTORY/` of the home trash, where `DIRECTORY` stands for the command's working directory. If
-//! that cannot be written, they are in the trash of the working directory. A running command holds a lock on its log.
+//! Logs are in `logs/DIRECTORY/` of the home trash, where `DIRECTORY` is the [name](records::name_of) of the command's
+//! working directory. If that cannot be written, they are in the trash of the working directory. A running command
+//! holds a lock on its log.
 
 use std::io;
 use std::path::Path;
@@ -11,9 +12,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use mutirao_os::nanoseconds_of;
 use serde::{Deserialize, Serialize};
 
-use super::FileVersion;
 use super::directory::{DirEntry, OpenOptions};
 use super::trash::{self, LOGS, Trash};
+use super::{FileVersion, records};
 use crate::json_lines::{self, Journal, StoredPath};
 
 /// The kind of command that wrote a log.
@@ -34,6 +35,12 @@ pub(super) enum LoggedAction {
         job: Option<String>,
     },
     Redo,
+}
+
+impl LoggedAction {
+    pub(super) fn run_id(&self) -> Option<&String> {
+        if let LoggedAction::Run { id, .. } = self { Some(id) } else { None }
+    }
 }
 
 #[derive(Clone, Deserialize, Serialize)]
@@ -97,7 +104,7 @@ impl UndoLog {
     pub(super) fn create(id: &str, header: &UndoLogHeader) -> io::Result<Journal> {
         let create_in = |trash: Trash| {
             let logs = trash.dir.entry(LOGS).private_dir()?;
-            let entry = logs.entry(json_lines::name_for(&header.directory)).private_dir()?.entry(id);
+            let entry = logs.entry(records::name_of(&header.directory)).private_dir()?.entry(id);
             let mut file = Journal(entry.open(OpenOptions::new().append(true).create_new(true))?);
             // Ignore errors, because some network file systems do not support locks.
             let _: io::Result<()> = file.0.lock();
@@ -110,13 +117,19 @@ impl UndoLog {
 
     /// The logs of the commands that ran in this directory, oldest first.
     pub(super) fn for_directory(directory: &Path) -> Vec<UndoLog> {
-        let folder =
-            |trash: &Trash| Some(trash.dir.entry(LOGS).open_dir().ok()?.entry(json_lines::name_for(directory)));
+        UndoLog::named(&records::name_of(directory), directory)
+    }
+
+    /// Like [`UndoLog::for_directory`], if the name of the directory's records is known.
+    pub(super) fn named(name: &str, directory: &Path) -> Vec<UndoLog> {
+        let folder = |trash: &Trash| Some(trash.dir.entry(LOGS).open_dir().ok()?.entry(name));
         UndoLog::read_all(trash::log_trashes(directory).iter().filter_map(folder))
     }
 
     /// Reads the logs in every trash that can be found from `directory`, including the logs of other directories.
     pub(super) fn all(directory: &Path) -> Vec<UndoLog> {
+        // If the directory was renamed, this updates the paths in its logs.
+        records::name_of(directory);
         UndoLog::read_all(trash::log_trashes(directory).iter().flat_map(|trash| trash.dir.entry(LOGS).entries()))
     }
 

@@ -8,6 +8,7 @@
 //!   directory  makes each change, without following any symlink;  links: which symlinks a path may go through
 //!   partial    a new version that is being written;  version: identifies the content at a path
 //!   log        records a command's changes;  undo: reverts them
+//!   records    which directory this is, also after a rename
 //!   trash      where old versions are, and for how long
 //! ```
 //!
@@ -18,6 +19,7 @@ mod directory;
 pub mod links;
 mod log;
 mod partial;
+pub(crate) mod records;
 pub mod trash;
 pub mod undo;
 mod version;
@@ -87,6 +89,8 @@ struct UndoRecorder {
     /// The undo log file. `None` until the first line is written.
     log: Option<Journal>,
     has_warned: bool,
+    /// Whether a write has failed for lack of space.
+    was_full: bool,
     /// A counter that gives each file moved to a trash a unique name.
     count: usize,
     /// For each device number, the trash that received the last file.
@@ -133,6 +137,7 @@ impl UserFiles {
             header,
             log: None,
             has_warned: false,
+            was_full: false,
             count: 0,
             trashes: HashMap::new(),
             prepared: HashMap::new(),
@@ -151,6 +156,11 @@ impl UserFiles {
         recorder.header.action = LoggedAction::Run { id: id.to_owned(), is_shared };
         // Nothing has changed yet, so do not report an error or fall back to a trash in the working directory.
         let _: io::Result<_> = Trash::create_home().and_then(|_| recorder.log());
+    }
+
+    /// The id of the run that this command has started or resumed.
+    pub fn run_id(&self) -> Option<String> {
+        locked(&self.recorder).header.action.run_id().cloned()
     }
 
     /// Records that this command continues an earlier run, so that both are undone together.
@@ -187,10 +197,24 @@ impl UserFiles {
     /// Evicts old outputs from the disks that the command has written to, if they are low on space. `is_full` means
     /// that a write has already failed. Returns whether anything was evicted.
     pub fn free_space(&self, is_full: bool) -> bool {
+        locked(&self.recorder).was_full |= is_full;
+        self.disks().iter().filter(|dir| trash::evict(dir, is_full)).count() > 0
+    }
+
+    /// The bytes that emptying the trash would free on the disks that this command has filled, or nearly filled.
+    pub fn trash_on_full_disks(&self) -> u64 {
+        let was_full = locked(&self.recorder).was_full;
+        let has_trashed = self.trashed_bytes() > 0;
+        let is_full = |dir: &&PathBuf| was_full || (has_trashed && trash::is_short(dir));
+        self.disks().iter().filter(is_full).map(|dir| trash::size_on_disk_of(dir)).sum()
+    }
+
+    /// A directory on each disk that the command has written to.
+    fn disks(&self) -> HashSet<PathBuf> {
         let mut devices = HashSet::new();
         let mut dirs = locked(&self.recorder).download_dirs.clone();
         dirs.retain(|dir| FileStamp::at(dir).is_ok_and(|stamp| devices.insert(stamp.id.0)));
-        dirs.iter().filter(|dir| trash::evict(dir, is_full)).count() > 0
+        dirs
     }
 
     /// Starts writing a new version of a file, keeping the first `from` bytes from an earlier partial download.

@@ -64,6 +64,8 @@ pub struct UndoReport {
     pub ran_in_shared_directory: bool,
     /// Whether the batch has earlier runs in this directory.
     pub has_earlier_runs: bool,
+    /// The ids of the target's runs, or the id of its job.
+    pub targets: Vec<String>,
 }
 
 impl UndoReport {
@@ -73,10 +75,10 @@ impl UndoReport {
     }
 }
 
-/// Reverts the changes that commands in the current directory made for the target. With `is_redo`, reverts an earlier
-/// undo instead.
-pub fn undo(target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoError> {
-    let directory = canonical(Path::new("."));
+/// Reverts the changes that commands in `directory` made for the target. With `is_redo`, reverts an earlier undo
+/// instead.
+pub fn undo(directory: &Path, target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoError> {
+    let directory = canonical(directory);
     let logs = UndoLog::for_directory(&directory);
     let (batch, job) = match target {
         UndoTarget::Batch(name, _) => (Some(name.to_owned()), None),
@@ -90,6 +92,8 @@ pub fn undo(target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoErr
             UndoLog::all(&directory).into_iter().rfind(matches_target).map(|it| it.header.directory.0),
         ));
     };
+    let runs = chosen.iter().filter_map(|log| log.header.action.run_id().cloned());
+    let targets = job.clone().map_or_else(|| runs.collect(), |job| vec![job]);
     let is_reversal = |log: &&UndoLog| matches!(log.header.action, LoggedAction::Undo { .. } | LoggedAction::Redo);
     let reversals = Vec::from_iter(logs.iter().filter(is_reversal).filter(|log| log.id() > chosen[0].id()));
     let undo = LoggedAction::Undo { job: job.clone() };
@@ -114,6 +118,7 @@ pub fn undo(target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoErr
     let is_shared = |log: &&UndoLog| matches!(log.header.action, LoggedAction::Run { is_shared: true, .. });
     Ok(UndoReport {
         has_earlier_runs,
+        targets,
         ran_in_shared_directory: chosen.iter().any(is_shared),
         ..revert(&files, &changes, &moved)
     })
@@ -135,6 +140,24 @@ pub fn logged_jobs() -> Vec<String> {
     saving_logs().flat_map(|log| log.changes().unwrap_or_default()).filter_map(|change| change.job).collect()
 }
 
+/// The other directories in which this batch has run, the latest first.
+pub fn other_directories_of(batch: &str, directory: &Path) -> Vec<PathBuf> {
+    let directory = canonical(directory);
+    let mut seen = HashSet::from([directory.clone()]);
+    let runs = UndoLog::all(&directory).into_iter().rev().filter(|log| is_run_of(log, batch));
+    runs.map(|log| log.header.directory.0).filter(|other| seen.insert(other.clone())).collect()
+}
+
+/// Whether a command in this directory is still submitting or collecting a run of this batch.
+pub fn is_running(batch: &str, directory: &Path) -> bool {
+    let is_locked = |log: &UndoLog| log.lock().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+    UndoLog::for_directory(&canonical(directory)).iter().any(|log| is_run_of(log, batch) && is_locked(log))
+}
+
+fn is_run_of(log: &UndoLog, batch: &str) -> bool {
+    log.header.action.run_id().is_some() && log.header.batch.as_deref() == Some(batch)
+}
+
 /// The logs of the target's latest runs, oldest first, and whether it has earlier ones.
 fn select_logs<'a>(logs: &'a [UndoLog], target: UndoTarget<'_>) -> io::Result<(Vec<&'a UndoLog>, bool)> {
     let logs = logs.iter().filter(|log| matches!(log.header.action, LoggedAction::Run { .. } | LoggedAction::Save));
@@ -143,7 +166,7 @@ fn select_logs<'a>(logs: &'a [UndoLog], target: UndoTarget<'_>) -> io::Result<(V
     let mut runs = HashSet::new();
     let mut count = 0;
     for log in logs.rev() {
-        let id = if let LoggedAction::Run { id, .. } = &log.header.action { Some(id) } else { None };
+        let id = log.header.action.run_id();
         let is_continued = id.is_some_and(|id| runs.contains(id));
         let (matches_target, wanted) = match target {
             UndoTarget::Batch(name, wanted) => (is_continued || log.header.batch.as_deref() == Some(name), wanted),

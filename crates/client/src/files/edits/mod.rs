@@ -121,9 +121,11 @@ impl EditTracker {
         }))
     }
 
-    /// Loads a tracker for each command in the current directory that has jobs with unsaved files.
-    pub fn with_unsaved_jobs() -> Vec<EditTracker> {
-        let states = EditLog::all().map(|log| {
+    /// Loads a tracker for each command in the current directory that has jobs with unsaved files. Rolls back the jobs
+    /// that a killed client was saving.
+    pub fn with_unsaved_jobs(saved: &SavedOutputs) -> Vec<EditTracker> {
+        let states = EditLog::all().map(|mut log| {
+            log.roll_back(saved);
             let awaited = log.jobs.values().filter(|job| !matches!(job.stage, SaveStage::Saved(..)));
             let accepted = awaited.map(|job| (job.id.clone(), job.clone())).collect();
             EditTrackerState { log, accepted, is_run_stored: true, ..EditTrackerState::default() }
@@ -235,9 +237,9 @@ impl EditTracker {
     pub fn on_accepted(&self, number: u64, id: &JobId, is_detached: bool) {
         let state = &mut *locked(&self.0);
         let Some(job) = state.unsent.remove(&number).map(|job| EditJob { id: id.to_string(), ..job }) else { return };
-        if is_detached {
-            state.store(job);
-        } else {
+        // A command that waits may be killed, and then leaves the job to a later one too.
+        state.store(job.clone());
+        if !is_detached {
             state.accepted.insert(id.to_string(), job);
         }
     }

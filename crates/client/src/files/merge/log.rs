@@ -5,7 +5,7 @@
 //! A *run* is one submission of jobs with `--output .`. A *command* is one invocation of the client, so a run that was
 //! resumed spans several.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -21,6 +21,9 @@ use crate::files::inputs::InputFiles;
 use crate::files::journal;
 use crate::json_lines::{self, Journal};
 use crate::user_files::FileVersion;
+use crate::user_files::records::journal_of;
+
+const EXTENSION: &str = "merges";
 
 /// One line of the merge log. Paths are escaped as in a listing.
 #[derive(Deserialize, Serialize)]
@@ -48,6 +51,23 @@ enum MergeLogLine {
         job: String,
         is_ok: bool,
     },
+    /// Every job whose key begins with the id of this run is to be merged.
+    Awaits {
+        run: String,
+    },
+    /// These jobs were retried with `entries` in place of the inputs at or below `tops`.
+    Amended {
+        jobs: Vec<String>,
+        tops: Vec<String>,
+        entries: Vec<(String, FileVersion)>,
+    },
+}
+
+/// The inputs that a retry has replaced.
+struct Amendment {
+    jobs: HashSet<String>,
+    tops: Vec<TreePath>,
+    entries: BTreeMap<TreePath, FileVersion>,
 }
 
 struct LastChange {
@@ -72,6 +92,11 @@ pub(super) struct MergeLog {
     kept: HashSet<String>,
     /// The failed or postponed jobs, which may still be merged later.
     pub(super) failed: HashSet<String>,
+    /// The jobs that have been merged, or that a later run has taken over.
+    pub(super) settled: HashSet<String>,
+    /// The run's id. `None` in a log of release 0.6.0.
+    pub(super) run: Option<String>,
+    amendments: Vec<Amendment>,
     /// For each changed path, its original version followed by each version that a job wrote.
     history: BTreeMap<TreePath, Vec<FileVersion>>,
     /// Maps a fingerprint of the file versions in a set of inputs to the digest under which those inputs were sent.
@@ -81,7 +106,16 @@ pub(super) struct MergeLog {
 impl MergeLog {
     /// The logs for the current directory whose names begin with `prefix`. Expired ones of any name are deleted.
     pub(super) fn all(prefix: &str) -> impl Iterator<Item = MergeLog> {
-        let entries = directory().and_then(fs::read_dir).into_iter().flatten().flatten();
+        MergeLog::all_in(directory(), prefix)
+    }
+
+    /// The logs for this canonical directory.
+    pub(super) fn of(project: &Path) -> impl Iterator<Item = MergeLog> + use<> {
+        MergeLog::all_in(journal_of(project).map(|journal| journal.with_extension(EXTENSION)), "")
+    }
+
+    fn all_in(dir: io::Result<PathBuf>, prefix: &str) -> impl Iterator<Item = MergeLog> {
+        let entries = dir.and_then(fs::read_dir).into_iter().flatten().flatten();
         entries.filter_map(move |entry| {
             if json_lines::expire(&entry.path(), LONG_RESUME_WINDOW).ok()? {
                 return None;
@@ -144,9 +178,16 @@ impl MergeLog {
     }
 
     pub(super) fn record_end(&mut self, job: &str, is_ok: bool) {
-        if !is_ok || self.failed.contains(job) {
-            self.add(MergeLogLine::Ended { job: job.to_owned(), is_ok });
-        }
+        self.add(MergeLogLine::Ended { job: job.to_owned(), is_ok });
+    }
+
+    pub(super) fn record_run(&mut self, run: &str) {
+        self.add(MergeLogLine::Awaits { run: run.to_owned() });
+    }
+
+    pub(super) fn record_amended(&mut self, jobs: Vec<String>, tops: Vec<String>, inputs: &InputFiles) {
+        let entries = inputs.scan.tree.iter().map(|(name, node)| (escape(name), FileVersion::of(node))).collect();
+        self.add(MergeLogLine::Amended { jobs, tops, entries });
     }
 
     fn add(&mut self, line: MergeLogLine) {
@@ -180,7 +221,16 @@ impl MergeLog {
                 self.merged.insert(name, LastChange { job, to, is_unsent: true });
             }
             MergeLogLine::Kept { job } => _ = self.kept.insert(job),
-            MergeLogLine::Ended { job, is_ok: true } => _ = self.failed.remove(&job),
+            MergeLogLine::Ended { job, is_ok: true } => {
+                self.failed.remove(&job);
+                self.settled.insert(job);
+            }
+            MergeLogLine::Awaits { run } => self.run = Some(run),
+            MergeLogLine::Amended { jobs, tops, entries } => self.amendments.push(Amendment {
+                jobs: jobs.into_iter().collect(),
+                tops: tops.iter().filter_map(|top| unescape(top)).collect(),
+                entries: entries.iter().filter_map(|(path, it)| Some((unescape(path)?, *it))).collect(),
+            }),
             MergeLogLine::Ended { job, is_ok: false } => _ = self.failed.insert(job),
         }
     }
@@ -189,23 +239,33 @@ impl MergeLog {
         self.sent.get(name).copied().unwrap_or(FileVersion::Absent)
     }
 
+    /// The version that the latest retry of a job has sent, if it has replaced that path.
+    fn amended(&self, name: &TreePath, job: &str) -> Option<FileVersion> {
+        let covers =
+            |it: &&Amendment| it.jobs.contains(job) && it.tops.iter().any(|top| name == top || name.is_below(top));
+        Some(self.amendments.iter().rfind(covers)?.entries.get(name).copied().unwrap_or(FileVersion::Absent))
+    }
+
     /// The inputs with this name or below it, each directory before its entries.
     pub(super) fn sent_at_or_below(&self, top: &TreePath) -> Vec<TreePath> {
-        self.sent.range(top..).map(|(name, _)| name).take_while(|it| *it == top || it.is_below(top)).cloned().collect()
+        let all = self.amendments.iter().map(|it| &it.entries).chain([&self.sent]);
+        let below = all.flat_map(|sent| sent.range(top..).take_while(|(it, _)| *it == top || it.is_below(top)));
+        BTreeSet::from_iter(below.map(|(name, _)| name.clone())).into_iter().collect()
     }
 
     /// The version that a job has started from.
     pub(super) fn base(&self, name: &TreePath, job: &str) -> FileVersion {
-        match self.history.get(name) {
+        self.amended(name, job).unwrap_or_else(|| match self.history.get(name) {
             Some(history) if self.kept.contains(job) => history[0],
             _ => self.sent_at(name),
-        }
+        })
     }
 
     /// The version that another job wrote at this path, if `job` did not see it.
     pub(super) fn concurrent_change(&self, name: &TreePath, job: &str) -> Option<FileVersion> {
         let last = self.merged.get(name)?;
-        (last.job != job && (last.is_unsent || self.kept.contains(job))).then_some(last.to)
+        let has_seen = self.amended(name, job).is_some_and(|sent| sent.matches(last.to));
+        (last.job != job && !has_seen && (last.is_unsent || self.kept.contains(job))).then_some(last.to)
     }
 
     /// Whether the last change to a path was an attempt of this job writing this version.
@@ -240,7 +300,7 @@ pub(super) fn warn_unrecorded(error: &io::Error) {
 }
 
 fn directory() -> io::Result<PathBuf> {
-    Ok(journal::location()?.with_extension("merges"))
+    Ok(journal::location()?.with_extension(EXTENSION))
 }
 
 fn versions(inputs: &InputFiles) -> BTreeMap<TreePath, FileVersion> {

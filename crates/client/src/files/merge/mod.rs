@@ -54,6 +54,8 @@ pub struct OutputMerge {
     /// The merge log. It is unlocked during downloads, so that they do not delay submissions.
     log: Mutex<MergeLog>,
     differences: Mutex<MergeDifferences>,
+    /// The logs of the other unfinished runs, once they are needed.
+    others: Mutex<Option<Vec<MergeLog>>>,
 }
 
 /// A finished job whose changes are to be merged.
@@ -66,9 +68,9 @@ pub struct JobToMerge<'a> {
 }
 
 impl OutputMerge {
-    /// The merges of the interrupted and failed runs in the current directory.
-    pub fn load_unfinished() -> impl Iterator<Item = OutputMerge> {
-        MergeLog::all("").map(|log| OutputMerge { log: Mutex::new(log), ..OutputMerge::default() })
+    /// The merges of the interrupted and failed runs in this canonical directory.
+    pub(super) fn load_unfinished(directory: &Path) -> impl Iterator<Item = OutputMerge> + use<> {
+        MergeLog::of(directory).map(|log| OutputMerge { log: Mutex::new(log), ..OutputMerge::default() })
     }
 
     /// Looks for interrupted runs of this `command` whose own jobs made the only changes to `inputs`, and returns the
@@ -87,6 +89,7 @@ impl OutputMerge {
         *log = MergeLog::start(&name).inspect_err(log::warn_unrecorded).unwrap_or_default();
         log.record_discards(discards);
         log.record_sent(shared, digest.to_owned());
+        log.record_run(run);
     }
 
     /// Records one job's inputs. If this run's own jobs have edited them, `own` is given the digest from before the
@@ -106,9 +109,37 @@ impl OutputMerge {
         locked(&self.log).record_end(job.as_str(), false);
     }
 
-    /// Whether this job has failed in the run or was postponed, and has not been merged since.
-    pub fn awaits(&self, job: &JobId) -> bool {
-        locked(&self.log).failed.contains(job.as_str())
+    /// Takes over a job that an update keeps, so that only this run merges it.
+    pub fn take_over(&self, job: &JobId) {
+        self.postpone(job);
+        let is_other = |log: &MergeLog| log.run != self.run();
+        let mut others = locked(&self.others);
+        for other in others.get_or_insert_with(|| MergeLog::all("").filter(is_other).collect()) {
+            other.record_end(job.as_str(), true);
+        }
+    }
+
+    /// Records that nothing is left to save of this job.
+    pub fn settle(&self, job: &JobId) {
+        locked(&self.log).record_end(job.as_str(), true);
+    }
+
+    /// The id of the run, unless release 0.6.0 has started it.
+    pub(super) fn run(&self) -> Option<String> {
+        locked(&self.log).run.clone()
+    }
+
+    /// Whether this job is still to be merged. Without `is_own`, which means that the run has submitted the job, only a
+    /// failed or postponed one is.
+    pub(super) fn awaits(&self, job: &JobId, is_own: bool) -> bool {
+        let log = locked(&self.log);
+        log.failed.contains(job.as_str()) || (is_own && !log.settled.contains(job.as_str()))
+    }
+
+    /// Records that these jobs are retried with `inputs` in place of those named `tops`.
+    pub(super) fn amend(&self, jobs: &[&JobId], tops: &[String], inputs: &InputFiles) {
+        let jobs = jobs.iter().map(ToString::to_string).collect();
+        locked(&self.log).record_amended(jobs, tops.to_vec(), inputs);
     }
 
     /// Whether jobs were not merged because they wrote the same files, which a later command might discard.
@@ -169,9 +200,6 @@ impl OutputMerge {
         } else if is_ok {
             obstacles.into_iter().for_each(|(difference, path)| self.add_difference(difference, path));
             self.reject(job, &tree, saved)?;
-        }
-        if is_ok && edited.is_some() {
-            locked(&self.log).record_end(id.as_str(), true);
         }
         lost.map_or(Ok(if is_ok { edited } else { None }), |text| Err(io::Error::other(text)))
     }

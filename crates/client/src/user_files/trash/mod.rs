@@ -95,7 +95,9 @@ pub(super) fn log_trashes(directory: &Path) -> Vec<Trash> {
 /// All trashes that a command in this working directory knows of.
 fn all(directory: &Path) -> Vec<Trash> {
     let mut seen = HashSet::new();
-    let found = log_trashes(directory).into_iter().chain(Trash::listed());
+    // A trash that was moved with its project is listed under its new path once it has been opened.
+    let above = directory.ancestors().skip(1).filter_map(Trash::find_in);
+    let found = log_trashes(directory).into_iter().chain(above).chain(Trash::listed());
     found.filter(|trash| seen.insert(trash.dir.path.clone())).collect()
 }
 
@@ -111,6 +113,18 @@ fn current_dir() -> PathBuf {
 /// The bytes in all trashes.
 pub fn size() -> u64 {
     all(&current_dir()).iter().flat_map(|trash| trash.dir.entries()).map(|entry| size_of(&entry)).sum()
+}
+
+/// The bytes of the old versions in the trashes on the disk of this canonical directory.
+pub(super) fn size_on_disk_of(dir: &Path) -> u64 {
+    let device = FileStamp::at(dir).ok().map(|stamp| stamp.id.0);
+    let trashes = all(dir).into_iter().filter(|trash| trash.dir.stamp().ok().map(|stamp| stamp.id.0) == device);
+    trashes.flat_map(|trash| [RUNS, OUTPUTS].map(|name| size_of(&trash.dir.entry(name)))).sum()
+}
+
+/// Whether the disk of `dir` is low on space.
+pub(super) fn is_short(dir: &Path) -> bool {
+    disk_space(dir).is_some_and(|(free, size)| free < RESERVE.min(size / 20))
 }
 
 fn size_of(entry: &DirEntry) -> u64 {
@@ -247,7 +261,7 @@ fn discard(log: &UndoLog, trashes: &[Trash]) -> io::Result<()> {
 /// `is_full` means that a write has failed. All old outputs are then deleted, because an exceeded quota does not show
 /// in the free space.
 pub(super) fn evict(dir: &Path, is_full: bool) -> bool {
-    let is_short = || is_full || disk_space(dir).is_some_and(|(free, size)| free < RESERVE.min(size / 20));
+    let is_short = || is_full || is_short(dir);
     if !is_short() {
         return false;
     }
