@@ -1,13 +1,14 @@
 //! Tests that `batch results` finishes what a run began, and that a project's records follow it when it is renamed.
 #![cfg(target_os = "linux")]
 
-use crate::lab::lab;
+use crate::lab::LOCAL;
 use crate::support::account::Account;
 
 /// Starts a lab with a project whose script `edit` appends a line to a file. It waits while `~/hold-FILE` exists, and
 /// fails on a file that says `bad`.
 fn project() -> Account {
-    let ana = lab("alpha");
+    let ana = Account::new();
+    ana.ok(&format!("node up {} --name alpha", LOCAL.replace("--slots 1", "--slots 2")));
     let script = "echo $1 >> ~/starts; while [ -e ~/hold-$1 ]; do sleep 0.05; done; ! grep -q bad $1 && echo x >> $1";
     ana.ok(&format!("mkdir p; touch starts; cd p; echo '{script}' > edit; echo 1 > a; echo 2 > b"));
     ana
@@ -31,7 +32,7 @@ fn results_saves_only_what_a_killed_run_has_left_even_after_a_rename() {
         kill(&ana, &each, "grep -q STATUS ~/printed");
         ana.ok(&format!("node batch close {batch}; echo mine > p/a; cp -a p copy"));
         let results = format!("node batch results {batch} --wait 2>&1");
-        let elsewhere = ana.ok(&format!("cd copy; {results}; grep -c x b; true"));
+        let elsewhere = ana.ok(&format!("cd copy; {results}; grep -c x b || true"));
         assert!(elsewhere.contains("/p\"") && elsewhere.ends_with('0'), "{elsewhere}");
         assert!(ana.ok(&format!("cd p; {results} --json; ! grep x b")).contains("/p\""));
         ana.ok("mv p q; mkdir p");

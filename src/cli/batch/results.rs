@@ -16,13 +16,14 @@ use mutirao_client::engine::results::{CollectedStatus, collect_results};
 use mutirao_client::engine::saving::FileLinkPools;
 use mutirao_client::files::pending::{PendingJob, PendingOutputs};
 use mutirao_client::user_files::canonical;
-use mutirao_client::user_files::undo::{is_running, other_directories_of};
+use mutirao_client::user_files::undo::{is_running, logged_batches, other_directories_of};
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{JobId, JobRecord, JobStatus};
 
 use super::BatchArgs;
 use super::printer::{ResultPrinter, exit_code_for, report};
+use super::retried::names_outputs;
 use crate::cli::exit;
 use crate::cli::output::command_output::report_write_error;
 use crate::cli::submit::interruption::warn_on_interrupt;
@@ -71,7 +72,9 @@ impl BatchArgs {
         if outcome.is_ok() && has_single {
             code = self.save_succeeded(|job| single.remove(&job.view.job_id).unwrap_or_default())?;
         }
-        if printer.bar.suspend(|| self.note_directories(&all, request.json || dir.is_some())) || has_single {
+        let is_elsewhere = printer.bar.suspend(|| self.note_directories(&all, request.json || dir.is_some()));
+        let was_saved_here = || all.iter().all(names_outputs) && logged_batches().contains(&batch.to_string());
+        if is_elsewhere || has_single || was_saved_here() {
             printer.collector.tally.left_on_master = 0;
         }
         let code = code.max(printer.finish(outcome, Some(total as u64), Some(Rerun::Retry)));

@@ -14,7 +14,7 @@ use mutirao_client::files::pending::{PendingJob, PendingOutputs};
 use mutirao_client::user_files::undo::is_running;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::{JobId, JobRecord, JobStatus, Json};
+use mutirao_wire::{JobId, JobRecord, JobStatus};
 
 use super::BatchArgs;
 use super::printer::print_report;
@@ -72,14 +72,16 @@ impl BatchArgs {
     }
 }
 
+/// Whether the job was submitted with `--output`.
+pub(super) fn names_outputs(job: &JobRecord) -> bool {
+    let spec = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default();
+    !spec.outputs.is_empty() || !spec.optional_outputs.is_empty()
+}
+
 /// Prints a note on how to save the `--output` files, if any of the retried jobs has them. `saves_here` means that this
 /// command saves those that belong in the current directory.
 pub(crate) fn note_unsaved<'a>(mut jobs: impl Iterator<Item = &'a JobRecord>, saves_here: bool) {
-    let has_outputs = |params: &Json| {
-        let spec = CommandSpec::parse(params);
-        !spec.outputs.is_empty() || !spec.optional_outputs.is_empty()
-    };
-    let Some(job) = jobs.find(|job| job.params.as_ref().is_some_and(has_outputs)) else { return };
+    let Some(job) = jobs.find(|job| names_outputs(job)) else { return };
     let mut here = PendingOutputs::of(Path::new("."));
     here.includes_undone = true;
     if saves_here && !here.of_job(job).is_empty() {
