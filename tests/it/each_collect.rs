@@ -36,7 +36,7 @@ fn results_saves_only_what_a_killed_run_has_left_even_after_a_rename() {
         assert!(elsewhere.contains("/p\"") && elsewhere.ends_with('0'), "{elsewhere}");
         assert!(ana.ok(&format!("cd p; {results} --json; ! grep x b")).contains("/p\""));
         ana.ok("mv p q; mkdir p");
-        assert_eq!(ana.ok(&format!("cd p; {results} >/dev/null; ls")), "");
+        assert_eq!(ana.ok(&format!("cd p; {{ {results}; }} >/dev/null; ls")), "");
         assert_eq!(ana.ok(&format!("cd q; {results}; cat a b")), "2 OK, 0 failed\nmine\n2\nx");
         assert_eq!(ana.ok(&format!("cd q; rm b; {results}; ls")), "2 OK, 0 failed\na\nedit");
         assert!(!ana.ok(&results).contains("in their places"));
