@@ -7,6 +7,7 @@ mod admin;
 mod app;
 #[cfg(unix)]
 mod batch;
+mod batch_control;
 mod call;
 mod circle_grants;
 mod class;

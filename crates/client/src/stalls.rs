@@ -11,8 +11,8 @@ use super::masters::KnownMasters;
 use super::question::question;
 use super::waiting::status_query;
 
-/// A message about a job that no worker can currently run, or that is blocked by a full disk. `None` if the reason was
-/// already reported.
+/// A message about a job that no worker can currently run, or that is blocked by a full disk or by another batch of its
+/// user. `None` if the reason was already reported.
 pub fn stuck_job_note(job: &JobView, codes: &CauseCodes, masters: &KnownMasters) -> Option<String> {
     let cause = codes.cause();
     if cause == Cause::DiskFull {
@@ -21,7 +21,8 @@ pub fn stuck_job_note(job: &JobView, codes: &CauseCodes, masters: &KnownMasters)
         return masters.mark_reported(line).then(|| line.to_owned());
     }
     let reason = job.reason.as_deref()?;
-    let is_stuck = job.status == JobStatus::Queued && !matches!(cause, Cause::Busy | Cause::Starting);
+    let awaits_turn = matches!(cause, Cause::Busy | Cause::Starting) && !codes.help.contains(&Cause::BehindOwnBatch);
+    let is_stuck = job.status == JobStatus::Queued && !awaits_turn;
     (is_stuck && masters.mark_reported(reason))
         .then(|| format!("job {} {}", job.job_id, printable(&codes.reword(reason))))
 }

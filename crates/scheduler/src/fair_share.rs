@@ -1,5 +1,5 @@
 //! Fair-share scheduling: picks a user first, and then one of that user's queues. Priorities apply within the chosen
-//! queue.
+//! queue. Only a priority from `batch set` also puts a batch before or after its user's other batches.
 //!
 //! At both levels, contenders that are running less than their weighted share go first, so long jobs cannot crowd out
 //! short ones. Among users of equal weight, the one with the fewest slots goes first. Ties are broken by stride
@@ -11,8 +11,8 @@
 use mutirao_queue::queue::{JobClassId, Queue, SchedulingKey};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::QueueName;
 use mutirao_wire::slots::UserShare;
+use mutirao_wire::{DEFAULT_PRIORITY, QueueName};
 
 /// Weight 1 in fixed-point form. It is also the virtual time that one start costs at that weight. The value has many
 /// divisors, so that dividing it by a weight is usually exact.
@@ -96,6 +96,16 @@ fn weight_of(jobs: &Queue, queue: Option<&QueueName>) -> u64 {
     UNIT * u64::from(jobs.shares().share(queue).weight.max(1))
 }
 
+/// A job's owner, and the priority by which its batch competes with that owner's other batches: the default, unless
+/// `batch set` has changed it. `None` outside a batch, and in a queue to which an administrator has given a weight.
+fn rank_of(jobs: &Queue, number: JobNumber) -> Option<(&str, u8)> {
+    let job = jobs.job(number)?;
+    let classes = jobs.classes();
+    let is_ranked = jobs.controls(classes.batch(job.class())?).is_some_and(|controls| controls.is_ranked);
+    let rank = if is_ranked { job.priority() } else { DEFAULT_PRIORITY };
+    (weight_of(jobs, classes.queue(job.class())) == UNIT).then(|| (classes.owner(job.class()), rank))
+}
+
 /// The slot usage and weight of the user who owns this job class. `None` outside a lab.
 pub(crate) fn user_share_of(jobs: &Queue, class: JobClassId) -> Option<UserShare> {
     let shares = jobs.shares();
@@ -106,10 +116,10 @@ pub(crate) fn user_share_of(jobs: &Queue, class: JobClassId) -> Option<UserShare
 }
 
 impl FairShare {
-    /// Whether there are users or queues to share between. Otherwise the most urgent job is always next.
+    /// Whether there are users or queues to share between, or limits to obey. Otherwise the most urgent job is always next.
     #[inline]
     pub(crate) fn applies(jobs: &Queue) -> bool {
-        jobs.shares().counts_users() || jobs.shares().uses_named_queues()
+        jobs.shares().counts_users() || jobs.shares().uses_named_queues() || jobs.shares().has_batch_limits()
     }
 
     fn pass(&self, user: &str, queue: Option<&QueueName>) -> u64 {
@@ -154,7 +164,17 @@ impl FairShare {
             return ready.min_by_key(|(urgency, _)| *urgency).map(|(_, found)| FairSharePick::by_urgency(found));
         }
         let ready = ready.map(|(urgency, (job, worker))| (share_key(jobs, job), urgency, (job, worker)));
-        let mut heads = Vec::from_iter(ready.filter(|((_, queue), ..)| !jobs.shares().is_at_limit(*queue)));
+        let mut heads = Vec::from_iter(ready.filter(|(.., (job, _))| jobs.shares().may_start(*job)));
+        if heads.len() > 1 && jobs.shares().has_batch_limits() {
+            let mut highest = SortedMap::new();
+            for (owner, rank) in heads.iter().filter_map(|(.., (job, _))| rank_of(jobs, *job)) {
+                let known = highest.entry(owner).or_insert(rank);
+                *known = rank.max(*known);
+            }
+            heads.retain(|(.., (job, _))| {
+                rank_of(jobs, *job).is_none_or(|(owner, rank)| highest.get(&owner) == Some(&rank))
+            });
+        }
         if let [((_, queue), _, (job, worker))] = heads[..] {
             return Some(FairSharePick { job, worker, weight: weight_of(jobs, queue) });
         }

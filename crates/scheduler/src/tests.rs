@@ -2,6 +2,7 @@
 //! `KEY`, which is also its `PARAMS`.
 
 mod attribution;
+mod batch_control;
 mod fair_share;
 mod gpus;
 mod locality;

@@ -21,6 +21,8 @@ use crate::software::nominal_resources;
 pub enum WaitReason<'a> {
     /// The job's named queue may run only this many jobs.
     QueueLimit(u64),
+    /// The job's batch may run only this many jobs. 0 if it is paused.
+    BatchLimit(u64),
     /// Workers' time limits have interrupted the job too often, so it now needs a worker without a time limit.
     Outlasted,
     /// Some workers end too soon for the job.
@@ -63,15 +65,21 @@ pub enum WaitReason<'a> {
 }
 
 impl WaitReason<'_> {
-    /// The wait reason if the job class's named queue is at its limit, in which case no worker can help.
+    /// The wait reason if the job class's named queue or batch is at its limit, in which case no worker can help.
     fn of_queue(queue: &Queue, class: JobClassId) -> Option<Self> {
         let name = queue.classes().queue(class);
+        let of_batch = || {
+            let batch = queue.classes().batch(class)?;
+            let limit = queue.shares().throttle(batch).limit()?;
+            (queue.shares().capacity_of_batch(Some(batch)) == 0).then_some(Self::BatchLimit(limit))
+        };
         queue
             .shares()
             .share(name)
             .limit
             .filter(|limit| queue.shares().count_in(name, JobStatus::Running) >= *limit)
             .map(Self::QueueLimit)
+            .or_else(of_batch)
     }
 
     /// The wait reason of a job class that requires nothing of a worker except its service.

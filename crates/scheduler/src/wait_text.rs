@@ -20,7 +20,7 @@ impl WaitReason<'_> {
     pub fn cause(&self) -> Cause {
         let busy_or = |is_busy, cause| if is_busy { Cause::Busy } else { cause };
         match *self {
-            Self::QueueLimit(limit) => busy_or(limit > 0, Cause::Other),
+            Self::QueueLimit(limit) | Self::BatchLimit(limit) => busy_or(limit > 0, Cause::Other),
             Self::Outlasted => Cause::Outlasted,
             Self::TooLittleTime { is_busy } => busy_or(is_busy, Cause::NoTime),
             Self::DesktopInUse { is_busy, .. } | Self::OnlyBorrowedFree { is_busy } => busy_or(is_busy, Cause::Other),
@@ -48,6 +48,11 @@ impl Matcher<'_> {
             QueueLimit(limit) => {
                 let name = self.queue.classes().queue(self.queue.job(job)?.class());
                 &format!("its queue `{}` is at its limit of {limit} running jobs", queue_name(name))
+            }
+            BatchLimit(_) => {
+                let class = self.queue.job(job)?.class();
+                let throttle = self.queue.shares().throttle(self.queue.classes().batch(class)?);
+                &format!("its {}", throttle.describe(self.queue.classes().typed_batch(class)?.as_str())?)
             }
             Outlasted => return Some((cause, format!("waits for a worker without a time limit: {OUTLASTED_REASON}"))),
             TooLittleTime { is_busy: true } => "the workers on which it would have enough time are busy",
@@ -144,6 +149,33 @@ impl Matcher<'_> {
                 &format!("; its queue `{name}` has weight {weight}, and accounts for {own} of the {all} running jobs");
         }
         text
+    }
+
+    /// A clause for a job whose batch runs nothing, because another batch of its user occupies workers that it could
+    /// use. It names the batch with the most such jobs.
+    pub fn describe_own_rival(&self, class: JobClassId) -> Option<String> {
+        let classes = self.queue.classes();
+        let shares = self.queue.shares();
+        if shares.running_of_batch(classes.batch(class)?) > 0 {
+            return None;
+        }
+        let required = self.requirements(class);
+        let rivals = self.queue.running_jobs().filter_map(|(_, job)| {
+            let other = job.class();
+            let (_, worker) = job.running()?;
+            let competes = classes.owner(other) == classes.owner(class) && self.could_take(Some(worker), &required);
+            competes.then_some((shares.running_of_batch(classes.batch(other)?), other))
+        });
+        let (_, rival) = rivals.max()?;
+        let name = classes.typed_batch(rival)?;
+        let whose = if classes.owner(class).is_empty() { "batch" } else { "the same user's batch" };
+        // Holding back a batch helps only if it has jobs that could start next.
+        let advice = if self.queue.ready().backlog(rival).is_some() && shares.capacity_for(rival) > 0 {
+            format!(", which `mutirao batch set {name} -j COUNT` throttles and `mutirao batch pause {name}` pauses")
+        } else {
+            ", whose running jobs must finish first".to_owned()
+        };
+        Some(format!("; it waits behind {whose} `{name}`{advice}"))
     }
 }
 

@@ -113,6 +113,8 @@ pub(super) struct ActiveRun {
 #[derive(Default)]
 struct RaisedLimits {
     extra_time: Duration,
+    /// By how much the time limit was shortened.
+    cut_time: Duration,
     /// The most extra time that the service's time limit allows, if it has one.
     max_extra_time: Option<Duration>,
     /// The raised memory limit in bytes.
@@ -206,8 +208,9 @@ impl ActiveRun {
     pub(super) fn deadline(&self) -> Instant {
         let time = self.setup_time();
         let took = time.finished + time.current_since.map_or(Duration::ZERO, |started_at| started_at.elapsed());
-        self.deadline
-            + self.raised().extra_time
+        let raised = self.raised();
+        self.deadline.checked_sub(raised.cut_time).unwrap_or(self.counts.started_at)
+            + raised.extra_time
             + took.min(mutirao_conventions::time_limits::max_setup_time(self.run.timeout))
     }
 
@@ -215,14 +218,15 @@ impl ActiveRun {
         self.raised.lock().expect("no holder of this lock panics")
     }
 
-    /// Raises the time limit, and the memory limit of a command that has started, as far as this worker allows.
+    /// Changes the time limit, and raises the memory limit of a command that has started, as far as this worker allows.
     pub(super) fn raise_limits(&self, timeout: Duration, memory: Option<u64>) {
         if self.stop_reason().is_some() {
             return;
         }
         let mut raised = self.raised();
         let wanted = timeout.min(MAX_JOB_TIME).saturating_sub(self.run.timeout);
-        raised.extra_time = raised.extra_time.max(wanted.min(raised.max_extra_time.unwrap_or(wanted)));
+        raised.extra_time = wanted.min(raised.max_extra_time.unwrap_or(wanted));
+        raised.cut_time = self.service_limit.unwrap_or(self.run.timeout).saturating_sub(timeout);
         if let Some((bytes, tree)) = memory.zip(raised.tree.upgrade()) {
             let bytes = bytes.min(raised.max_memory.unwrap_or(bytes));
             raised.memory = Some(bytes);
@@ -554,8 +558,10 @@ impl ActiveRun {
     pub(super) fn stop_failure(&self, why: RunStopReason) -> Failure {
         Failure::broken(match why {
             RunStopReason::TimedOut => {
-                let limit = human_duration(self.service_limit.unwrap_or(self.run.timeout + self.raised().extra_time));
-                let is_job_limit = self.service_limit.is_none() && self.run.attempt.is_some();
+                let RaisedLimits { extra_time, cut_time, .. } = *self.raised();
+                let limit = self.service_limit.unwrap_or(self.run.timeout + extra_time).saturating_sub(cut_time);
+                let limit = human_duration(limit);
+                let is_job_limit = (self.service_limit.is_none() || !cut_time.is_zero()) && self.run.attempt.is_some();
                 let option = if is_job_limit { " (--job-timeout)" } else { "" };
                 format!("no result within {limit}{option}; stopped")
             }

@@ -164,11 +164,19 @@ impl RunTable {
         }
     }
 
-    /// Raises the limits of an active run.
+    /// Changes the limits of an active run.
     pub(super) fn raise_limits(&self, run: RunId, timeout: Duration, memory: Option<u64>) {
         let running = self.state().runs.get(&run).map(|entry| Arc::clone(&entry.running));
         if let Some(running) = running {
             running.raise_limits(timeout, memory);
+            let deadline = running.deadline();
+            let mut state = self.state();
+            if let Some(entry) = state.runs.get_mut(&run).filter(|entry| !entry.is_stopping && deadline < entry.alarm) {
+                let later = std::mem::replace(&mut entry.alarm, deadline);
+                state.alarms.remove(&(later, run));
+                state.alarms.insert((deadline, run));
+                self.changed.notify_all();
+            }
         }
     }
 

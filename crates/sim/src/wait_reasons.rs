@@ -79,7 +79,10 @@ fn is_true(
         WaitReason::GpusInUseByOthers { .. } => job.needs.gpu_count() > 0 && world.plan.gpus.is_some(),
         // Simulated worlds have no tokens, queue limits, time-limited workers, desktops, uploads or memory measurements.
         WaitReason::NoSandbox { .. } => false,
-        WaitReason::QueueLimit(_) | WaitReason::Outlasted | WaitReason::TooLittleTime { .. } => false,
+        WaitReason::QueueLimit(_)
+        | WaitReason::BatchLimit(_)
+        | WaitReason::Outlasted
+        | WaitReason::TooLittleTime { .. } => false,
         WaitReason::DesktopInUse { .. } | WaitReason::SlowLinks | WaitReason::TooLittleMemory { .. } => false,
     }
 }

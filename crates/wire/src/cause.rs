@@ -87,6 +87,8 @@ words! {
         StaysHere = "STAYS_HERE",
         /// A lender has paused lending, or is not connected.
         LenderAway = "LENDER_AWAY",
+        /// Another batch of the job's user occupies the workers, and no job of its own batch is running.
+        BehindOwnBatch = "BEHIND_OWN_BATCH",
 
         /// The master did not accept the job, because it is shutting down or drained.
         NotAccepted = "NOT_ACCEPTED",

@@ -82,8 +82,9 @@ pub use jobs::retry::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{
-    accounting, batch, batch_names, checkpoint, command, conda, datasets, files, gpus, needs, option_table,
-    output_cursor, preemption, schedule, setup, software, status_words, terminal, time_left, timeline, traffic, usage,
+    accounting, batch, batch_control, batch_names, checkpoint, command, conda, datasets, files, gpus, needs,
+    option_table, output_cursor, preemption, schedule, setup, software, status_words, terminal, time_left, timeline,
+    traffic, usage,
 };
 pub use json::Json;
 pub use message::*;

@@ -254,7 +254,7 @@ impl ResourceReservations {
         }
     }
 
-    /// Raises a run's time limit. Also raises its memory limit to `memory` bytes, if enough is free.
+    /// Changes a run's time limit. Also raises its memory limit to `memory` bytes, if enough is free.
     pub(super) fn raise(&mut self, run: RunId, timeout: Duration, memory: Option<u64>) {
         self.raised.insert(run, timeout);
         let mut available = self.unused(0, 0);

@@ -11,7 +11,7 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{BatchName, BatchView, Body, quote};
 use serde_json::Value;
 
-use super::{grouped, merged_views, pages, remaining, total};
+use super::{grouped, merged_views, pages, remaining, throttle_note, total};
 use crate::cli::all_masters::ReportUnreachable;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
@@ -60,6 +60,7 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
         for BatchView { name, .. } in batches.iter().filter(|batch| batch.gaps != Default::default()) {
             eprintln!("note: `{name}` is incomplete; see: {PROGRAM} batch show {name}");
         }
+        batches.iter().filter_map(throttle_note).for_each(|note| eprintln!("note: {note}"));
         batches.iter().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
         batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
         grid(&columns, &batches.iter().map(row).collect::<Vec<_>>(), style.viewport()).join("\n")

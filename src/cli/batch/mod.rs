@@ -1,5 +1,6 @@
 //! `node batch`: follows, retries, cancels, collects and removes the jobs that were submitted under one name.
 
+mod control;
 mod ls;
 mod missing;
 pub(super) mod printer;
@@ -88,6 +89,12 @@ pub(crate) enum BatchCommand {
     },
     /// Cancel a batch's waiting and running jobs
     Cancel(BatchNames),
+    /// Start no more jobs of these batches; running jobs finish
+    Pause(control::ControlArgs),
+    /// Let the jobs of paused batches start again
+    Resume(control::ControlArgs),
+    /// Change how many jobs of a batch run at a time, their priority or their time limit
+    Set(control::SetArgs),
     /// Mark a batch as fully submitted
     Close(BatchNames),
     /// Remove a batch with its jobs, results and files; running jobs are stopped
@@ -212,6 +219,9 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
         BatchCommand::Close(all) => {
             all.for_each(Access::Change, "show", |batch| batch.change(|_, _| Ok(()), Client::close_batch, "closed"))
         }
+        BatchCommand::Pause(batches) => batches.set_paused(true),
+        BatchCommand::Resume(batches) => batches.set_paused(false),
+        BatchCommand::Set(args) => args.run(),
         BatchCommand::Undo(args) => args.run(),
         BatchCommand::Rm(all) => all.for_each(Access::Change, "cancel", |batch| {
             batch.change(confirmation::for_removing, Client::remove_batch, "removed")
@@ -424,7 +434,7 @@ pub(crate) fn grouped(counts: &JobCounts) -> [u64; 5] {
 }
 
 fn remaining(batch: &BatchView) -> Option<String> {
-    batch.remaining.filter(|_| unfinished(&batch.counts) > 0).map(age_text)
+    if unfinished(&batch.counts) > 0 && !batch.throttle.is_paused { batch.remaining.map(age_text) } else { None }
 }
 
 /// Formats a progress line such as `photos: 40 of 100 ended (56 waiting, 4 running, 40 OK), about 2 min left`.
@@ -436,18 +446,29 @@ fn progress(batch: &BatchView, is_terminal: bool) -> String {
         groups.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}")).collect();
     let left = remaining(batch).map(|time| format!(", about {time} left")).unwrap_or_default();
     let total = total(&batch.counts);
+    let throttle = if unfinished(&batch.counts) > 0 { batch.throttle.suffix() } else { String::new() };
     let traffic = batch.traffic.suffix();
     format!(
-        "{}: {} of {total} {finished} ({}){left}{traffic}",
+        "{}: {} of {total} {finished} ({}){left}{throttle}{traffic}",
         batch.name,
         total - unfinished(&batch.counts),
         groups.join(", ")
     )
 }
 
+/// Says that a batch is paused, or that its limit keeps jobs waiting.
+fn throttle_note(batch: &BatchView) -> Option<String> {
+    if batch.throttle.is_paused || batch.counts.queued > 0 {
+        batch.throttle.describe(batch.name.as_str())
+    } else {
+        None
+    }
+}
+
 /// Describes a batch's progress, why its jobs are held, and which jobs are missing, one item per line.
 fn describe(batch: &BatchView, is_terminal: bool) -> String {
     let mut lines = vec![progress(batch, is_terminal)];
+    lines.extend(throttle_note(batch));
     lines.extend(batch.held.as_ref().map(|why| format!("the batch {}", printable(why))));
     lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|gap| format!("incomplete: {gap}")));
     lines.extend(batch.warning());

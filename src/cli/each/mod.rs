@@ -69,7 +69,7 @@ pub(crate) struct EachArgs {
     shell: Option<Shell>,
 
     /// Submit the jobs, print the batch name and exit; `mutirao batch results` downloads the --output files later
-    #[arg(long, conflicts_with_all = ["results", "keep_order", "jobs", "halt"])]
+    #[arg(long, conflicts_with_all = ["results", "keep_order", "halt"])]
     detach: bool,
 
     /// Print the outputs in the order of the inputs
@@ -212,6 +212,8 @@ impl EachArgs {
         let mut plan =
             self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
+        plan.max_running = self.jobs.map(|limit| limit as u64);
+        plan.stores_limit = self.detach;
         plan.wait = if self.detach { None } else { Some(None) };
         plan.discards_files = !self.files.discard.is_empty();
         self.share_inputs(&mut plan, paths)?;
@@ -261,7 +263,9 @@ impl EachArgs {
     /// The maximum number of submitted jobs that may be unfinished, or `None` for no limit. `--halt` imposes a limit
     /// even without `-j`, because a halt must be able to withdraw all those jobs.
     fn max_in_flight(&self) -> Option<usize> {
-        self.jobs.filter(|limit| *limit > 0).or(self.halts().then_some(mutirao_client::engine::pipeline::WINDOW))
+        self.jobs
+            .filter(|limit| *limit > 0 && !self.detach)
+            .or(self.halts().then_some(mutirao_client::engine::pipeline::WINDOW))
     }
 
     /// The shell for the commands. A master on another machine is assumed to have Unix workers, as most labs do.

@@ -54,7 +54,7 @@ pub(super) struct ParallelArgs {
 
     /// The same as --jobs
     #[arg(short = 'P', long, value_name = "COUNT", value_parser = parse_jobs, allow_negative_numbers = true)]
-    #[arg(conflicts_with_all = ["jobs", "detach"])]
+    #[arg(conflicts_with = "jobs")]
     max_procs: Option<usize>,
 
     /// The same as --attempts COUNT --retry-on-exit

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::{io, thread};
 
-use crossbeam_channel::{Receiver, Select, TryRecvError};
+use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
 use indicatif::ProgressBar;
 use mutirao_cli_support::interrupts::is_interrupted;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::advisor::JobAdvisor;
 use mutirao_client::connection::Connection;
+use mutirao_client::engine::pipeline::WINDOW;
 use mutirao_client::engine::record::SubmissionRecord;
 use mutirao_client::engine::saving::folder_of;
 use mutirao_client::engine::submitter::SubmitVerdict;
@@ -37,6 +38,10 @@ pub(super) struct EachJobSource<'a> {
     /// The remaining inputs, or `None` once reading has stopped.
     inputs: Option<InputStream>,
     feedback: Receiver<CollectorFeedback>,
+    /// How many jobs may be unfinished. `None` if they are not counted.
+    limit: Option<usize>,
+    /// The limits that `batch set -j` has stored at the master. They replace this command's `-j`.
+    new_limits: (Sender<u64>, Receiver<u64>),
     progress: InputProgress,
     bar: ProgressBar,
 }
@@ -69,7 +74,9 @@ impl<'a> EachJobSource<'a> {
         feedback: Receiver<CollectorFeedback>,
         bar: ProgressBar,
     ) -> Self {
-        EachJobSource { template, batch, inputs: Some(inputs), feedback, progress: InputProgress::default(), bar }
+        let limit = template.args.max_in_flight();
+        let progress = InputProgress::default();
+        EachJobSource { template, batch, inputs: Some(inputs), feedback, limit, new_limits: bounded(1), progress, bar }
     }
 
     /// Finishes the run, tells the user about any remaining work, and returns the exit code. `collected` is the
@@ -118,7 +125,7 @@ impl<'a> EachJobSource<'a> {
     }
 
     fn can_submit(&self) -> bool {
-        self.template.args.max_in_flight().is_none_or(|limit| self.progress.in_flight.len() < limit)
+        self.limit.is_none_or(|limit| self.progress.in_flight.len() < limit)
     }
 
     /// Prints the batch name and starts progress reporting, once the first job has been accepted.
@@ -130,11 +137,18 @@ impl<'a> EachJobSource<'a> {
             eprintln!("note: {note}");
         }
         self.progress.advisor = JobAdvisor::start(master, job, print_over_bar);
-        if !self.bar.is_hidden() {
+        if !self.bar.is_hidden() || self.limit.is_some() {
             let bar = self.bar.clone();
-            mutirao_client::traffic::follow(master, self.batch, move |traffic| {
-                if !bar.is_finished() && bar.message() != traffic.suffix() {
-                    bar.set_message(traffic.suffix());
+            let new_limits = self.new_limits.0.clone();
+            mutirao_client::traffic::follow(master, self.batch, move |view| {
+                let (throttle, traffic) = view.map(|view| (view.throttle, view.traffic)).unwrap_or_default();
+                if let Some(limit) = throttle.max_running {
+                    // If the last limit is still unread, this one is sent again in a second.
+                    let _: Result<(), _> = new_limits.try_send(limit);
+                }
+                let suffix = throttle.suffix() + &traffic.suffix();
+                if !bar.is_finished() && bar.message() != suffix {
+                    bar.set_message(suffix);
                 }
                 !bar.is_finished()
             });
@@ -191,7 +205,7 @@ impl JobSource for EachJobSource<'_> {
                     let key = format!("{}-{key_suffix}", saved.files.run_id().unwrap_or_default());
                     saved.expect_job(&key, &self.progress.outputs, OutputKind::Named);
                 }
-                if self.template.args.max_in_flight().is_some() {
+                if self.limit.is_some() {
                     self.progress.in_flight.insert(about.0, None);
                 }
                 return Ok(NextJob::Job(Box::new(draft), key_suffix, about));
@@ -240,6 +254,7 @@ impl JobSource for EachJobSource<'_> {
         let Some(inputs) = &self.inputs else { return false };
         let mut either = Select::new();
         either.recv(&self.feedback);
+        either.recv(&self.new_limits.1);
         if self.can_submit() {
             if !inputs.ahead.is_empty() {
                 return true;
@@ -251,6 +266,12 @@ impl JobSource for EachJobSource<'_> {
     }
 
     fn is_stopped(&mut self, record: &mut SubmissionRecord) -> bool {
+        if let Ok(new) = self.new_limits.1.try_recv()
+            && let Some(limit) = &mut self.limit
+        {
+            let most = if self.template.args.halts() { WINDOW } else { usize::MAX };
+            *limit = if new == 0 { most } else { new.try_into().unwrap_or(most) };
+        }
         loop {
             match self.feedback.try_recv() {
                 Ok(feedback) => self.on_feedback(feedback, record),

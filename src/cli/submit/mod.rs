@@ -85,6 +85,10 @@ pub(crate) struct SubmitArgs {
     #[arg(long, requires = "repeatable")]
     pub(crate) again: bool,
 
+    /// Run at most this many jobs of the file's batch at a time; 0 means no limit
+    #[arg(short, long, value_name = "COUNT", requires = "file", requires = "batch", conflicts_with_all = ["target", "command"])]
+    jobs: Option<u64>,
+
     /// Only show what --update would keep, run and remove
     #[arg(long, requires = "update")]
     pub(crate) dry_run: bool,
@@ -347,6 +351,8 @@ impl SubmitArgs {
         plan.unsent_files.outputs.clone_from(&self.files.output);
         plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.for_make);
         plan.wait = self.time_limit();
+        plan.max_running = self.jobs;
+        plan.stores_limit = self.jobs.is_some();
         plan
     }
 

@@ -2,6 +2,7 @@
 //! complete.
 
 mod comparison;
+mod control;
 mod open_marks;
 mod owners;
 mod reschedule;

@@ -33,6 +33,8 @@ pub struct MasterBatches {
     id: ServerId,
     /// False for an earlier release, which neither supports BATCH nor reports missing jobs.
     pub supports_batch: bool,
+    /// False for an earlier release, which ignores a batch's pause and limit.
+    pub(super) supports_control: bool,
     pub lines: Vec<String>,
     pub batches: Vec<BatchView>,
 }
@@ -103,8 +105,16 @@ impl BatchSummary {
             let (lines, pages) = listing;
             let batches = pages.into_iter().flat_map(|page| page.batches).collect();
             let supports_batch = Capability::BatchRecords.is_in(&hello.dialects);
+            let supports_control = Capability::BatchControl.is_in(&hello.dialects);
             let address = other.address().clone();
-            Ok(MasterBatches { address, id: hello.presence.server_id.clone(), supports_batch, lines, batches })
+            Ok(MasterBatches {
+                address,
+                id: hello.presence.server_id.clone(),
+                supports_batch,
+                supports_control,
+                lines,
+                batches,
+            })
         })?;
         let answers = found.into_iter().map(|master| master.answer).collect();
         let connection = connection.duplicate();
@@ -202,7 +212,7 @@ impl BatchSummary {
     }
 
     /// The parts of the batch that are held by masters that did not answer.
-    fn unavailable_parts<'v>(&self, views: impl Iterator<Item = &'v BatchView>) -> Vec<Part> {
+    pub(super) fn unavailable_parts<'v>(&self, views: impl Iterator<Item = &'v BatchView>) -> Vec<Part> {
         let mut parts = Vec::from_iter(views.flat_map(|view| view.gaps.elsewhere.iter().cloned()));
         parts.retain(|part| self.answers.iter().all(|answer| answer.id.short() != part.master));
         parts.order_by_key(|part| part.master.clone());

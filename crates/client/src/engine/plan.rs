@@ -45,6 +45,10 @@ pub struct BatchPlan {
     pub total: Option<usize>,
     /// The greatest capability that any job requires. Masters that lack it are not used.
     pub required: Option<Capability>,
+    /// The user's `-j`, where 0 means no limit. It replaces a limit that the batch has at its master.
+    pub max_running: Option<u64>,
+    /// Whether the master must enforce `max_running`, because the caller does not.
+    pub stores_limit: bool,
     /// The inputs shared by all jobs. If this is set, each job runs in a private directory.
     pub shared: Option<InputFiles>,
     /// The digest of the shared inputs.
@@ -93,6 +97,8 @@ impl BatchPlan {
             options,
             total: None,
             required: None,
+            max_running: None,
+            stores_limit: false,
             shared: None,
             content: String::new(),
             flattened: Vec::new(),

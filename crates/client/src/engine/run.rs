@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use mutirao_wire::batch_control::{ControlChange, Throttle};
 use mutirao_wire::command::{CommandSpec, has_space_for_files, may_have_conda, may_have_datasets, with_terminal};
 use mutirao_wire::terminal::TerminalSnapshot;
 use mutirao_wire::text::printable;
@@ -119,12 +120,15 @@ pub struct BatchRun {
 
 impl BatchPlan {
     /// Chooses the master, sends the shared inputs there, and marks the batches as open. No job is changed yet.
-    pub fn start(self) -> Result<BatchRun, Error> {
+    pub fn start(mut self) -> Result<BatchRun, Error> {
+        self.stores_limit &= self.max_running > Some(0);
+        self.required = self.required.max(self.stores_limit.then_some(Capability::BatchControl));
         let mut run = BatchRun::find_batch(self.choose_master()?, self)?;
         run.confirm_update()?;
         run.warn_of_earlier_jobs();
         run.upload_shared_inputs()?;
         run.mark_open()?;
+        run.apply_limit()?;
         Ok(run)
     }
 
@@ -239,6 +243,9 @@ impl BatchRun {
             if summary.holders().next().is_some() {
                 (self.plan.show)(EngineEvent::AddsToBatch(batch));
             }
+            if self.plan.max_running.is_none() {
+                self.note_throttle(batch, summary.throttle());
+            }
         }
     }
 
@@ -277,6 +284,39 @@ impl BatchRun {
             update.forget_expired()?;
         }
         Ok(())
+    }
+
+    /// Stores the run's `-j` before any job can start, and tells the user of a pause or limit that the batches keep from
+    /// earlier.
+    fn apply_limit(&self) -> Result<(), Error> {
+        let BatchPlan { batches, max_running, stores_limit, is_submitted, .. } = &self.plan;
+        if max_running.is_none() && !self.plan.is_update() && !self.plan.is_resumed() {
+            // `warn_of_earlier_jobs` has told the user.
+            return Ok(());
+        }
+        let may_have_settings = |batch| {
+            let is_known = self.named_batches.contains(batch) || self.plan.is_resumed();
+            is_known && !is_submitted && !self.master.lacks(Capability::BatchControl)
+        };
+        for batch in batches.iter().filter(|batch| *stores_limit || may_have_settings(*batch)) {
+            let summary = match BatchSummary::fetch_own(&self.master, batch) {
+                Err(_) if !stores_limit => continue,
+                summary => summary?,
+            };
+            let mut throttle = summary.throttle();
+            if max_running.is_some() && (*stores_limit || throttle.max_running.is_some()) {
+                summary.control(batch, ControlChange { max_running: *max_running, ..ControlChange::default() })?;
+                throttle.max_running = None;
+            }
+            self.note_throttle(batch, throttle);
+        }
+        Ok(())
+    }
+
+    fn note_throttle(&self, batch: &BatchName, throttle: Throttle) {
+        if let Some(note) = throttle.describe(batch.as_str()) {
+            (self.plan.show)(EngineEvent::Explanation(&format!("note: {note}")));
+        }
     }
 
     /// Fetches the batch's existing jobs. A run that waits for results first waits for the dependencies, if their

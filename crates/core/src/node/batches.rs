@@ -2,7 +2,7 @@
 //!
 //! A *mark* is a shared value about a batch. Clients mark the batches that they are still submitting, and a master with
 //! peers marks those for which it has accepted jobs. Every master therefore knows which jobs of a batch are missing,
-//! even while another master is down.
+//! even while another master is down. What users set for a batch is a shared value too, which is deleted with the batch.
 
 use std::collections::VecDeque;
 
@@ -11,6 +11,7 @@ use mutirao_sorted::SortedSet;
 use mutirao_state_machine::Ticket;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::batch::{BatchAnswer, BatchChange, Gaps, MAX_MARKS, PART_PREFIX, Part, marked_batch};
+use mutirao_wire::batch_control::{CONTROL_PREFIX, ControlChange, Overrides, StoredControls};
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, MAX_DELAY, OPEN_PREFIX, literal};
 
@@ -30,6 +31,9 @@ pub(super) struct BatchSyncState {
     pub(super) unread: SortedSet<BatchName>,
     /// Whether this master has had any peer since startup.
     has_peers: bool,
+    /// The batches whose settings this master deletes once the batch is gone: it has stored them, or has had jobs of
+    /// the batch. Any other master may hear of the settings before it hears of the batch.
+    controlled: SortedSet<BatchName>,
 }
 
 impl BatchHandler<'_> {
@@ -49,6 +53,14 @@ impl BatchHandler<'_> {
             ));
         }
         let mut answer = self.queue.change_batch(change, now)?;
+        if let BatchChange::Set { name, change } = change {
+            return self.control(name, change, now);
+        }
+        if matches!(change, BatchChange::Remove { .. }) && !answer.more && self.queue.controls(change.name()).is_some()
+        {
+            self.batch_sync.controlled.remove(change.name());
+            self.store_controls(change.name(), None, now)?;
+        }
         if let BatchChange::Edit { name, reschedule: Some(reschedule), .. } = change {
             self.assignments.may_assign = true;
             let jobs = self.queue.reschedule(name, reschedule, now)?;
@@ -65,6 +77,51 @@ impl BatchHandler<'_> {
         Ok(answer)
     }
 
+    /// Carries out `SET`. Existing jobs get new options only once the settings are stored and apply to new jobs, so
+    /// that no job slips through. Until then the answer has `MORE`.
+    fn control(&mut self, name: &BatchName, change: &ControlChange, now: Time) -> Result<BatchAnswer, ErrorAnswer> {
+        let has_overrides = change.overrides != Overrides::default();
+        let wanted = self.queue.controls_after(name, change).to_value();
+        if self.value_clients.internal_writes.contains(&control_key(name)) {
+            return Ok(BatchAnswer { more: true, ..BatchAnswer::default() });
+        }
+        if wanted != self.queue.controls(name).and_then(StoredControls::to_value) {
+            self.store_controls(name, wanted, now)?;
+            self.batch_sync.controlled.insert(name.clone());
+            return Ok(BatchAnswer { more: has_overrides, ..BatchAnswer::default() });
+        }
+        self.assignments.may_assign = true;
+        let mut answer = self.queue.override_jobs(name, change.overrides, now)?;
+        if change.overrides.timeout.is_some() {
+            let running = self.queue.running_in_batch(name);
+            answer.not_raised = self.limit_sender().raise(&running, now);
+        }
+        Ok(answer)
+    }
+
+    fn store_controls(&mut self, name: &BatchName, value: Option<Vec<u8>>, now: Time) -> Result<(), ErrorAnswer> {
+        let refusal = |(code, detail)| ErrorAnswer::new("BATCH", code, detail);
+        let no_values = || refusal((ErrorCode::WrongState, "this node stores no settings of batches".to_owned()));
+        let values = self.values.as_mut().ok_or_else(no_values)?;
+        self.value_clients.write_internal(values, &control_key(name), value, None, now).map_err(refusal)
+    }
+
+    /// Deletes the settings of a batch that is gone, so that a new batch of that name starts without them.
+    fn expire_controls(&mut self, name: &BatchName, now: Time) {
+        if self.queue.controls(name).is_none() {
+            return;
+        }
+        if self.queue.batches().has_jobs_of(name) {
+            self.batch_sync.controlled.insert(name.clone());
+        } else if self.queue.batches().has_part_elsewhere(name) {
+            // Leave it to that master, whose mark may disappear for a moment while its jobs stay.
+            self.batch_sync.controlled.remove(name);
+        } else if !self.queue.batches().exists(name) && self.batch_sync.controlled.remove(name) {
+            // If this fails, the next run with this name says that the settings exist.
+            let _: Result<(), _> = self.store_controls(name, None, now);
+        }
+    }
+
     /// Synchronises the queue's batch records with the shared key-value store, and answers the BATCH changes that are
     /// now on disk. Must be called after each input.
     #[inline]
@@ -76,6 +133,7 @@ impl BatchHandler<'_> {
         }
         while let Some(name) = self.queue.next_changed_batch(now) {
             self.publish_local_part(&name, now);
+            self.expire_controls(&name, now);
         }
         let has_failed =
             std::mem::take(&mut self.value_clients.has_internal_write_failed) || self.queue.disk().is_failing();
@@ -111,6 +169,13 @@ impl BatchHandler<'_> {
             marks.elsewhere.truncate(MAX_MARKS);
             marks.open.truncate(MAX_MARKS);
             self.queue.batches_mut().set_marks(&name, marks);
+            let stored = table.live().get(control_key(&name).as_str());
+            let controls = stored.and_then(|record| StoredControls::parse(record.value.as_deref()?));
+            if controls.is_none() && !self.value_clients.internal_writes.contains(&control_key(&name)) {
+                work.controlled.remove(&name);
+            }
+            self.assignments.may_assign |= controls.as_ref() != self.queue.controls(&name);
+            self.queue.set_controls(&name, controls);
         }
     }
 
@@ -138,7 +203,11 @@ impl BatchHandler<'_> {
     }
 }
 
-/// The keys of all shared values that describe a batch.
+fn control_key(name: &BatchName) -> String {
+    format!("{CONTROL_PREFIX}{name}")
+}
+
+/// The keys of all marks of a batch.
 fn mark_keys(table: &ValueTable, name: &BatchName) -> Vec<String> {
     let open = format!("{OPEN_PREFIX}{name}");
     let mut keys = keys_below(table, &open);

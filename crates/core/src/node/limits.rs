@@ -1,4 +1,4 @@
-//! Sends the raised time and memory limits of running jobs to their workers or lenders.
+//! Sends the changed time limits and raised memory limits of running jobs to their workers or lenders.
 //!
 //! These messages are not acknowledged. They are resent until the attempt ends, which covers lost connections,
 //! restarts, commands that have not started yet, and memory that becomes free later.

@@ -165,6 +165,7 @@ impl CoreView<'_> {
         let queue = &self.node().queue;
         let matcher = self.node().waits().matcher();
         let mut queue_capacities = SortedMap::new();
+        let mut batch_capacities = SortedMap::new();
         // Workers are counted in millionths, because jobs of several classes can share one.
         let mut shares = vec![(BacklogShare::default(), 0u64); pending_workers.len()];
         for (class, count, _) in queue.shares().startable() {
@@ -179,8 +180,11 @@ impl CoreView<'_> {
             }
             let name = queue.classes().queue(class);
             let free = queue_capacities.entry(name).or_insert(queue.shares().capacity_in(name));
-            let jobs = count.min(*free);
+            let batch = queue.classes().batch(class);
+            let free_in_batch = batch_capacities.entry(batch).or_insert(queue.shares().capacity_of_batch(batch));
+            let jobs = count.min(*free).min(*free_in_batch);
             *free -= jobs;
+            *free_in_batch -= jobs;
             share.jobs += jobs;
             *workers += jobs * 1_000_000 / pending_workers[kind].capacity(required, u64::MAX);
             share.wanted = workers.div_ceil(1_000_000) as usize;

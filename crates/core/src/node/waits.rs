@@ -32,7 +32,9 @@ impl<'a> WaitExplainer<'a> {
         let here = matcher.describe(number, reason, self.may_borrow(reason.cause(), service))?;
         let (cause, mut text) = match reason {
             // More workers would not help, so say nothing about borrowing or Slurm.
-            WaitReason::QueueLimit(_) => return Some((here.0.into(), here.1 + &self.describe_failing_workers(number))),
+            WaitReason::QueueLimit(_) | WaitReason::BatchLimit(_) => {
+                return Some((here.0.into(), here.1 + &self.describe_failing_workers(number)));
+            }
             WaitReason::NotOffered => self.with_pending_workers(class, self.why_workers_lent(service).unwrap_or(here)),
             _ => self.with_pending_workers(class, here),
         };
@@ -49,6 +51,12 @@ impl<'a> WaitExplainer<'a> {
         codes.help.retain(|cause| *cause != Cause::Other);
         text.extend(matcher.why_python_mismatch(slots, number, self.own.now).map(|clause| format!("; {clause}")));
         text += &matcher.describe_shares(class, codes.cause());
+        if codes.cause() == Cause::Busy
+            && let Some(clause) = matcher.describe_own_rival(class)
+        {
+            text += &clause;
+            codes.help.push(Cause::BehindOwnBatch);
+        }
         debug_assert!(
             matches!(cause, Cause::NoTime | Cause::Outlasted)
                 || [codes.cause(), Cause::NoPython].contains(&message_text::queued_causes(&text).cause()),

@@ -30,6 +30,7 @@ impl Queue {
             view.is_outdated = Some(self.is_pipeline_outdated(&view.name, now));
             view.traffic = self.report().batch_transfer_progress(&view.name, now);
             view.gaps = self.batches().gaps_of(&view.name);
+            view.throttle = self.shares().throttle(&view.name);
             if view.gaps.is_mixed {
                 view.is_complete = Some(false);
             }
@@ -78,6 +79,9 @@ impl Queue {
                 Ok(BatchAnswer::default())
             }
             BatchChange::Remove { name } => self.remove_batch(name, now),
+            // The node stores the settings first, and then calls `override_jobs`.
+            BatchChange::Set { name, .. } if self.batches().exists(name) => Ok(BatchAnswer::default()),
+            BatchChange::Set { .. } => Err(refusal(ErrorCode::NotFound, "this master knows no such batch")),
         }
     }
 

@@ -68,6 +68,11 @@ pub(super) struct HeldJobs {
 }
 
 impl HeldJobs {
+    /// The held jobs that are known to have started on a worker.
+    pub(super) fn on_workers(&self) -> impl Iterator<Item = JobNumber> {
+        self.by_worker.values().flatten().copied()
+    }
+
     fn insert(&mut self, number: JobNumber, hold: HeldJob) {
         if let Some(worker) = &hold.worker {
             if self.by_worker.contains_key(worker) {

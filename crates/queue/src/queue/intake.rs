@@ -128,13 +128,16 @@ impl Queue {
     #[inline]
     pub fn submit_with(
         &mut self,
-        submit: Submit,
+        mut submit: Submit,
         options: Option<&JobOptions>,
         now: Time,
     ) -> Result<SubmitResult, ErrorAnswer> {
         let mut extras = options.map(|options| {
             JobExtras::new(literal!(StoredOptions { options: options.clone(), ..StoredOptions::default() }))
         });
+        if let Some(extras) = &mut extras {
+            self.override_submission(&mut submit, &mut extras.stored);
+        }
         if submit.timeout == Some(self.config.job_timeout) && self.config.job_timeout < mutirao_wire::MAX_JOB_TIME {
             extras.get_or_insert_default().stored.is_limit_stated = true;
         }

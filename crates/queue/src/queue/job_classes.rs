@@ -233,6 +233,18 @@ impl JobClasses {
         self.entry(class).key.queue.as_ref()
     }
 
+    /// The batch of a class that is in use.
+    #[inline]
+    pub fn batch(&self, class: JobClassId) -> Option<&BatchName> {
+        self.entry(class).key.batch.as_ref()
+    }
+
+    /// The name that the user of a class types for its batch: without that user's prefix.
+    pub fn typed_batch(&self, class: JobClassId) -> Option<BatchName> {
+        let name = self.batch(class)?;
+        Some(mutirao_conventions::batch_names::short_name(self.owner(class), name).unwrap_or_else(|| name.clone()))
+    }
+
     /// The user who submitted the jobs of a class that is in use. Empty if unknown.
     #[inline]
     pub fn owner(&self, class: JobClassId) -> &str {

@@ -25,6 +25,7 @@
 //! assignment may be sent to the worker, and as finished only once that is durable. Until then it shows its previous
 //! status.
 
+mod batch_control;
 mod batch_requests;
 mod batches;
 mod checkpoints;

@@ -2,7 +2,9 @@
 //!
 //! A worker may be unable to raise the limits of a running attempt, and does not report whether it did. The original
 //! limits are therefore persisted. An attempt that is killed while within the new limits is retried, and does not
-//! count.
+//! count. If a worker cannot shorten a time limit, the master's own deadline stops the attempt a little later.
+
+use std::time::Duration;
 
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::schedule::{AttemptLimits, Reschedule, SchedulingInfo, SchedulingOptions};
@@ -13,7 +15,11 @@ use mutirao_wire::{Attempt, BatchName, ErrorAnswer, ErrorCode, MAX_JOB_TIME, Nee
 use super::FinishResult;
 use super::job::{Job, JobState, TIMEOUT_MARGIN};
 use super::ready_queues::MAX_READY_QUEUES;
+use super::signed_time::SignedTime;
 use super::state_machine::{AttemptFailure, Queue};
+
+/// How long a worker has to stop an attempt that is already past its shortened time limit, and to deliver its output.
+const TIME_TO_OBEY: Duration = Duration::from_secs(5);
 
 impl Job {
     fn memory(&self) -> Option<u64> {
@@ -34,7 +40,7 @@ impl Job {
         self.running().is_some() || self.resumable
     }
 
-    /// The original limits of the current attempt, if they have been raised.
+    /// The original limits of the current attempt, if they have been changed.
     pub(super) fn original_limits(&self) -> Option<&AttemptLimits> {
         let limits = self.extras.as_ref()?.stored.started_with.as_deref()?;
         (limits.attempt.attempt == self.attempt && self.may_be_running()).then_some(limits)
@@ -43,12 +49,14 @@ impl Job {
 
 impl Queue {
     fn can_reschedule(&self, number: JobNumber, job: &Job) -> bool {
+        !matches!(job.state, JobState::Accepting | JobState::Ended(_)) && !self.has_fixed_schedule(number, job)
+    }
+
+    pub(super) fn has_fixed_schedule(&self, number: JobNumber, job: &Job) -> bool {
         // A replicated job that was retried with changes cannot be rescheduled: its two masters compare its limits, and
         // would stop the attempt if the limits differed.
         let is_compared = job.is_replicated() && job.first_attempt() > 0;
-        !matches!(job.state, JobState::Accepting | JobState::Ended(_))
-            && !is_compared
-            && !self.awaits_delay(number, job)
+        is_compared || self.awaits_delay(number, job)
     }
 
     /// Whether a job is still in its initial delay, which rewriting the job would cut short.
@@ -85,7 +93,7 @@ impl Queue {
             let Some(number) = self.number(&named.job_id) else { continue };
             if self.table.get(number).is_some_and(|job| job.batch() == Some(batch) && self.can_reschedule(number, job))
             {
-                self.set_schedule(number, change.schedule, &named.identity)?;
+                self.set_schedule(number, change.schedule, Some(&named.identity), now)?;
                 self.rewrite(number, now);
                 changed.push(number);
             }
@@ -93,22 +101,28 @@ impl Queue {
         Ok(changed)
     }
 
-    fn set_schedule(
+    /// Changes a job in memory. Without a new `identity`, the job remembers the options that its own was computed from.
+    pub(super) fn set_schedule(
         &mut self,
         number: JobNumber,
         schedule: SchedulingOptions,
-        identity: &ServiceName,
+        identity: Option<&ServiceName>,
+        now: Time,
     ) -> Result<(), ErrorAnswer> {
         let Some(job) = self.table.get(number) else { return Ok(()) };
         let timeout = schedule.timeout.unwrap_or(self.config.job_timeout);
         let mut stored = job.extras.as_ref().map(|extras| extras.stored.clone()).unwrap_or_default();
         stored.options.needs = stored.options.needs.with_memory_or_none(schedule.memory);
-        stored.options.identity = Some(identity.clone());
         stored.is_limit_stated = schedule.timeout == Some(self.config.job_timeout) && timeout < MAX_JOB_TIME;
-        stored.submitted = None;
-        let is_higher =
-            timeout > job.timeout() || schedule.memory.unwrap_or(u64::MAX) > job.memory().unwrap_or(u64::MAX);
-        if is_higher && job.may_be_running() && job.original_limits().is_none() {
+        if identity.is_some() {
+            stored.options.identity = identity.cloned();
+            stored.submitted = None;
+        } else {
+            stored.submitted.get_or_insert_with(|| Box::new(job.schedule()));
+        }
+        let concerns_worker =
+            timeout != job.timeout() || schedule.memory.unwrap_or(u64::MAX) > job.memory().unwrap_or(u64::MAX);
+        if concerns_worker && job.may_be_running() && job.original_limits().is_none() {
             let attempt = Attempt { job_id: self.id(number), attempt: job.attempt };
             stored.started_with =
                 Some(Box::new(AttemptLimits { attempt, timeout: job.timeout(), memory: job.memory() }));
@@ -127,6 +141,7 @@ impl Queue {
         }
         let old = job.class;
         let is_queued = job.state == JobState::Queued;
+        let is_open = !matches!(job.state, JobState::Ended(_));
         let new = self
             .acquire_class(submit.service, submit.method, Some(&stored.options), needs, time)
             .workload()
@@ -134,12 +149,16 @@ impl Queue {
         if is_queued {
             self.remove_from_index(number);
         }
-        self.count_open_job(new);
+        if is_open {
+            self.count_open_job(new);
+        }
         self.table.change(number, |job| {
             let extra = timeout.saturating_sub(job.timeout());
+            let cut = job.timeout().saturating_sub(timeout);
+            let earliest = SignedTime::at(now).after(TIME_TO_OBEY + job.time_to_stop());
             if let JobState::Running(run) = &mut job.state {
                 self.deadlines.remove(&(run.due, number));
-                run.due = run.due.after(extra);
+                run.due = run.due.after(extra).before(cut).max(earliest.min(run.due));
                 self.deadlines.insert((run.due, number));
             }
             job.class = new;
@@ -148,7 +167,9 @@ impl Queue {
             job.attempts = schedule.attempts.unwrap_or(self.config.attempts).max(1);
             job.extras.get_or_insert_default().stored = stored;
         });
-        self.count_closed_job(old);
+        if is_open {
+            self.count_closed_job(old);
+        }
         self.classes.release(old, &mut self.events);
         if is_queued {
             self.add_to_index(number);
@@ -162,13 +183,13 @@ impl Queue {
         !self.starts.raised_limits.is_empty()
     }
 
-    /// The jobs whose limits were raised during their current attempt.
+    /// The jobs whose limits were changed during their current attempt.
     pub fn jobs_with_raised_limits(&mut self) -> Vec<JobNumber> {
         self.starts.raised_limits.retain(|number| self.table.get(*number).and_then(Job::original_limits).is_some());
         self.starts.raised_limits.iter().copied().collect()
     }
 
-    /// For a job whose limits were raised during its attempt, the worker and the new limits to apply.
+    /// For a job whose limits were changed during its attempt, the worker and the new limits to apply.
     pub fn raised_limits(&self, number: JobNumber) -> Option<(&ServerId, AttemptLimits)> {
         let job = self.table.get(number).filter(|job| job.original_limits().is_some())?;
         let (nth, worker) = job.running()?;

@@ -1,15 +1,18 @@
-//! Accounting for fair share: the weights and limits of named queues, and how much each queue and user is running. The
-//! scheduler decides whose turn it is.
+//! Accounting for fair share: the weights and limits of named queues, the limits of batches, and how much each queue and
+//! user is running. The scheduler decides whose turn it is.
 //!
 //! A queue is identified by an optional name, where `None` means the default queue.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::batch_control::{StoredControls, Throttle};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueName, QueueView, QueuesAnswer, ServiceName, Share, literal,
+    BatchName, DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueName, QueueView, QueuesAnswer, ServiceName, Share,
+    literal,
 };
 
+use super::holds::HeldJobs;
 use super::job::{Job, JobState};
 use super::job_classes::{JobClassId, JobClasses};
 use super::ready_queues::ReadyQueues;
@@ -19,6 +22,9 @@ use super::table::JobTable;
 
 /// The queues with a configured weight or limit.
 pub(super) type ShareSettings = SortedMap<Option<QueueName>, Share>;
+
+/// The batches for which their users have set something.
+pub(super) type BatchControls = SortedMap<BatchName, StoredControls>;
 
 fn named(name: &ServiceName) -> Option<&ServiceName> {
     Some(name).filter(|name| name.as_str() != DEFAULT_QUEUE)
@@ -63,6 +69,8 @@ impl Queue {
     pub fn shares(&self) -> QueueShares<'_> {
         QueueShares {
             settings: &self.shares,
+            controls: &self.controls,
+            holds: &self.holds,
             table: &self.table,
             classes: &self.classes,
             ready_queues: &self.ready_queues,
@@ -74,6 +82,8 @@ impl Queue {
 #[derive(Clone, Copy, Debug)]
 pub struct QueueShares<'a> {
     settings: &'a ShareSettings,
+    controls: &'a BatchControls,
+    holds: &'a HeldJobs,
     table: &'a JobTable,
     classes: &'a JobClasses,
     ready_queues: &'a ReadyQueues,
@@ -111,7 +121,7 @@ impl<'a> QueueShares<'a> {
         }
     }
 
-    pub fn is_at_limit(self, queue: Option<&QueueName>) -> bool {
+    fn is_at_limit(self, queue: Option<&QueueName>) -> bool {
         self.share(queue).limit.is_some_and(|limit| self.count_in(queue, JobStatus::Running) >= limit)
     }
 
@@ -121,8 +131,39 @@ impl<'a> QueueShares<'a> {
         self.share(queue).limit.map_or(u64::MAX, |limit| limit.saturating_sub(running()))
     }
 
-    /// The number of QUEUED jobs whose queue is at its limit, so that more workers would not help.
+    /// The pause or the limit that a batch's user has set.
+    pub fn throttle(self, batch: &BatchName) -> Throttle {
+        self.controls.get(batch).map(|controls| controls.throttle).unwrap_or_default()
+    }
+
+    /// How many more jobs of a batch may start. Jobs that workers may still be running after a restart count too.
+    pub fn capacity_of_batch(self, batch: Option<&BatchName>) -> u64 {
+        let Some(limit) = batch.and_then(|batch| self.throttle(batch).limit()) else { return u64::MAX };
+        let held = self.holds.on_workers().filter(|number| self.table.get(*number).and_then(Job::batch) == batch);
+        limit.saturating_sub(batch.map_or(0, |batch| self.running_of_batch(batch)) + held.count() as u64)
+    }
+
+    pub fn running_of_batch(self, batch: &BatchName) -> u64 {
+        self.table.subtotals.batches.get(batch).map_or(0, |row| row.jobs[JobStatus::Running as usize])
+    }
+
+    /// How many more jobs of a class may start within the limits of both its queue and its batch.
+    pub fn capacity_for(self, class: JobClassId) -> u64 {
+        self.capacity_in(self.classes.queue(class)).min(self.capacity_of_batch(self.classes.batch(class)))
+    }
+
+    /// Whether a waiting job might be subject to its batch's limit.
+    #[inline]
+    pub fn has_batch_limits(self) -> bool {
+        !self.controls.is_empty() && self.table.subtotals.queued_in_batches > 0
+    }
+
+    /// The number of QUEUED jobs whose queue or batch is at its limit, so that more workers would not help.
     pub fn blocked_by_limits(self) -> u64 {
+        if self.has_batch_limits() {
+            let full = self.ready_queues.heads().filter(|(class, _)| self.capacity_for(*class) == 0);
+            return full.filter_map(|(class, _)| self.ready_queues.backlog(class)).map(|(count, _)| count).sum();
+        }
         let full = self.settings.keys().map(Option::as_ref).filter(|queue| self.is_at_limit(*queue));
         full.map(|queue| self.count_in(queue, JobStatus::Queued)).sum()
     }
@@ -175,11 +216,11 @@ impl<'a> QueueShares<'a> {
     }
 
     /// For each job class with jobs that wait only for a free slot: the class, how many of its jobs could start within
-    /// their queue's limit, and when the oldest started waiting.
+    /// their limits, and when the oldest started waiting.
     pub fn startable(self) -> impl Iterator<Item = (JobClassId, u64, Time)> {
         self.ready_queues.heads().filter_map(move |(class, _)| {
             let (count, since) = self.ready_queues.backlog(class)?;
-            let count = count.min(self.capacity_in(self.classes.queue(class)));
+            let count = count.min(self.capacity_for(class));
             (count > 0).then_some((class, count, since.time()))
         })
     }
@@ -187,14 +228,14 @@ impl<'a> QueueShares<'a> {
     /// Whether a job could start as soon as a worker is available.
     pub fn may_start(self, number: JobNumber) -> bool {
         let job = self.table.get(number);
-        job.is_some_and(|job| job.state == JobState::Queued && !self.is_at_limit(self.classes.queue(job.class)))
+        job.is_some_and(|job| job.state == JobState::Queued && self.capacity_for(job.class) > 0)
     }
 
     /// The services whose waiting jobs may run on a borrowed worker, with their job counts. Jobs with needs count only
     /// if `fits` accepts their class.
     pub fn waiting_services(self, fits: impl Fn(JobClassId) -> bool) -> Vec<(ServiceName, u64)> {
         self.ready_queues.waiting_services(|class| {
-            let may_run_remotely = !self.is_at_limit(self.classes.queue(class)) && !self.classes.is_local(class);
+            let may_run_remotely = self.capacity_for(class) > 0 && !self.classes.is_local(class);
             may_run_remotely && (self.classes.needs(class).is_plain() || fits(class))
         })
     }

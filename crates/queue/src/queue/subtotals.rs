@@ -67,6 +67,8 @@ pub(super) struct Subtotals {
     pub(super) user_usage: Option<UserUsage>,
     /// The number of running jobs that were submitted with `PREEMPTIBLE`.
     pub(super) preemptible: u64,
+    /// The number of QUEUED jobs that belong to a batch.
+    pub(super) queued_in_batches: u64,
 }
 
 impl Subtotals {
@@ -87,6 +89,7 @@ impl Subtotals {
         let shown = column(job.shown_status());
         let column = column(job.status());
         add(&mut self.preemptible, (options.preemptible && job.running().is_some()).into());
+        add(&mut self.queued_in_batches, (options.batch.is_some() && job.status() == Some(JobStatus::Queued)).into());
         add(&mut self.named[column], options.named_queue().is_some().into());
         add(&mut self.named_shown[shown], options.named_queue().is_some().into());
         if job.displaced_from().is_some() {

@@ -81,11 +81,9 @@ impl LabBatchNames {
                     require_full_name(&resolver, name, &stored)?;
                     *name = stored;
                 }
+                BatchChange::Set { name, .. } => *name = resolve_own_batch(&resolver, name, rights)?,
                 BatchChange::Remove { name } => {
-                    let stored = resolver.resolve_for_read(name);
-                    if !rights.has(Permission::Admin) {
-                        require_full_name(&resolver, name, &stored)?;
-                    }
+                    let stored = resolve_own_batch(&resolver, name, rights)?;
                     self.reserved.remove(&stored);
                     *name = stored;
                 }
@@ -172,6 +170,19 @@ fn resolve_write_target(
     name: &BatchName,
 ) -> Result<(BatchName, String), ErrorAnswer> {
     resolver.resolve_for_write(name).ok_or_else(|| full_name_unavailable(name))
+}
+
+/// Resolves the name of a batch that is to be changed. Only an administrator may mean another user's by its short name.
+fn resolve_own_batch(
+    resolver: &BatchNameResolver<'_>,
+    name: &BatchName,
+    rights: &Rights,
+) -> Result<BatchName, ErrorAnswer> {
+    let stored = resolver.resolve_for_read(name);
+    if !rights.has(Permission::Admin) {
+        require_full_name(resolver, name, &stored)?;
+    }
+    Ok(stored)
 }
 
 fn full_name_unavailable(name: &BatchName) -> ErrorAnswer {

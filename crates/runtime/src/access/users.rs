@@ -12,6 +12,7 @@
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;
 use mutirao_wire::batch::{BatchChange, marked_batch};
+use mutirao_wire::batch_control::CONTROL_PREFIX;
 use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_name_of};
 use mutirao_wire::slots::CONFINED_METHOD;
@@ -117,9 +118,16 @@ pub(super) fn authorise(
             query.key_prefix = query.key_prefix.as_deref().map(|prefix| user.stored_key(prefix));
         }
         Body::BatchChange(change) => {
-            let (BatchChange::Edit { name, .. } | BatchChange::Close { name } | BatchChange::Remove { name }) =
-                &mut **change;
+            let (BatchChange::Edit { name, .. }
+            | BatchChange::Close { name }
+            | BatchChange::Remove { name }
+            | BatchChange::Set { name, .. }) = &mut **change;
             *name = user.stored_name(name.as_str())?;
+            if let BatchChange::Set { name, change } = &**change
+                && change.is_paused != Some(false)
+            {
+                check_space(user, &format!("{CONTROL_PREFIX}{name}"), Some(0), node)?;
+            }
         }
         Body::Queues(query) => {
             // Hide queues that no admin has configured: their names could reveal another user's batch.
@@ -261,10 +269,14 @@ fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
 }
 
 fn check_quota(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+    let size = publish.value.as_ref().map(|piece| piece.len().saturating_add(publish.offset as usize));
+    check_space(user, &publish.key, size, node)
+}
+
+fn check_space(user: &UserClaims, key: &str, size: Option<usize>, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     let open_batch = |key: &str| user.shown_name(&marked_batch(key)?);
     let is_own = |key: &str| user.may_use_value(key) || open_batch(key).is_some();
-    let size = publish.value.as_ref().map(|piece| piece.len().saturating_add(publish.offset as usize));
-    if size.is_some_and(|size| node.is_at_value_quota(&publish.key, size, is_own)) {
+    if size.is_some_and(|size| node.is_at_value_quota(key, size, is_own)) {
         return Err(quota_error(ErrorCode::QueueFull, "values"));
     }
     Ok(())

@@ -36,6 +36,7 @@ impl Body {
         match self {
             // These requests need a higher permission than the one declared for their task.
             Body::Publish(it) if it.key.starts_with(crate::SHARE_PREFIX) => Permission::Admin,
+            Body::Publish(it) if it.key.starts_with(crate::batch_control::CONTROL_PREFIX) => Permission::Admin,
             Body::Publish(it) if it.key.starts_with(crate::DRAIN_PREFIX) => Permission::Admin,
             Body::Settings(query) if query.value.is_some() => Permission::Admin,
             Body::Members(action) if matches!(**action, MembersAction::Admit(_)) => Permission::Node,

@@ -6,6 +6,7 @@
 
 pub use mutirao_primitives::fingerprint::digest;
 
+use super::batch_control::{CONTROL_PREFIX, ControlChange};
 use super::job_options::NameField;
 use crate::declaration::codecs::IdString;
 use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, PagedList, Sparse, codec, declare};
@@ -149,6 +150,8 @@ declare! {
         pub removed: u64 = "REMOVED" as Sparse,
         /// `NOT_RAISED`: the number of running jobs whose limits could not be raised.
         pub not_raised: u64 = "NOT_RAISED" as Sparse,
+        /// `UNCHANGED`: the number of jobs whose priority and time limit `SET` cannot change.
+        pub unchanged: u64 = "UNCHANGED" as Sparse,
         /// `DISPLACED`: confirms that the list includes the removed but restorable jobs that the query asked for.
         pub with_displaced: bool = "DISPLACED" as Sparse,
         /// File sets for the event loop to process before it answers. If `bytes` is set, it adds their sizes to it;
@@ -156,7 +159,7 @@ declare! {
         pub sets: Vec<SetName> = "" as LocalOnly,
         /// `JOBS`, in the order in which they were accepted.
         pub jobs: Vec<BatchJob> = "JOBS" as PagedList,
-        /// `MORE`: another page follows, or `REMOVE` must be sent again.
+        /// `MORE`: another page follows, or `REMOVE` or `SET` must be sent again.
         pub more: bool = "MORE" as MoreFlag,
     }
 }
@@ -164,7 +167,7 @@ declare! {
 declare! {
     /// `BATCH` with `ACTION`: changes a batch. Every action is idempotent.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub enum BatchChange by "ACTION" of "EDIT, CLOSE or REMOVE" {
+    pub enum BatchChange by "ACTION" of "EDIT, CLOSE, REMOVE or SET" {
         /// Removes, reorders or reschedules jobs of the batch.
         Edit {
             /// `NAME` of the batch.
@@ -191,6 +194,13 @@ declare! {
             /// `NAME` of the batch.
             name: BatchName = "NAME",
         } = "REMOVE",
+        /// Pauses, resumes or throttles the batch, or changes the priority or time limit of its jobs.
+        Set {
+            /// `NAME` of the batch.
+            name: BatchName = "NAME",
+            /// What to change.
+            change: ControlChange = "" as Flat,
+        } = "SET",
     }
 }
 
@@ -220,7 +230,10 @@ impl BatchQuery {
 impl BatchChange {
     /// The name of the affected batch.
     pub fn name(&self) -> &BatchName {
-        let (BatchChange::Edit { name, .. } | BatchChange::Close { name } | BatchChange::Remove { name }) = self;
+        let (BatchChange::Edit { name, .. }
+        | BatchChange::Close { name }
+        | BatchChange::Remove { name }
+        | BatchChange::Set { name, .. }) = self;
         name
     }
 }
@@ -341,9 +354,9 @@ impl Part {
     }
 }
 
-/// Extracts the batch name from the shared-value key of an [`OpenMark`] or a [`Part`].
+/// Extracts the batch name from the shared-value key of an [`OpenMark`], a [`Part`] or a batch's settings.
 pub fn marked_batch(key: &str) -> Option<BatchName> {
-    let rest = key.strip_prefix(OPEN_PREFIX).or_else(|| key.strip_prefix(PART_PREFIX))?;
+    let rest = [OPEN_PREFIX, PART_PREFIX, CONTROL_PREFIX].into_iter().find_map(|prefix| key.strip_prefix(prefix))?;
     BatchName::new(rest.split(':').next()?)
 }
 

@@ -22,6 +22,7 @@ pub enum Capability {
     Checkpoints,
     BatchRecords,
     Preemption,
+    BatchControl,
 }
 
 /// The flags in the answer to `HELLO`, each with its description for `/openapi.json`.
@@ -30,6 +31,7 @@ pub(crate) const HELLO_FLAGS: &[FieldSchema] = &[
     Capability::Checkpoints.announced("The node obeys `CHECKPOINT` and `STOP_WITHIN_MS`."),
     Capability::BatchRecords.announced("The node knows BATCH, `IDENTITY` and `AFTER_ANY`."),
     Capability::Preemption.announced("The node knows REQUEUE, `PREEMPTIBLE` and `GPU_MEMORY`."),
+    Capability::BatchControl.announced("The node knows the action `SET` of BATCH."),
 ];
 
 impl Capability {
@@ -43,6 +45,7 @@ impl Capability {
             Capability::Checkpoints => ("CHECKPOINTS", "--checkpoint or --stop-within"),
             Capability::BatchRecords => ("BATCH_RECORDS", "--update or --after-any"),
             Capability::Preemption => ("PREEMPTION", "--gpu-memory or --preemptible"),
+            Capability::BatchControl => ("BATCH_CONTROL", "a stored limit on running jobs (-j)"),
         }
     }
 

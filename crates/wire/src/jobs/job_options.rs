@@ -89,11 +89,11 @@ declare! {
         /// `LIMIT_STATED`: the user set the time limit explicitly, although it equals the master's default.
         #[doc(hidden)]
         pub is_limit_stated: bool = "LIMIT_STATED" as Sparse,
-        /// `STARTED_WITH`: the original limits of an attempt whose limits were raised while it ran.
+        /// `STARTED_WITH`: the original limits of an attempt whose limits were changed while it ran.
         #[doc(hidden)]
         pub started_with: Option<Box<super::schedule::AttemptLimits>> = "STARTED_WITH",
-        /// `SUBMITTED`: the original scheduling options, from which `IDENTITY` was computed. Set only if `RETRY` has
-        /// changed them.
+        /// `SUBMITTED`: the original scheduling options, from which `IDENTITY` was computed. Set only if `RETRY` or
+        /// `SET` has changed them.
         #[doc(hidden)]
         pub submitted: Option<Box<super::schedule::SchedulingOptions>> = "SUBMITTED",
         /// `DISPLACED_FROM`: the batch from which an update removed the job. The job then has no `BATCH`.

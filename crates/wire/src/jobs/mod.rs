@@ -3,6 +3,7 @@
 pub mod accounting;
 pub(crate) mod after;
 pub mod batch;
+pub mod batch_control;
 pub mod batch_names;
 pub(crate) mod capability;
 pub mod checkpoint;

@@ -146,6 +146,9 @@ declare! {
         /// The batch's current file transfers.
         #[doc(hidden)]
         pub traffic: crate::traffic::TransferProgress = "" as Flat,
+        /// The pause or the limit that a user has set.
+        #[doc(hidden)]
+        pub throttle: crate::batch_control::Throttle = "" as Flat,
     }
 
     /// The answer to `BATCHES`.

@@ -26,8 +26,8 @@ declare! {
     pub struct SchedulingInfo {
         /// The job's current scheduling options.
         pub current: SchedulingOptions = "" as Flat,
-        /// `SUBMITTED`: the original scheduling options, from which `IDENTITY` was computed. Set only if `RETRY` has
-        /// changed them.
+        /// `SUBMITTED`: the original scheduling options, from which `IDENTITY` was computed. Set only if `RETRY` or
+        /// `SET` has changed them.
         pub submitted: Option<SchedulingOptions> = "SUBMITTED",
         /// `DEFAULT_TIMEOUT_MS` of the master.
         pub default_timeout: Duration = "DEFAULT_TIMEOUT_MS",

@@ -316,7 +316,7 @@ impl SlotLoans {
                 for worker in borrower.shares.keys() {
                     let guest = self.lending.guests.get_mut(&(limits.attempt.clone(), worker.clone()));
                     if let Some(guest) = guest.filter(|guest| guest.borrower == *id) {
-                        guest.timeout = guest.timeout.max(limits.timeout.saturating_sub(guest.prior_runtime));
+                        guest.timeout = limits.timeout.saturating_sub(guest.prior_runtime);
                         self.links
                             .out
                             .notice(SlotNotice::RaiseLimits { worker: worker.clone(), limits: limits.clone() });

@@ -33,7 +33,7 @@ impl BatchReader<'_> {
         all
     }
 
-    /// One page of batches. The caller fills in `is_outdated`, `traffic` and `gaps`.
+    /// One page of batches. The caller fills in `is_outdated`, `traffic`, `throttle` and `gaps`.
     pub(crate) fn summaries(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         self.summaries_up_to(JOBS_PAGE, query, now)
     }
@@ -90,6 +90,7 @@ impl BatchReader<'_> {
                 is_complete,
                 is_outdated: None,
                 traffic: Default::default(),
+                throttle: Default::default(),
                 gaps: Default::default()
             })
         });

@@ -96,6 +96,13 @@ pub(super) struct BatchTable {
 }
 
 impl BatchRecord {
+    fn is_in_use(&self) -> bool {
+        // Count only masters that still hold jobs of the batch. Otherwise two masters whose jobs have all expired would
+        // each keep their record for the other's sake, for ever.
+        let is_needed_elsewhere = self.gaps.elsewhere.iter().any(|part| !part.is_empty);
+        !self.jobs.is_empty() || !self.gaps.open.is_empty() || is_needed_elsewhere
+    }
+
     /// Whether some of the batch's jobs are not on this master, or more may still be submitted.
     pub(super) fn has_missing_jobs(&self) -> bool {
         let is_split = self.gaps.elsewhere.iter().any(|part| !part.is_copied || self.replicas == 0);
@@ -191,11 +198,7 @@ impl Batches {
     pub(crate) fn pop_changed(&mut self) -> Option<(BatchName, Option<JobNumber>)> {
         let name = self.records.changed.first()?.clone();
         let batch = self.records.edit(&name);
-        // Keep the record only for masters that still hold jobs of the batch. Otherwise two masters whose jobs have all
-        // expired would each keep their record for the other's sake, for ever.
-        let is_needed_elsewhere = batch.gaps.elsewhere.iter().any(|part| !part.is_empty);
-        let is_unused = batch.jobs.is_empty() && batch.gaps.open.is_empty() && !is_needed_elsewhere;
-        let placeholder = if is_unused { self.clear_expired_counts(&name) } else { None };
+        let placeholder = if batch.is_in_use() { None } else { self.clear_expired_counts(&name) };
         if *self.records.edit(&name) == BatchRecord::default() {
             self.records.all.remove(&name);
         }
@@ -265,6 +268,21 @@ impl<'q> BatchReader<'q> {
     /// Whether this master holds any jobs of the batch.
     pub fn has_jobs_of(&self, name: &BatchName) -> bool {
         self.table.subtotals.batches.contains_key(name)
+    }
+
+    /// Whether the batch has jobs on any master, or is being submitted.
+    pub fn exists(&self, name: &BatchName) -> bool {
+        self.records.all.get(name).is_some_and(BatchRecord::is_in_use)
+    }
+
+    /// Whether another master has accepted jobs of the batch.
+    pub fn has_part_elsewhere(&self, name: &BatchName) -> bool {
+        self.records.all.get(name).is_some_and(|batch| batch.gaps.elsewhere.iter().any(|part| !part.is_empty))
+    }
+
+    /// The ids of the submissions that may still add jobs to a batch.
+    pub(crate) fn open_runs(&self, name: &BatchName) -> impl Iterator<Item = &'q String> + use<'q> {
+        self.records.all.get(name).into_iter().flat_map(|batch| &batch.gaps.open).map(|mark| &mark.run)
     }
 
     pub(crate) fn has_lost_outputs(&self, number: JobNumber) -> bool {

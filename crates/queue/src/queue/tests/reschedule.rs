@@ -1,5 +1,7 @@
 //! Tests of changing scheduling options in place, and of the timing of running attempts across restarts and transfers.
 
+use mutirao_wire::batch::Gaps;
+use mutirao_wire::batch_control::{ControlChange, Overrides};
 use mutirao_wire::schedule::{NewIdentity, Reschedule, SchedulingOptions};
 use mutirao_wire::traffic::{TransferProgress, TransferTotals};
 
@@ -75,5 +77,48 @@ fn reported_transfers_are_shown_and_do_not_use_up_the_time_limit() {
             (harness.status(number), harness.queue.report().transfer_progress(number, harness.now)),
             (afterwards, none)
         );
+    }
+}
+
+#[test]
+fn the_master_enforces_a_shortened_time_limit_and_a_retry_keeps_it() {
+    let mut harness = QueueHarness::durable();
+    let number = harness.add(Some("b"), &[]);
+    harness.reschedule(number, 4, 1000);
+    harness.start_and_persist(number, "W1");
+    let set = |harness: &mut QueueHarness, seconds: u32| {
+        let overrides = Overrides { priority: None, timeout: Some(SECOND * seconds) };
+        harness.queue.override_jobs(&name("b"), overrides, harness.now).unwrap();
+        harness.settle_all();
+    };
+    set(&mut harness, 60);
+    assert_eq!(harness.queue.raised_limits(number).unwrap().1.timeout, SECOND * 60);
+    harness.advance(SECOND * 59);
+    assert_eq!(harness.status(number), JobStatus::Running);
+    harness.advance(SECOND * 3);
+    harness.settle_all();
+    assert_eq!(harness.status(number), JobStatus::Buried);
+    set(&mut harness, 90);
+    harness.queue.kick(number, harness.now).unwrap();
+    harness.settle_all();
+    assert_eq!(harness.start_and_persist(number, "W1").timeout, SECOND * 90);
+}
+
+#[test]
+fn new_options_reach_the_later_jobs_of_an_open_run_but_not_the_next_run() {
+    let mut harness = QueueHarness::durable();
+    let open = |harness: &mut QueueHarness, run: &str| {
+        let mut marks = Gaps::default();
+        marks.add_mark(&format!("mutirao.open:b:{run}"), b"{}");
+        harness.queue.batches_mut().set_marks(&name("b"), marks);
+    };
+    open(&mut harness, "monday");
+    let change = ControlChange { overrides: Overrides { priority: Some(9), timeout: None }, ..Default::default() };
+    let controls = harness.queue.controls_after(&name("b"), &change);
+    harness.queue.set_controls(&name("b"), Some(controls));
+    for (run, priority) in [("monday", 9), ("tuesday", 4)] {
+        open(&mut harness, run);
+        let number = harness.add(Some("b"), &[]);
+        assert_eq!(harness.queue.job(number).unwrap().priority(), priority);
     }
 }
