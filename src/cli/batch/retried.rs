@@ -1,5 +1,5 @@
-//! Saves the outputs that earlier commands have left unsaved, without printing the jobs: after a retry, and for the jobs
-//! of `node submit`.
+//! Saves the outputs that earlier commands have left unsaved, without printing the jobs: after a retry, and for the
+//! jobs of `node submit`.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;

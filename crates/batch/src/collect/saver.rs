@@ -135,8 +135,8 @@ impl JobSaver {
         };
         let save = || {
             EditTracker::record(self.edits.iter().map(Arc::as_ref), (job.id, job.line), saved, || {
-                // Without a merge, save the named outputs only if the job succeeded, so that a failed job's outputs cannot
-                // replace good files.
+                // Without a merge, save the named outputs only if the job succeeded, so that a failed job's outputs
+                // cannot replace good files.
                 let edited = merge.map_or(Ok(job.is_ok.then(Vec::new)), |merge| merge.apply(job, saved))?;
                 edited.map(|edited| save_named().map(|()| edited)).transpose()
             })

@@ -1,9 +1,10 @@
 //! Decides which directory a command runs in, and so which records are its own: the undo logs, and those of saved
 //! outputs, merges and edits.
 //!
-//! A directory is known by its inode and creation time, which a rename keeps and a copy does not. When it turns up under
-//! a new path, the paths in its records are rewritten once. Without a creation time, an inode could be a reused one, so
-//! the directory is known only by its path. So is one whose records release 0.6.0 wrote, until its next command.
+//! A directory is known by its inode and creation time, which a rename keeps and a copy does not. When it turns up
+//! under a new path, the paths in its records are rewritten once. Without a creation time, an inode could be a reused
+//! one, so the directory is known only by its path. So is one whose records release 0.6.0 wrote, until its next
+//! command.
 //!
 //! The known directories are JSON lines in the file `directories` of the state directory.
 
