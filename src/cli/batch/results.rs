@@ -106,7 +106,8 @@ impl BatchArgs {
     /// Names the directories in which outputs of these jobs are left to save, and returns whether there are any.
     /// `includes_own` means that this command does not save those of the current directory.
     fn note_directories(&self, jobs: &[JobRecord], includes_own: bool) -> bool {
-        let (batch, here) = (self.name.as_str(), Path::new("."));
+        let batch = self.name.as_str();
+        let here = Path::new(".");
         let mut directories = other_directories_of(batch, here);
         directories.extend(includes_own.then(|| canonical(here)));
         directories.retain(|directory| {

@@ -466,7 +466,9 @@ impl SavedOutputs {
     /// Records that each job of this run gets a folder in `dir`.
     pub fn expect_folders(&self, dir: &Path) {
         let key = if self.is_update { None } else { self.files.run_id() };
-        let (kind, stage, batch) = (OutputKind::Folders, OutputStage::Expected, self.batch.clone());
+        let kind = OutputKind::Folders;
+        let stage = OutputStage::Expected;
+        let batch = self.batch.clone();
         self.record_unsaved(&[dir.to_owned()], &PostponedOutput { key, kind, stage, batch, ..Default::default() });
     }
 

@@ -214,7 +214,7 @@ impl DirectoryMove<'_> {
     /// Replaces the paths in a file of JSON lines, after `prepare` has seen each line. The file keeps its age.
     fn rewrite(&self, path: &Path, prepare: &dyn Fn(&mut Value)) -> io::Result<()> {
         let (Ok(file), Some(dir)) = (File::open(path), path.parent()) else { return Ok(()) };
-        let modified = file.metadata()?.modified()?;
+        let modified = FileStamp::of(&file.metadata()?).modified;
         let mut lines = json_lines::read(file).collect::<io::Result<Vec<Value>>>()?;
         for line in &mut lines {
             prepare(line);
