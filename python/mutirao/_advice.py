@@ -14,6 +14,9 @@ _PAUSE = 0.1
 
 _SEND = "Send missing packages with packages= or software=, and missing files with input= or dataset="
 
+# How programs report, in lower case, that a file or package is missing.
+_SIGNS_OF_MISSING = ("not found", "notfound", "no such file", "no module", "importerror", "no package", "status 127")
+
 # A program that makes an executor for each step hears of each worker once.
 _told: set[str] = set()
 
@@ -53,7 +56,9 @@ class Advisor:
         failing = {facts["OF"]: facts["WHY"] for facts in answer.get("FACTS", []) if "WHY" in facts}
         if new := [why for worker, why in failing.items() if worker not in self._failing]:
             self._failing.update(failing)
-            _tell_once(f"{with_keywords('; '.join(new))}. {_SEND}", _told, logging.WARNING)
+            text = with_keywords("; ".join(new))
+            is_missing = any(sign in text.lower() for sign in _SIGNS_OF_MISSING)
+            _tell_once(f"{text}. {_SEND}" if is_missing else text, _told, logging.WARNING)
         if self._installs and "INSTALLING" in answer:
             _tell_once(answer["INSTALLING"], self._installations, logging.INFO)
         self._is_asking = False

@@ -131,14 +131,17 @@ impl<'a> ArgSignature<'a> {
     }
 
     /// Whether this signature is backward compatible with `recorded`. It may have gained a short name, more possible
-    /// values or more alternatives at the end of `<A|B>`, and an argument may have become optional.
+    /// values or more alternatives at the end of `<A|B>`, and an argument may have become optional or repeatable.
     fn is_compatible_with(&self, recorded: &ArgSignature) -> bool {
         let alternatives = recorded.value.strip_suffix('>').map(|begun| format!("{begun}|"));
         let has_more_alternatives = alternatives.is_some_and(|begun| self.value.starts_with(&begun));
-        let is_now_optional = self.long.is_none() && self.value == recorded.value.replace('<', "[").replace('>', "]");
+        let optional = recorded.value.replace('<', "[").replace('>', "]");
+        let is_now_optional = self.long.is_none() && self.value == optional;
+        let is_now_repeatable = self.long.is_none()
+            && self.value.strip_suffix("...").is_some_and(|one| one == recorded.value || one == optional);
         self.long == recorded.long
             && (self.short == recorded.short || recorded.short.is_none())
-            && (self.value == recorded.value || has_more_alternatives || is_now_optional)
+            && (self.value == recorded.value || has_more_alternatives || is_now_optional || is_now_repeatable)
             && self.default == recorded.default
             && self.variable == recorded.variable
             && self.values.is_superset(&recorded.values)

@@ -16,6 +16,7 @@ use serde_json::json;
 
 use crate::cli::names;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::submit::work::parse_job_names;
 
 const SHARED_DIR_NOTE: &str = "undo cannot restore files that jobs wrote directly to a shared directory";
 
@@ -38,7 +39,7 @@ pub(crate) struct BatchUndoArgs {
 #[derive(Args, Debug)]
 pub(crate) struct JobUndoArgs {
     /// Ids of the jobs, the latest first; `last` is the latest one that saved files in this directory
-    #[arg(value_name = "JOB_ID", required = true)]
+    #[arg(value_name = "JOB_ID", required = true, value_parser = parse_job_names)]
     job_id: Vec<String>,
 
     #[command(flatten)]

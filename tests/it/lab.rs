@@ -129,7 +129,8 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
     assert!(bob.ok("node batch results sweep 2>&1").contains("belongs to ana"));
     assert_eq!(merge(&bob, "sweep"), "a1 a2");
     assert!(bob.ok(&sweep("sweep", "b")).contains("use the name ana__sweep"));
-    ana.until("node batch show sweep 2>&1 | grep bob__sweep");
+    ana.until("node batch ls | grep bob__sweep");
+    assert!(!ana.ok("node batch show sweep 2>&1").contains("somebody else"));
     assert_eq!([results(&ana, "sweep"), results(&bob, "sweep")], ["a1 a2", "b1 b2"]);
     assert_eq!([merge(&ana, "sweep"), merge(&bob, "sweep"), merge(&bob, "ana__sweep")], ["a1 a2", "b1 b2", "a1 a2"]);
     assert_eq!(bob.ok("node batch ls --owner ana | awk '/sweep/ {print $1, $NF}'"), "ana__sweep ana");

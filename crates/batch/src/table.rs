@@ -178,7 +178,7 @@ impl CsvResultTable {
     /// instead.
     pub fn write(&mut self, jobs: &[JobRecord], work: fn(&JobRecord) -> String, out: &mut dyn Write) -> io::Result<()> {
         let inputs_of = |job: &JobRecord| {
-            let inputs = job.options.row.as_ref().and_then(|row| members(row.member("INPUTS")?.as_str()));
+            let inputs = job.options.row.as_ref().and_then(inputs_in);
             inputs.unwrap_or_else(|| vec![("command".to_owned(), work(job))])
         };
         let mut inputs = ColumnOrder::default();
@@ -244,6 +244,11 @@ fn members(json: &str) -> Option<NamedCells> {
         Err(_) => Json::compact(json).as_str().to_owned(),
     };
     Some(entries.into_iter().map(|(name, value)| (name, text(value.get()))).collect())
+}
+
+/// The inputs in a job's `ROW`, each with its name.
+pub(crate) fn inputs_in(row: &Json) -> Option<NamedCells> {
+    members(row.member("INPUTS")?.as_str())
 }
 
 /// Arranges the cells in the order of `columns`, with an empty string for each missing one.

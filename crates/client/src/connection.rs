@@ -9,6 +9,7 @@ mod http;
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
@@ -45,8 +46,21 @@ pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The `ID` of a request that only tests the connection. Callers never see its answer.
 const PROBE: &str = "probe";
 
+/// Addresses, and the advice that errors give if one of them cannot be reached.
+static ADVICE: OnceLock<(Vec<String>, String)> = OnceLock::new();
+
+/// Adds `advice` to this process's errors about failing to connect to one of these addresses. Only the first call counts.
+pub fn advise_if_unreachable(addresses: Vec<String>, advice: String) {
+    ADVICE.get_or_init(|| (addresses, advice));
+}
+
+fn advice_for(address: &Address) -> Option<String> {
+    ADVICE.get().filter(|(all, _)| all.contains(&address.to_string())).map(|(_, advice)| format!(" ({advice})"))
+}
+
 fn start_hint(address: &Address) -> String {
-    if address.is_loopback() { format!(" (`{PROGRAM} up` starts a master)") } else { String::new() }
+    let start = || address.is_loopback().then(|| format!(" (`{PROGRAM} up` starts a master)"));
+    advice_for(address).or_else(start).unwrap_or_default()
 }
 
 /// An error in connecting to a node or receiving its answer.
@@ -54,16 +68,16 @@ fn start_hint(address: &Address) -> String {
 #[non_exhaustive]
 pub enum ConnectionError {
     /// The host name cannot be resolved.
-    #[error("cannot resolve the host of {0}: {1}")]
+    #[error("cannot resolve the host of {0}: {1}{hint}", hint = advice_for(.0).unwrap_or_default())]
     UnknownHost(Address, io::Error),
     /// The connection was refused.
     #[error("nothing is listening at {0}{hint}", hint = start_hint(.0))]
     NobodyListens(Address),
     /// No connection within the time limit.
-    #[error("no connection to {0} within {seconds} s", seconds = .1.as_secs_f64())]
+    #[error("no connection to {0} within {seconds} s{hint}", seconds = .1.as_secs_f64(), hint = advice_for(.0).unwrap_or_default())]
     NoConnection(Address, Duration),
     /// Another connection error, such as an unreachable host.
-    #[error("cannot connect to {0}: {1}")]
+    #[error("cannot connect to {0}: {1}{hint}", hint = advice_for(.0).unwrap_or_default())]
     Connect(Address, io::Error),
     /// Connected, but no answer within the time limit.
     #[error("no answer from {0} within {seconds} s", seconds = .1.as_secs_f64())]

@@ -48,6 +48,7 @@ impl ClusterCollector {
             now: now.as_secs(),
             viewer: masters.first().map(|own| key_of(&own.entry.key)).unwrap_or_default(),
             protected,
+            lab: self.is_lab,
             throughput: (step.saturating_sub(THROUGHPUT_STEPS)..step).map(|step| (step * THROUGHPUT_STEP, 0)).collect(),
             ..ClusterState::default()
         };

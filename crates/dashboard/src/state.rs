@@ -26,6 +26,9 @@ pub struct ClusterState {
     pub viewer: String,
     /// Whether requests need a token.
     pub(crate) protected: bool,
+    /// Whether the master belongs to a lab, whose members' commands find their credentials by themselves.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lab: bool,
     /// The alerts for the operator. The keys sort the most urgent first.
     pub attention: SortedMap<String, OperatorAlert>,
     pub totals: ClusterTotals,

@@ -273,8 +273,14 @@ fn apply_changes(changes: Vec<AppChange>, archives: &[AppArchive], args: &AppCha
     check_versions(&mut master, &changes)?;
     let holds: Result<Vec<_>, _> = archives.iter().map(|archive| archive.send(&mut master)).collect();
     let holds = holds.map_err(|error| format!("the inputs were not sent, and nothing was changed: {error}"))?;
-    let revisions = changes.iter().map(|change| Ok(send_change(&mut master, change)?.revision));
-    let revisions = revisions.collect::<Result<Vec<u64>, AskError>>()?;
+    let revisions = changes.iter().map(|change| match (send_change(&mut master, change), change) {
+        // People who type `stop NAME` often mean a job or a batch.
+        (Err(error), AppChange::Stop { name }) if error.is_code(&ErrorCode::NotFound) => {
+            Err(CommandError::from(error).with_hint(format!("to stop a job or batch: {PROGRAM} job cancel {name}")))
+        }
+        (answer, _) => Ok(answer?.revision),
+    });
+    let revisions = revisions.collect::<CliResult<Vec<u64>>>()?;
     drop(holds);
     for (change, revision) in changes.iter().zip(revisions) {
         warn_about_lease(change);

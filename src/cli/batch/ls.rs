@@ -57,11 +57,12 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
             row.extend(has_owners.then(|| quote(&batch.owners.join(","), 80)));
             row
         };
-        for BatchView { name, .. } in batches.iter().filter(|batch| batch.gaps != Default::default()) {
+        let own = || batches.iter().filter(|batch| batch.is_own != Some(false));
+        for BatchView { name, .. } in own().filter(|batch| batch.gaps != Default::default()) {
             eprintln!("note: `{name}` is incomplete; see: {PROGRAM} batch show {name}");
         }
         batches.iter().filter_map(throttle_note).for_each(|note| eprintln!("note: {note}"));
-        batches.iter().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
+        own().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
         batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
         grid(&columns, &batches.iter().map(row).collect::<Vec<_>>(), style.viewport()).join("\n")
     };

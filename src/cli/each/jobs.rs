@@ -141,9 +141,9 @@ impl<'a> JobTemplate<'a> {
         outputs: Vec<Vec<u8>>,
     ) -> (JobDraft, String, InputInfo) {
         draft.input = Some(values_of(&input).to_owned());
-        let tag = self.args.tag(&input);
+        let labels = (self.args.tag(&input), input.row.as_str().to_owned());
         draft.options.row = Some(input.row);
-        (draft, key_suffix, (input.number, input.line, outputs, tag))
+        (draft, key_suffix, (input.number, input.line, outputs, labels))
     }
 
     fn setup(&self) -> Result<Option<SetupSpec>, String> {

@@ -26,8 +26,8 @@ use crate::cli::exit;
 use crate::cli::job::change::change_many;
 use crate::cli::submit::progress::{print_over_bar, progress_bar, show};
 
-/// An input's 1-based number, command, output paths and `--tag` prefix.
-pub(super) type InputInfo = (u64, String, Vec<Vec<u8>>, Vec<u8>);
+/// An input's 1-based number, command, output paths, and its `--tag` prefix and `ROW`.
+pub(super) type InputInfo = (u64, String, Vec<Vec<u8>>, (Vec<u8>, String));
 
 /// A message from the collecting thread to the submitting thread.
 pub(super) enum CollectorFeedback {
@@ -44,6 +44,7 @@ pub(super) struct EachCollector<'a> {
     /// The number of inputs, or 0 if it is not known.
     total: usize,
     has_files: bool,
+    is_shared: bool,
     /// The channel to the submitting thread, used only if the number of unfinished jobs is limited. It closes when
     /// collection stops.
     feedback: Sender<CollectorFeedback>,
@@ -102,7 +103,7 @@ impl<'a> EachCollector<'a> {
         let printer = ResultPrinter { request: &args.request, batch, bar, collector, links: Default::default() };
         let has_files = plan.shared.is_some() || plan.options.files.is_some() || plan.options.checkpoint.is_some();
         let (feedback, receiver) = unbounded();
-        Ok((EachCollector { args, printer, total, has_files, feedback }, receiver))
+        Ok((EachCollector { args, printer, total, has_files, is_shared, feedback }, receiver))
     }
 
     pub(super) fn run(mut self, jobs: &SpillQueue<InputInfo>) -> CollectOutcome {
@@ -168,6 +169,15 @@ impl<'a> EachCollector<'a> {
             };
             job = &forgotten;
         }
+        // `--halt soon` also buries a job that has failed but was not collected yet. Report that failure instead.
+        let failed;
+        let reason;
+        if progress.halted.is_some() && job.cause == Cause::BuriedOnRequest {
+            reason = job.result.and_then(exit_code).map(|code| format!("exit status {code}"));
+            let reason = reason.as_deref();
+            failed = CollectedJob { status: CollectedStatus::Known(JobStatus::Nok), reason, ..*job };
+            job = &failed;
+        }
         let is_ok = job.status.is_ok();
         *(if is_ok { &mut progress.counts.ok } else { &mut progress.counts.failed }) += 1;
         if let (Some(halt), None) = (self.args.halt, progress.halted) {
@@ -188,9 +198,17 @@ impl<'a> EachCollector<'a> {
     }
 
     fn show(&mut self, job: &CollectedJob<'_, InputInfo>) -> io::Result<()> {
-        let CollectedJob { master, id, info: (_, command, outputs, tag), status, ended, result, reason, cause } = *job;
+        let CollectedJob { master, id, info: (_, command, outputs, (tag, row)), status, ended, result, reason, cause } =
+            *job;
         let outputs = outputs.iter().cloned().map(super::files::path_from_bytes).collect();
-        let info = &JobDescription { text: command.clone(), is_shell: true, has_files: self.has_files, outputs };
+        let info = &JobDescription {
+            text: command.clone(),
+            row: Some(row.clone()),
+            sees_edits: self.is_shared,
+            is_shell: true,
+            has_files: self.has_files,
+            outputs,
+        };
         self.printer.show(&CollectedJob { master, id, info, status, ended, result, reason, cause }, tag)
     }
 }

@@ -304,14 +304,8 @@ mod tests {
     fn run(words: &[&str], steps: impl IntoIterator<Item = ScriptStep>) -> (CommandOutput, Vec<Body>) {
         let args = parsed(words).unwrap();
         let mut script = ScriptedNode::new("127.0.0.1:9101", steps);
-        let outcome = fetch_job(
-            &args,
-            &JobRef::Id(job(JobStatus::Ok).job_id),
-            Instant::now(),
-            &mut script,
-            &mut |_| {},
-            &mut |_| {},
-        );
+        let job = args.job.resolve(&args.to, Access::Read).unwrap().remove(0).job("show").unwrap();
+        let outcome = fetch_job(&args, &job, Instant::now(), &mut script, &mut |_| {}, &mut |_| {});
         (format_result(&args, outcome, false), script.requests())
     }
 
@@ -325,22 +319,22 @@ mod tests {
             Body::Result(query) => query.job,
             other => panic!("{other:?}"),
         };
-        assert!(matches!(sent(&["a-1-1"]), JobRef::Id(id) if id.as_str() == "a-1-1"));
+        assert!(matches!(sent(&["3fa9c1d2-7-42"]), JobRef::Id(id) if id.as_str() == "3fa9c1d2-7-42"));
         assert!(matches!(sent(&["--key", "k 1"]), JobRef::Key(key) if key == "k 1"));
-        assert!(parsed(&[]).is_err() && parsed(&["a-1-1", "--key", "k"]).is_err() && parsed(&["a b"]).is_err());
-        let old = parsed(&["a-1-1", "--output", "--as-before"]).unwrap();
+        assert!(parsed(&[]).is_err() && parsed(&["3fa9c1d2-7-42", "--key", "k"]).is_err() && parsed(&["a b"]).is_err());
+        let old = parsed(&["3fa9c1d2-7-42", "--output", "--as-before"]).unwrap();
         assert_eq!(super::run(&old).unwrap_err().exit_code(), exit::USAGE, "output is of waiting");
     }
 
     #[test]
     fn a_result_a_status_and_an_error_have_different_exit_codes() {
         let done = JobView { result: Json::new("{\"n\":7}"), ..job(JobStatus::Ok) };
-        let (shown, _) = run(&["a-1-1"], [answer(done)]);
+        let (shown, _) = run(&["3fa9c1d2-7-42"], [answer(done)]);
         assert_eq!((shown.out.as_str(), shown.code), ("{\"n\":7}\n", exit::OK));
-        let (shown, _) = run(&["a-1-1"], [answer(job(JobStatus::Delayed))]);
+        let (shown, _) = run(&["3fa9c1d2-7-42"], [answer(job(JobStatus::Delayed))]);
         assert_eq!((shown.out.as_str(), shown.code), ("a-1-1 DELAYED\n", exit::UNFINISHED));
         let unknown = ErrorAnswer::new("RESULT", ErrorCode::NotFound, "no job a-1-1 here");
-        let (shown, _) = run(&["a-1-1"], [ScriptStep::Answer(Body::Error(Box::new(unknown)))]);
+        let (shown, _) = run(&["3fa9c1d2-7-42"], [ScriptStep::Answer(Body::Error(Box::new(unknown)))]);
         assert_eq!(shown.code, exit::FAILURE);
         assert!(shown.err.contains("no job a-1-1 here (NOT_FOUND); `node job ls`"), "{}", shown.err);
     }
@@ -354,7 +348,7 @@ mod tests {
             ..job(JobStatus::Nok)
         };
         let steps = [answer(job(JobStatus::Running)), ScriptStep::Close, answer(ran)];
-        let (shown, sent) = run(&["a-1-1", "--wait", "--output"], steps);
+        let (shown, sent) = run(&["3fa9c1d2-7-42", "--wait", "--output"], steps);
         assert_eq!((shown.out.as_str(), shown.code, sent.len()), ("x", 4, 3));
     }
 }

@@ -8,15 +8,19 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use clap::{Arg, Command};
+use mutirao_client::connection::advise_if_unreachable;
 use mutirao_lab::home::LabHome;
 use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::MemberRole;
 use mutirao_lab::{LabResult, routes};
+use mutirao_os::PROGRAM;
 use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::slurm::relay;
 use mutirao_wire::Address;
+
+use crate::cli::node_args::DEFAULT_NODE;
 
 struct StoredLab {
     home: LabHome,
@@ -37,6 +41,13 @@ pub(crate) fn load() {
         let runs = machine.role != MemberRole::Master || home.is_running(SUPERVISOR) || home.is_running("master");
         let mut masters = machine.masters(&home)?;
         masters.retain(|_| machine.is_up && runs);
+        if masters.is_empty() && machine.exists() {
+            let advice = format!("this machine's lab is down, so the default port was tried; `{PROGRAM} up` starts it");
+            advise_if_unreachable(vec![DEFAULT_NODE.to_owned()], advice);
+        } else if machine.role != MemberRole::Master {
+            let advice = format!("if the master's address has changed, run `{PROGRAM} up --master HOST:PORT`");
+            advise_if_unreachable(masters.clone(), advice);
+        }
         let to = (!masters.is_empty()).then(|| masters.join(","));
         LAB.get_or_init(|| StoredLab { home, machine, to, is_from_other_host: false });
         Ok(())

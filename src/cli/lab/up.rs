@@ -13,7 +13,7 @@ use mutirao_lab::home::{LabHome, POLL_INTERVAL};
 use mutirao_lab::roster::MemberRole;
 use mutirao_lab::{CredentialError, renewal};
 use mutirao_os::PROGRAM;
-use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
+use mutirao_process::sandbox::SandboxSupport;
 use mutirao_supervisor::change::MachineChange;
 use mutirao_supervisor::machine::{MachineConfig, sandbox};
 use mutirao_supervisor::{SUPERVISOR, local_disk, other_hosts, slurm, variables, waiting};
@@ -233,8 +233,8 @@ fn report(home: &LabHome, machine: &MachineConfig, survival: &str, inherits_vari
     }
     match sandbox() {
         _ if in_allocations.is_some() => text += "guests     each Slurm allocation tests its sandbox when it starts\n",
-        sandbox @ SandboxSupport::WithoutNamespaces(_) => {
-            eprintln!("note: {sandbox}. To change that, {NAMESPACES_HINT}");
+        // `doctor` explains what that means, and how to change it.
+        SandboxSupport::WithoutNamespaces(_) => {
             text += "guests     this machine can run neighbours' commands in a sandbox, without namespaces\n";
         }
         sandbox => text += &format!("guests     {sandbox}\n"),

@@ -490,6 +490,8 @@ fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -
     let has_tags = all.iter().any(|member| member.tag.is_some());
     let columns = if do_versions_differ { WITH_VERSIONS } else { MEMBERS };
     let columns = TableColumns { titles: &columns.titles[..columns.titles.len() - usize::from(!has_tags)], ..columns };
+    // Leaders and terms mean nothing to a healthy master that is alone.
+    let group = group.filter(|it| it.leader.is_none() || it.reason.is_some() || group::roles(it).count() > 1);
     let paragraphs =
         [group.map(group::status_lines).unwrap_or_default(), table::grid(&columns, &rows, style.viewport()), notes];
     let gpus = gpus::paragraphs(all.iter().map(|member| (member.name.as_str(), &member.gpus[..])), style);

@@ -1,5 +1,5 @@
-//! Hints for users who pass a command to `node submit` as they would to a shell or to `sbatch`. Hints never run
-//! anything else than what was typed.
+//! Hints for users who pass a command to `node submit` as they would to a shell or to `sbatch`. Hints never
+//! change what is run.
 
 use std::env;
 use std::ffi::OsStr;

@@ -180,7 +180,7 @@ impl JobSettings {
         plan.confirm = confirmation::is_possible().then_some(confirmation::ask);
         plan.survey = Some(TerminalSurvey::new(exported(), std::env::current_dir().unwrap_or_default()));
         plan.inherited.clone_from(&self.inherited);
-        plan.misses_edits = self.update && !has_inputs && !again;
+        plan.misses_edits = self.update && !has_inputs && !again && plan.options.after.is_none();
         if self.setup.is_some() {
             // Workers use a job's file set to decide whether the setup has already run for it, so give jobs without
             // inputs one shared, empty set.

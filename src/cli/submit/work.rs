@@ -11,7 +11,7 @@ use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::DurationArg;
 pub(crate) use mutirao_wire::ServiceMethod;
-use mutirao_wire::{InvalidInput, JobRef, Json, MAX_JSON_BYTES, ServiceName};
+use mutirao_wire::{InvalidInput, JobId, JobRef, Json, MAX_JSON_BYTES, ServiceName};
 
 use crate::cli::names::{self, Access, Noun, Work};
 use crate::cli::node_args::ToArgs;
@@ -20,7 +20,7 @@ use crate::cli::node_args::ToArgs;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct JobArgs {
     /// Ids of the jobs, as printed by `submit`; `last` is your latest job
-    #[arg(value_name = "JOB_ID", required_unless_present = "key")]
+    #[arg(value_name = "JOB_ID", required_unless_present = "key", value_parser = parse_job_names)]
     job_id: Vec<String>,
 
     /// Find the job by its idempotency key, not its id
@@ -40,6 +40,12 @@ impl JobArgs {
         let named = named.into_iter().map(|name| names::resolve(to, name, Noun::Job, access));
         named.chain(self.key.clone().map(|key| Ok(Work::Job(JobRef::Key(key))))).collect()
     }
+}
+
+/// Checks an argument that names jobs.
+pub(crate) fn parse_job_names(text: &str) -> Result<String, &'static str> {
+    let is_valid = names::typed([text]).into_iter().all(|name| JobId::new(name).is_some());
+    if is_valid { Ok(text.to_owned()) } else { Err("expected the id of a job, such as 3fa9c1d2-7-42") }
 }
 
 pub(crate) fn parse_service(text: &str) -> Result<ServiceName, &'static str> {

@@ -8,14 +8,16 @@ use mutirao_client::engine::results::CollectedStatus;
 use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::one_line;
-use mutirao_wire::{BatchName, JobId, JobStatus, quote};
+use mutirao_wire::{BatchName, JobId, JobStatus, Json, quote};
 
 use super::FinishedJob;
+use crate::table::inputs_in;
 use crate::unsent::unsent_note;
 
 /// The maximum number of distinct failures that are grouped. Any others are reported job by job.
 const MAX_GROUPS: usize = 32;
 const MAX_LISTED_INPUTS: usize = 10;
+const MAX_INPUT_CHARS: usize = 200;
 
 /// The jobs that failed in the same way as `first`.
 struct FailureGroup {
@@ -25,7 +27,8 @@ struct FailureGroup {
     symptoms: String,
     /// The words of the first job's command, which include its input.
     own_words: BTreeSet<String>,
-    commands: Vec<String>,
+    /// The inputs of the first few jobs.
+    inputs: Vec<String>,
     count: usize,
 }
 
@@ -58,7 +61,14 @@ pub struct FailureLog {
 enum Remedy {
     #[default]
     None,
+    /// The shell could not run the command, and a retry would run the same one.
+    CorrectCommand,
+    /// The job did not end by itself, so a retry may succeed as it is.
     Rerun,
+    /// The command failed, and a retry sees the user's edits.
+    FixAndRerun,
+    /// The command failed with files that were sent, and a plain retry would use those again.
+    SendEdits,
     SendDirectory,
 }
 
@@ -84,7 +94,16 @@ impl FailureLog {
             self.remedy = self.remedy.max(match (job.cause, job.status) {
                 (Cause::NoDirectory, _) => Remedy::SendDirectory,
                 (Cause::NoEnvironment, _) => Remedy::None,
-                (_, CollectedStatus::Known(JobStatus::Nok | JobStatus::Buried)) => Remedy::Rerun,
+                (Cause::OutOfMemory | Cause::Terminated, _) | (_, CollectedStatus::Known(JobStatus::Buried)) => {
+                    Remedy::Rerun
+                }
+                // The command could not even be started, and its reason says why.
+                (Cause::Other, _) if job.info.is_shell && job.result.is_none() => Remedy::None,
+                (_, CollectedStatus::Known(JobStatus::Nok)) => match job.result.and_then(exit_code) {
+                    Some(126 | 127) => Remedy::CorrectCommand,
+                    _ if job.info.sees_edits || !job.info.is_shell => Remedy::FixAndRerun,
+                    _ => Remedy::SendEdits,
+                },
                 _ => Remedy::None,
             });
         }
@@ -105,13 +124,13 @@ impl FailureLog {
         });
         if let Some(group) = known {
             group.count += 1;
-            group.commands.extend((group.count <= MAX_LISTED_INPUTS).then(|| job.info.text.clone()));
+            group.inputs.extend((group.count <= MAX_LISTED_INPUTS).then(|| input_of(job)));
             return false;
         }
         if self.groups.len() < MAX_GROUPS {
-            let commands = vec![job.info.text.clone()];
+            let inputs = vec![input_of(job)];
             let first = job.id.clone();
-            self.groups.push(FailureGroup { first, exit_code, symptoms, own_words, commands, count: 1 });
+            self.groups.push(FailureGroup { first, exit_code, symptoms, own_words, inputs, count: 1 });
         }
         true
     }
@@ -119,11 +138,11 @@ impl FailureLog {
     /// Describes each failure that occurred more than once, with its count and its inputs.
     pub fn repeated(&self, batch: &BatchName) -> Vec<String> {
         let mut lines = Vec::new();
-        for FailureGroup { first, exit_code, commands, count, .. } in self.groups.iter().filter(|it| it.count > 1) {
+        for FailureGroup { first, exit_code, inputs, count, .. } in self.groups.iter().filter(|it| it.count > 1) {
             let code = if let Some(code @ 1..) = exit_code { format!(" (exit code {code})") } else { String::new() };
-            let inputs = one_line(&inputs(commands));
-            lines.push(format!("{count} jobs had the same error as {first}{code}; inputs: {inputs}"));
-            if let more @ 1.. = count - commands.len() {
+            let listed = one_line(&inputs.join(", "));
+            lines.push(format!("{count} jobs had the same error as {first}{code}; inputs: {listed}"));
+            if let more @ 1.. = count - inputs.len() {
                 lines
                     .push(format!("  and {more} more; to list them: {PROGRAM} job ls --batch {batch} --status failed"));
             }
@@ -134,6 +153,7 @@ impl FailureLog {
     /// Says what to do about the failures. `rerun` is `None` if running them again is not to be suggested.
     pub fn advice(&self, batch: &BatchName, rerun: Option<Rerun>, has_merge: bool) -> Option<String> {
         let wait = if self.has_postponed || has_merge { " --wait" } else { "" };
+        let retry = format!("{PROGRAM} batch retry {batch}");
         let how = match (self.remedy, rerun) {
             (Remedy::SendDirectory, _) => {
                 return Some(format!(
@@ -142,8 +162,14 @@ impl FailureLog {
                 ));
             }
             (Remedy::None, _) | (_, None) => return None,
-            (_, Some(Rerun::Retry)) => format!(": {PROGRAM} batch retry {batch} --failed{wait}"),
+            (Remedy::CorrectCommand, _) => {
+                let remedy = "correct it, or send it with --input or --software, and submit the jobs again";
+                return Some(format!("a program was not found or is not executable; {remedy}"));
+            }
             (_, Some(Rerun::RepeatUpdate)) => ", with any edits to your files: repeat this command".to_owned(),
+            (Remedy::Rerun, _) => format!(" (add --job-timeout or --memory if they need more): {retry} --failed{wait}"),
+            (Remedy::FixAndRerun, _) => format!(", once the cause is fixed: {retry} --failed{wait}"),
+            (Remedy::SendEdits, _) => format!(", with a file that you have fixed: {retry} --input FILE{wait}"),
         };
         Some(format!("to run the failed jobs again{how}"))
     }
@@ -153,17 +179,10 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|letter: char| !letter.is_alphanumeric()).filter(|word| !word.is_empty())
 }
 
-/// Guesses each job's input by listing the words of its command that the other commands do not share. If there are
-/// none, lists the whole command.
-fn inputs(commands: &[String]) -> String {
-    let all = Vec::from_iter(commands.iter().map(|command| Vec::from_iter(command.split(' '))));
-    let inputs = all.iter().map(|own| {
-        let is_shared = |at: usize| {
-            all.iter().all(|other| other.get(at) == own.get(at))
-                || all.iter().all(|other| other.iter().nth_back(own.len() - 1 - at) == own.get(at))
-        };
-        let differing = Vec::from_iter((0..own.len()).filter(|at| !is_shared(*at)).map(|at| own[at]));
-        quote(if differing.is_empty() { own } else { &differing }.join(" ").trim_end_matches(';'), 80)
-    });
-    Vec::from_iter(inputs).join(", ")
+/// A job's input values as they were given, or its command if it has none.
+fn input_of(job: &FinishedJob<'_>) -> String {
+    let row = job.info.row.as_deref().and_then(Json::new);
+    let values = row.as_ref().and_then(inputs_in).unwrap_or_default().into_iter().map(|(_, value)| value);
+    let text = Vec::from_iter(values).join(" ");
+    quote(if text.is_empty() { &job.info.text } else { &text }, MAX_INPUT_CHARS)
 }

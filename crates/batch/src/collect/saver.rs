@@ -78,7 +78,10 @@ impl JobSaver {
                 _ => Vec::new(),
             };
             let text = command_text(job);
-            let work = JobDescription { text, is_shell: runs_command(&job.view), has_files: true, outputs };
+            let sees_edits = job.params.as_ref().is_some_and(|params| CommandSpec::parse(params).dir.is_some());
+            let row = job.options.row.as_ref().map(|row| row.as_str().to_owned());
+            let work =
+                JobDescription { text, row, sees_edits, is_shell: runs_command(&job.view), has_files: true, outputs };
             add.send((job.view.job_id.clone(), work)).expect("the receiver is still here");
         }
         Ok((saver, jobs))

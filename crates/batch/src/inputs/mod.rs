@@ -29,6 +29,9 @@ use self::lists::Combinations;
 use self::rows::CsvRows;
 use self::template::{CommandTemplate, InputKind};
 
+/// The most inputs that the lists after `:::` may give. More are almost certainly a mistyped range.
+const MAX_LISTED_INPUTS: u64 = 1_000_000_000;
+
 /// The values of one input, one for each list or column.
 type InputValues = Vec<Vec<u8>>;
 
@@ -146,7 +149,12 @@ impl EachInputs {
                 let combinations = Combinations::new(words, layout, &mut warnings)?;
                 warnings.dedup();
                 warnings.iter().for_each(|warning| warn(warning));
-                total = combinations.total().and_then(|total| layout.jobs(total));
+                let Some(count) = combinations.total().filter(|count| *count <= MAX_LISTED_INPUTS) else {
+                    return Err(
+                        "the lists give more than 1,000,000,000 inputs, which is the limit; check the ranges".into()
+                    );
+                };
+                total = layout.jobs(count);
                 header = combinations.header();
                 Box::new(combinations.map(Ok))
             }

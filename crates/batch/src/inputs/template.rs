@@ -384,6 +384,14 @@ fn check_unknown_braces(
             _ => Some(format!("{shown} is not replaced: a job's values are numbered 1 to {}", names.len())),
         });
     }
+    // Within quotes, such braces may be another program's syntax, unless they begin like the usual Perl expressions.
+    let code = modifier.trim_start_matches(['=', ' ']);
+    if is_perl && (!is_quoted || ["s/", "s:", "s#", "s|", "$_"].iter().any(|start| code.starts_with(start))) {
+        return Err(format!(
+            "{shown} is a Perl expression of GNU parallel, which `mutirao each` does not evaluate; pair a second list \
+             with :::+, as in '{{1}} {{2}}' ::: *_1.fq :::+ *_2.fq, or write {escape}{shown} for the literal text"
+        ));
+    }
     if UNSUPPORTED.contains(&text) || UNSUPPORTED.contains(&modifier) || is_perl || is_edit {
         return Ok(Some(format!("{shown} is not replaced: GNU parallel replaces it, but `mutirao each` does not")));
     }
@@ -503,8 +511,16 @@ mod tests {
     }
 
     #[test]
+    fn a_perl_expression_is_refused_unless_it_is_escaped() {
+        for text in ["cat {=s/_1/_2/=}", "cat {1=uq=}", "cat '{= s/a/b/ =}'"] {
+            assert!(template(text, InputKind::Lines).unwrap_err().contains(":::+"), "{text}");
+        }
+        assert!(line(r"echo \{=s/a/b/=} '{= x =}' {}", "a").ends_with("{=s/a/b/=} '{= x =}' a"));
+    }
+
+    #[test]
     fn text_that_resembles_a_placeholder_is_reported() {
-        for text in ["{%}", "{##}", "{= s/a/b/ =}", "{1=uq=}", "{+.}", "{..}", "{%.gz}", "{1}", "{2}", "{2/.}"] {
+        for text in ["{%}", "{##}", "{+.}", "{..}", "{%.gz}", "{1}", "{2}", "{2/.}"] {
             let warnings = template(&format!("echo {text} {text}"), InputKind::Lines).unwrap().warnings;
             assert!(matches!(&warnings[..], [only] if only.starts_with(text)), "{text}: {warnings:?}");
         }

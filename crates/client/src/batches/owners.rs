@@ -115,7 +115,9 @@ impl BatchSummary {
 
     fn same_name_warning(&self, name: &BatchName) -> Option<String> {
         let all = BTreeSet::from_iter(self.all_views().flat_map(|batch| &batch.namesakes).chain(&self.same_named));
-        if all.is_empty() || self.all_views().any(|batch| named_owner(&batch.owners, name).is_some()) {
+        // A user who already has a batch of this name was told when it began, and means that one.
+        let is_meant = |batch: &BatchView| batch.is_own == Some(true) || named_owner(&batch.owners, name).is_some();
+        if all.is_empty() || self.all_views().any(is_meant) {
             return None;
         }
         let names = Vec::from_iter(all.into_iter().map(BatchName::as_str)).join(" or ");

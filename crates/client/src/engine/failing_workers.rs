@@ -17,6 +17,10 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
 const SEND_ADVICE: &str = "Send missing packages with --software, and missing files with --input or --dataset";
 
+/// How programs report, in lower case, that a file or package is missing.
+const SIGNS_OF_MISSING: [&str; 8] =
+    ["not found", "notfound", "no such file", "no module", "importerror", "no package", "cannot find", "status 127"];
+
 #[derive(Default)]
 pub(crate) struct FailingWorkers {
     /// The job to ask about next.
@@ -46,7 +50,10 @@ impl FailingWorkers {
         workers.retain(|worker| worker.why.is_some() && self.reported.insert(worker.of.clone()));
         let reasons = Vec::from_iter(workers.iter().filter_map(|worker| worker.why.as_deref()).map(printable));
         if !reasons.is_empty() {
-            let note = format!("note: {}. {SEND_ADVICE}", reasons.join("; ").trim_end_matches('.'));
+            let mut note = format!("note: {}", reasons.join("; ").trim_end_matches('.'));
+            if SIGNS_OF_MISSING.iter().any(|sign| note.to_lowercase().contains(sign)) {
+                note += &format!(". {SEND_ADVICE}");
+            }
             (exchange.show)(EngineEvent::Explanation(&note));
         }
     }

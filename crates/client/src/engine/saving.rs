@@ -29,6 +29,10 @@ use crate::files::saved::SavedOutputs;
 pub struct JobDescription {
     /// The job's command, or else its parameters.
     pub text: String,
+    /// The job's `ROW`, which has its inputs, if `each` submitted it.
+    pub row: Option<String>,
+    /// Whether the job runs in a directory of the user, so that a retry sees edited files.
+    pub sees_edits: bool,
     pub is_shell: bool,
     /// Whether the job may have written output files. The caller supplies this, because a master's job records do not
     /// include it.

@@ -49,6 +49,7 @@ export function load(state, age, lost) {
     sent: state.now,
     now: state.now + Math.floor(age),
     protected: state.protected,
+    lab: state.lab ?? false,
     viewer: masters.get(state.viewer),
     masters: [...masters.values()].sort(byName),
     nodes: new Map([...workers.map(worker => [worker.key, worker]), ...masters]),

@@ -22,8 +22,9 @@ export function netcat({ master, message, times, note }) {
   return `${input} | ${TLS ? 'ncat --ssl-verify --ssl-trustfile ca.pem' : 'nc -w 3'} ${operands(target)}${note ? `  # ${note}` : ''}`;
 }
 
-/** The options that a command needs for the server of this page. */
-export const credentials = needsToken => (needsToken ? ' --token-file my.token' : '') + (TLS ? ' --tls-ca ca.pem' : '');
+/** The options that a command needs for the server of this page. In a lab, commands find them by themselves. */
+export const credentials = needsToken =>
+  ('lab' in cluster && cluster.lab ? '' : (needsToken ? ' --token-file my.token' : '') + (TLS ? ' --tls-ca ca.pem' : ''));
 
 /** The beginning of a command that asks this master. `verb` is not quoted. */
 export function commandLine(verb, master = cluster.viewer) {

@@ -7,7 +7,7 @@
 //! | the gap may have held | so |
 //! |---|---|
 //! | the end of a job | An unfinished job with no later state is BURIED until it is retried. A replica is left to its master. |
-//! | the submission of a job, or its removal from a batch | Every batch counts as incomplete. |
+//! | the submission of a job, or its removal from a batch | Every batch counts as incomplete, unless it began after the last gap. |
 //! | new inputs for a retry | A job that was attempted again loses its identity, so that an update reruns it. |
 //! | job ids and attempt numbers | The boot number skips ahead, as after a restore. |
 //!
@@ -288,9 +288,13 @@ impl SalvagedJobs {
         let mut report = SalvageReport { gaps: self.gaps.clone(), ..SalvageReport::default() };
         let mut own_batches = BTreeMap::new();
         let mut counted_batches = BTreeSet::new();
+        // The batches that have a job from before the end of the last gap, and those whose first input came after it.
+        let mut earlier_batches = BTreeSet::new();
+        let mut later_batches = BTreeSet::new();
+        let intact_since = self.gaps.last().and_then(|gap| gap.until);
         for (number, job) in &mut self.jobs {
             let attempt = job.attempt();
-            let Some((spec, _)) = &mut job.spec else {
+            let Some((spec, stamp)) = &mut job.spec else {
                 report.lost.push(ids.id(*number));
                 continue;
             };
@@ -319,10 +323,20 @@ impl SalvagedJobs {
                 report.held.push(id);
             }
             if is_own && let Some(batch) = batch {
+                let is_first =
+                    stored.options.row.as_ref().and_then(|row| row.member("N")).is_some_and(|it| it.as_str() == "1");
+                if job.spec_after < gaps || intact_since.is_none_or(|since| *stamp < since) {
+                    earlier_batches.insert(batch.clone());
+                } else if is_first && attempt <= 1 {
+                    later_batches.insert(batch.clone());
+                }
                 own_batches.entry(batch).or_insert_with(|| spec.clone());
             }
         }
         if gaps > 0 {
+            own_batches.retain(|batch, _| {
+                !later_batches.contains(batch) || earlier_batches.contains(batch) || counted_batches.contains(batch)
+            });
             report.incomplete = own_batches.keys().cloned().collect();
             own_batches.retain(|batch, _| !counted_batches.contains(batch));
             for (number, spec) in (JobNumber::first(boot).0..).zip(own_batches.into_values()) {

@@ -147,6 +147,19 @@ fn a_lost_submission_leaves_the_batch_incomplete() {
 }
 
 #[test]
+fn a_batch_that_began_after_the_gap_is_complete() {
+    let job = |count, batch, row: u32| {
+        let mut stored = StoredOptions::default();
+        stored.options.batch = ServiceName::new(batch);
+        stored.options.row = mutirao_wire::Json::new(format!(r#"{{"N":{row}}}"#));
+        JobWrite::Put { number: number(count), spec: JobSpec { key: Some(stored.join(None)), ..spec(count) } }
+    };
+    let after = vec![job(3, "headless", 2), job(4, "later", 1), job(5, "later", 2), job(6, "earlier", 1)];
+    let (report, _) = without_middle([vec![job(1, "earlier", 1)], vec![job(2, "headless", 1)], after]);
+    assert_eq!(report.incomplete, ["earlier", "headless"].map(|name| ServiceName::new(name).unwrap()));
+}
+
+#[test]
 fn a_job_whose_new_inputs_may_be_lost_matches_no_update() {
     let (_, jobs) = without_middle([vec![in_batch(1), in_batch(2)], vec![in_batch(1)], vec![attempt(1, 2), end(2)]]);
     let has_identity =
