@@ -43,6 +43,20 @@ pub fn is_bookkeeping(name: &str) -> bool {
         || name.starts_with(TRASH_PREFIX)
 }
 
+/// The directories at or above the canonical path `start` that could be a project, innermost first. A repository of
+/// dotfiles does not make the home directory one.
+pub fn possible_roots(start: &Path) -> Vec<&Path> {
+    let home = std::env::home_dir().and_then(|home| home.canonicalize().ok()).unwrap_or_default();
+    start.ancestors().take_while(|dir| !home.starts_with(dir) && dir.parent().is_some()).collect()
+}
+
+/// The nearest of the [`possible_roots`] that has `.git`, or else the nearest that has one of the `markers`.
+pub fn nearest_root<'a>(start: &'a Path, markers: &[&str]) -> Option<&'a Path> {
+    let above = possible_roots(start);
+    let nearest = |names: &[&str]| above.iter().copied().find(|dir| names.iter().any(|name| dir.join(name).exists()));
+    nearest(&[".git"]).or_else(|| nearest(markers))
+}
+
 /// Whether this path is a directory of installed packages.
 pub fn is_environment(dir: &Path) -> bool {
     ENVIRONMENTS.iter().any(|name| dir.ends_with(name)) && dir.is_dir()

@@ -24,6 +24,7 @@ use mutirao_os::FileStamp;
 
 use crate::listing::too_many_entries;
 use crate::local::{LocalObjects, ObjectOrigin, hash_file, with_path};
+use crate::project::is_environment;
 use crate::{FileEntry, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, refused};
 
 /// The scanned inputs, and where their bytes are on this machine.
@@ -39,6 +40,8 @@ pub struct InputScan {
     pub added_separately: Vec<TreePath>,
     /// The paths of mutirão credentials that were found in directories and skipped.
     pub skipped_credentials: Vec<PathBuf>,
+    /// The package environments that were found in a [project](Exclusions::project) and skipped.
+    pub skipped_environments: Vec<PathBuf>,
     /// The topmost paths that are sent although a `.gitignore` lists them.
     pub git_ignored: Vec<TreePath>,
 }
@@ -172,6 +175,16 @@ impl InputWalker<'_> {
         if self.skips_credential(path, found) {
             return Ok(());
         }
+        let project = self.ignore_rules.project();
+        if project.is_some() && !found.is_file() {
+            if is_environment(path) {
+                self.scan.skipped_environments.push(path.to_owned());
+                return Ok(());
+            }
+            if !found.is_dir() && !found.is_symlink() {
+                return Ok(());
+            }
+        }
         let is_below_ignored = self.scan.git_ignored.last().is_some_and(|dir| name.is_below(dir));
         if !is_below_ignored && self.ignore_rules.is_git_ignored(within, found.is_dir()) {
             self.scan.git_ignored.push(name.clone());
@@ -182,6 +195,17 @@ impl InputWalker<'_> {
         let text = fs::read_link(path).map_err(with_path(path))?.into_os_string().into_encoded_bytes();
         if cfg!(unix) && TreeNode::parse_link_target(&text).is_some_and(|(ups, _)| ups <= depth) {
             return self.scan.insert(name, TreeNode::Link(text)).map_err(with_path(path));
+        }
+        if let Some(root) = project {
+            if cfg!(unix)
+                && let Some(text) = relative_link(root, &name, path)
+            {
+                return self.scan.insert(name, TreeNode::Link(text)).map_err(with_path(path));
+            }
+            // A program finds nothing there in the terminal either, or something that only works on this machine.
+            if !path.is_file() && !path.is_dir() {
+                return Ok(());
+            }
         }
         let dangling = |error| refused(format!("broken symbolic link: {error}; leave it out with --exclude"));
         let target = path.metadata().map_err(dangling).map_err(with_path(path))?;
@@ -222,6 +246,15 @@ impl InputWalker<'_> {
         }
         Ok((content, stamp))
     }
+}
+
+/// The relative text for the link at `path`, which is the input `name`, if it leads into the project at `root`.
+fn relative_link(root: &Path, name: &TreePath, path: &Path) -> Option<Vec<u8>> {
+    let text = fs::read_link(path).ok()?;
+    // The target of a broken link may be an output that does not exist yet.
+    let target = fs::canonicalize(path).unwrap_or(text);
+    let below = TreePath::from_path(target.strip_prefix(root).ok()?)?;
+    Some([b"../".repeat(name.depth() - 1), if below.is_empty() { b".".to_vec() } else { below.to_bytes() }].concat())
 }
 
 #[cfg(all(test, unix))]

@@ -24,7 +24,7 @@ mod source;
 mod step;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cache::BundleCache;
 use conda::environment_file::EnvironmentFile;
@@ -47,6 +47,13 @@ pub struct SoftwareRequest<'a> {
     pub variables_from: Option<&'a Path>,
     /// Whether to choose the versions again, if they do not come from a lock file or an installed environment.
     pub solve_again: bool,
+}
+
+/// The path from which a project's software is [prepared](prepare): the nearest directory from `start` up to `root` that
+/// describes some. `None` if the project has none, so that its jobs use the workers' programs.
+pub fn of_project(root: &Path, start: &Path) -> Option<PathBuf> {
+    let mut above = start.ancestors().take_while(|dir| dir.starts_with(root));
+    above.find(|dir| SoftwareSource::at(dir).is_ok()).map(Path::to_owned)
 }
 
 /// Returns the bundle for a request. If nothing has changed since the last one, nothing is solved or downloaded.

@@ -89,6 +89,7 @@ impl<'a> JobTemplate<'a> {
             checkpoints: &self.paths.checkpoints_of(&input).map_err(input_error)?,
             datasets: Some(&datasets),
             conda: self.args.job.bundle.as_deref(),
+            project: None,
             has_files: self.paths.transfers_files,
         };
         command.apply(&mut draft.submit, &mut draft.options).map_err(|error| input_error(error.into()))?;

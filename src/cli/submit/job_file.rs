@@ -153,6 +153,7 @@ impl<'a> JobFile<'a> {
         let defaults = &|target: &_| job.defaults(target);
         let files = &self.args.files;
         let command = CommandOptions {
+            project: None,
             inherited: job.inherited.as_ref(),
             env: &job.env,
             setup: self.setup.as_ref(),

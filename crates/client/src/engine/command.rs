@@ -9,6 +9,7 @@
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::{BUNDLE, CondaEnvironment};
 use mutirao_wire::needs::MAX_NEEDED;
+use mutirao_wire::project::{self, ProjectSpec};
 use mutirao_wire::setup::{self, SetupSpec};
 use mutirao_wire::{InvalidInput, JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell, terminal};
 
@@ -31,6 +32,8 @@ pub struct CommandOptions<'a> {
     pub datasets: Option<&'a JobDatasets>,
     /// The bundle of `--software` or `--conda`. Its files must also be [sent](SoftwareBundle::send_with).
     pub conda: Option<&'a SoftwareBundle>,
+    /// The project of `--project`, whose root must be among the job's inputs.
+    pub project: Option<&'a ProjectSpec>,
     /// Whether the user gave the job inputs or outputs, so that it runs in a private directory even without `conda`.
     pub has_files: bool,
 }
@@ -44,7 +47,8 @@ impl CommandOptions<'_> {
         let more_checkpoints = self.checkpoints.get(1..).unwrap_or_default();
         let datasets = self.datasets.filter(|datasets| !datasets.is_empty());
         let has_software = self.setup.is_some() || self.conda.is_some() || self.inherited.is_some();
-        if self.env.is_empty() && more_checkpoints.is_empty() && datasets.is_none() && !has_software {
+        let has_files = !more_checkpoints.is_empty() || datasets.is_some() || self.project.is_some();
+        if self.env.is_empty() && !has_files && !has_software {
             return Ok(());
         }
         let mut job = CommandBuilder { spec: CommandSpec::parse(&submit.params), submit, options };
@@ -65,6 +69,9 @@ impl CommandOptions<'_> {
         }
         if let Some(bundle) = self.conda {
             job.add_conda(bundle, self.has_files)?;
+        }
+        if let Some(project) = self.project {
+            job.add_project(project)?;
         }
         Ok(())
     }
@@ -154,6 +161,17 @@ impl CommandBuilder<'_> {
             self.add_need(name, "too many --needs for a job with --software or --conda")?;
         }
         self.write_params("--software or --conda")
+    }
+
+    fn add_project(&mut self, project: &ProjectSpec) -> Result<(), String> {
+        self.expect_command("--project is only for the commands of shell.run")?;
+        self.spec.project = Some(project.clone());
+        // A worker that supports projects also meets these needs.
+        let implied = [setup::NEED, setup::NEED_ONCE, datasets::NEED, checkpoint::NEED_PATHS, terminal::NEED];
+        self.options.needs = implied.iter().fold(self.options.needs.clone(), |needs, name| needs.without_name(name));
+        let need = if project.needs_own_path { project::NEED_OWN_PATH } else { project::NEED };
+        self.add_need(need, "too many --needs for a job with --project")?;
+        self.write_params("--project")
     }
 
     fn expect_shell(&self, option: &str, advice: &str) -> Result<(), String> {

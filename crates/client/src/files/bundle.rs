@@ -29,6 +29,8 @@ pub struct SoftwareBundle {
     pub id: String,
     /// The capabilities that a worker needs to install the bundle.
     pub needs: Vec<String>,
+    /// The directory of the user's environment that the bundle reproduces, such as `.venv` in their project.
+    pub environment: Option<PathBuf>,
     files: InputFiles,
 }
 
@@ -51,7 +53,7 @@ impl SoftwareBundle {
             path.join(INSTALLER).metadata()?;
         }
         let files = InputFiles::find(&[path.to_owned()], InputNaming::LastPart, &Exclusions::default())?;
-        Ok(SoftwareBundle { path: path.to_owned(), id: files.digest(), needs, files })
+        Ok(SoftwareBundle { path: path.to_owned(), id: files.digest(), needs, environment: None, files })
     }
 
     /// The paths that the bundle's files have among a job's inputs.

@@ -164,6 +164,15 @@ impl InputFiles {
         self.scan.tree.insert(name(file), TreeNode::File(mutirao_files::FileEntry::plain(Object::of(&[]))))
     }
 
+    pub(crate) fn tree(&self) -> &mutirao_files::Tree {
+        &self.scan.tree
+    }
+
+    /// The package environments that were left out of a project.
+    pub fn skipped_environments(&self) -> &[PathBuf] {
+        &self.scan.skipped_environments
+    }
+
     pub fn is_empty(&self) -> bool {
         self.scan.tree.is_empty()
     }

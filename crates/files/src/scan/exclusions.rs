@@ -64,6 +64,9 @@ pub struct Exclusions {
     directories: Vec<PathBuf>,
     /// The device and inode numbers of the files that the command writes.
     files: Vec<(u64, u64)>,
+    /// The canonical root of the user's project, if that is sent. It then lacks package environments, special files and
+    /// broken links, and its absolute links to itself become relative.
+    pub project: Option<PathBuf>,
     /// Returns the master's file size limit. Called only for large inputs.
     pub max_bytes: Option<Arc<dyn Fn() -> u64 + Send + Sync>>,
 }
@@ -74,7 +77,7 @@ impl Exclusions {
     pub fn new(patterns: &[String], output_dir: Option<&Path>) -> io::Result<Exclusions> {
         let PathPatterns(patterns) = PathPatterns::new(patterns)?;
         let directories = output_dir.and_then(|dir| fs::canonicalize(dir).ok()).into_iter().collect();
-        Ok(Exclusions { patterns, directories, files: redirected_files(), max_bytes: None })
+        Ok(Exclusions { patterns, directories, files: redirected_files(), project: None, max_bytes: None })
     }
 
     /// Wraps a stream so that it fails as soon as it exceeds the master's size limit.
@@ -206,6 +209,10 @@ impl<'a> IgnoreRules<'a> {
     pub(super) fn leave(&mut self, (level, git_level): (usize, usize)) {
         self.files.truncate(level);
         self.git_files.truncate(git_level);
+    }
+
+    pub(super) fn project(&self) -> Option<&'a Path> {
+        self.exclusions.project.as_deref()
     }
 
     /// Whether a `.gitignore` matches the entry at `within`, which is relative to the input.

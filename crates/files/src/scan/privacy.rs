@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::{env, fs, io};
+use std::{fs, io};
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -17,6 +17,7 @@ use serde::Serialize;
 
 use super::IGNORE_FILE;
 use super::credentials::may_hold_credential;
+use crate::project::{nearest_root, possible_roots};
 
 /// Outside a repository, one of these files marks the top of a project.
 const PROJECT_FILES: [&str; 3] = ["pyproject.toml", "pixi.toml", "setup.py"];
@@ -83,14 +84,8 @@ impl Privacy {
     pub fn new(base: &Path) -> Privacy {
         let spelled = base.to_owned();
         let base = fs::canonicalize(base).unwrap_or_else(|_| spelled.clone());
-        let home = env::home_dir().and_then(|home| fs::canonicalize(home).ok()).unwrap_or_default();
-        // A repository of dotfiles does not make the home directory a project.
-        let above = Vec::from_iter(base.ancestors().take_while(|dir| !home.starts_with(dir) && dir.parent().is_some()));
-        let nearest =
-            |names: &[&str]| above.iter().copied().find(|dir| names.iter().any(|name| dir.join(name).exists()));
-        let repository = nearest(&[".git"]);
-        let root = repository.or_else(|| nearest(&PROJECT_FILES)).unwrap_or(&base).to_owned();
-        let git_top = repository.or(above.last().copied()).unwrap_or(&base).to_owned();
+        let root = nearest_root(&base, &PROJECT_FILES).unwrap_or(&base).to_owned();
+        let git_top = nearest_root(&base, &[]).or(possible_roots(&base).pop()).unwrap_or(&base).to_owned();
         let git_excludes = [patterns_in(&git_directory(&git_top).join("info/exclude")), Gitignore::global().0];
         Privacy { spelled, base, root, git_top, git_excludes, directories: Mutex::default() }
     }

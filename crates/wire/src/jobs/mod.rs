@@ -19,6 +19,7 @@ pub mod needs;
 pub mod option_table;
 pub mod output_cursor;
 pub mod preemption;
+pub mod project;
 pub(crate) mod records;
 pub(crate) mod replication;
 pub(crate) mod retry;

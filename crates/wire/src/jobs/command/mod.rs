@@ -38,6 +38,7 @@ pub use summary::{
 };
 
 use super::conda::CondaEnvironment;
+use super::project::ProjectSpec;
 use super::setup::SetupSpec;
 use super::terminal::TerminalSnapshot;
 use crate::Json;
@@ -69,6 +70,9 @@ pub struct CommandSpec {
     /// The working directory on the worker. By default, a job with files runs in its private directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dir: Option<String>,
+    /// The user's project, whose root is the job's private directory. `dir` must then be absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<ProjectSpec>,
     /// The standard input.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stdin: Option<String>,
@@ -182,6 +186,7 @@ impl From<Value> for CommandSpec {
             terminal: read(&source["terminal"]),
             default_locale: read(&source["default_locale"]),
             dir: read(&source["dir"]),
+            project: read(&source["project"]),
             stdin: read(&source["stdin"]),
             outputs: read(&source["outputs"]),
             optional_outputs: read(&source["optional_outputs"]),
@@ -273,8 +278,9 @@ impl CommandSpec {
             match value {
                 Value::Array(items) => values.extend(items),
                 Value::Object(members) => {
-                    let others =
-                        members.iter().filter(|(key, _)| !matches!(key.as_str(), "outputs" | "in_place" | "terminal"));
+                    let others = members
+                        .iter()
+                        .filter(|(key, _)| !matches!(key.as_str(), "outputs" | "in_place" | "terminal" | "project"));
                     values.extend(others.map(|(_, value)| value));
                 }
                 Value::String(text) => strings.push(text.as_str()),
