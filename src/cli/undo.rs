@@ -9,13 +9,16 @@ use mutirao_cli_support::CliResult;
 use mutirao_client::files::format_paths;
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_client::user_files::FileVersion;
-use mutirao_client::user_files::undo::{UndoError, UndoReport, UndoTarget, logged_batches, logged_jobs, undo};
+use mutirao_client::user_files::undo::{
+    LogSubject, UndoError, UndoReport, UndoTarget, logged_batches, logged_jobs, undo,
+};
 use mutirao_os::PROGRAM;
 use mutirao_wire::ServiceName;
 use serde_json::json;
 
 use crate::cli::names;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::submit::project::InProject;
 use crate::cli::submit::work::parse_job_names;
 
 const SHARED_DIR_NOTE: &str = "undo cannot restore files that jobs wrote directly to a shared directory";
@@ -60,6 +63,7 @@ struct UndoArgs {
 impl BatchUndoArgs {
     pub(crate) fn run(&self) -> CliResult {
         Ok(names::for_each(names::typed(self.name.iter().map(ServiceName::as_str)), |name| {
+            let _root = enter_project(name, LogSubject::Batch(name));
             self.common.run(UndoTarget::Batch(&or_latest(name, logged_batches), self.runs.get()))
         }))
     }
@@ -68,12 +72,19 @@ impl BatchUndoArgs {
 impl JobUndoArgs {
     pub(crate) fn run(&self) -> CliResult {
         Ok(names::for_each(names::typed(self.job_id.iter().map(String::as_str)), |id| {
+            let _root = enter_project(id, LogSubject::Job(id));
             if logged_batches().iter().any(|batch| batch == id) {
                 return Err(format!("`{id}` is a batch; use `{PROGRAM} batch undo {id}`").into());
             }
             self.common.run(UndoTarget::Job(&or_latest(id, logged_jobs)))
         }))
     }
+}
+
+/// Changes to the project of `subject`, which the user has called `name`.
+fn enter_project(name: &str, subject: LogSubject<'_>) -> InProject {
+    let named = InProject::of(subject);
+    if name == names::LAST && named.get().is_none() { InProject::of(LogSubject::Latest) } else { named }
 }
 
 /// Replaces `last` with the last of the `logged` names, unless it is one of them.

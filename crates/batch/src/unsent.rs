@@ -1,8 +1,10 @@
-//! Suggests `--input` or `--output` when the error output of a command shows that it cannot reach the user's files.
+//! Suggests `--project` when the error output of a command shows that it cannot reach the user's files or
+//! packages.
 
 use std::path::Path;
 
 use mutirao_client::command_result;
+use mutirao_client::project::Project;
 use mutirao_files::TreePath;
 use mutirao_wire::shell::quoted;
 use mutirao_wire::text::printable;
@@ -12,23 +14,60 @@ use mutirao_wire::{Json, Stream};
 /// from dash.
 const NO_SUCH_FILE: [&str; 2] = ["No such file or directory", "Directory nonexistent"];
 
+const QUOTES: &str = "'\"‘’:";
+
 const DENIED: &str = "Permission denied";
 
 /// The usual causes of [`DENIED`]. A job's result does not show which one applies.
 const DENIED_NOTE: &str = "note: a --dataset is read-only, and jobs run in the account of their worker, which may have \
-    no access to your files; `--input PATH` gives each job its own copy, and `--output PATH` brings a file back";
+    no access to your files; --project gives each job its own copy, and brings its changes back";
 
-/// Suggests `--input` if a failed command could not find a file that exists in the current directory, and explains a
-/// permission error. `moved` lists the inputs that were sent without their directories.
-pub fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[TreePath]) -> Option<String> {
+/// Python's and R's messages for a missing module or package, which its quoted name follows.
+const NO_MODULE: [&str; 2] = ["ModuleNotFoundError: No module named ", "there is no package called "];
+
+/// Suggests a remedy if a failed command could not find a module, or a file that exists here, and explains a permission
+/// error. `moved` lists the inputs that were sent without their directories. `project` is that of the job, if any.
+pub fn unsent_note(
+    result: Option<&Json>,
+    reason: Option<&str>,
+    moved: &[TreePath],
+    project: Option<&Project>,
+) -> Option<String> {
     let (errors, _) = result.and_then(|result| command_result::stream_tail(result, Stream::Err)).unwrap_or_default();
     let error_text = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
+    let show = |path: &str| quoted(printable(path).as_bytes());
+    if let Some(module) = missing_module(&error_text) {
+        let remedy = match project {
+            None => "--project sends your modules and the packages of your project's environment",
+            Some(_) => "if it works in your terminal, name that environment with --software",
+        };
+        return Some(format!("note: a job could not import {}; {remedy}", show(module)));
+    }
+    if let Some(project) = project {
+        let path = missing_path(&error_text).filter(|path| project.directory().join(path).exists())?;
+        let why = match project.name_of(Path::new(path)) {
+            None => "it is outside the project; --project=DIR names a larger one, and --dataset an absolute path",
+            Some(_) if Path::new(path).is_absolute() => {
+                "its worker cannot show the project at that path; use a relative one"
+            }
+            Some(_) => "environments are not sent, nor is what --exclude or .mutiraoignore lists",
+        };
+        return Some(format!("note: {} exists here, but a job could not find it: {why}", show(path)));
+    }
+    let around = Project::find(Path::new("."), None).ok();
+    let is_beyond_inputs = |path: &Path| {
+        TreePath::from_path(path).is_none() && around.as_ref().is_some_and(|project| project.name_of(path).is_some())
+    };
+    if let Some(path) = missing_path(&error_text).filter(|it| is_beyond_inputs(it.as_ref()) && Path::new(it).exists()) {
+        let remedy = "with --project, jobs see your project as your terminal does";
+        return Some(format!("note: {} exists here, but a job could not find it; {remedy}", show(path)));
+    }
     let Some(file) = missing_file(&error_text, Path::is_file) else {
         if let Some(dir) = missing_directory(&error_text, Path::is_dir) {
-            let dir = quoted(printable(&dir).as_bytes());
+            let dir = show(&dir);
             return Some(format!(
-                "note: a job could not find a path in {dir}. If that directory was not sent with the job, for \
-                 example because it is ignored, begin the command with `mkdir -p {dir};`"
+                "note: a job could not find a path in {dir}. --project sends that directory with the rest of your \
+                 project; or begin the command with `mkdir -p {dir};`"
             ));
         }
         return error_text.contains(DENIED).then(|| DENIED_NOTE.to_owned());
@@ -37,8 +76,17 @@ pub fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[TreePat
     if let Some(input) = moved.iter().find(|input| missed == **input || missed.is_below(input)) {
         return Some(format!("note: {}", flattened_input_note(input)));
     }
-    let file = quoted(printable(&file).as_bytes());
-    Some(format!("note: {file} exists here, but a job could not find it; `--input {file}` sends it along"))
+    let file = show(&file);
+    Some(format!(
+        "note: {file} exists here, but a job could not find it; --project sends your whole project, and `--input \
+         {file}` only that file"
+    ))
+}
+
+/// The name in the last error about a missing module or package.
+fn missing_module(error_text: &str) -> Option<&str> {
+    let (_, name) = error_text.lines().rev().find_map(|line| NO_MODULE.iter().find_map(|it| line.split_once(it)))?;
+    Some(name.split(';').next()?.trim_matches(|letter| QUOTES.contains(letter)))
 }
 
 /// Explains where a job finds an input that was sent without its parent directories, and how to keep its path.
@@ -48,8 +96,8 @@ pub fn flattened_input_note(input: &TreePath) -> String {
     format!("the job gets {path} as {last}; to keep the path, send its directory with `--input {top}`")
 }
 
-/// Finds the last "No such file" error in the output. Returns that file's relative path if it `exists` locally.
-fn missing_file(error_text: &str, exists: impl Fn(&Path) -> bool) -> Option<String> {
+/// The path in the last "No such file" error in the output.
+fn missing_path(error_text: &str) -> Option<&str> {
     let (before, after) =
         error_text.lines().rev().find_map(|line| NO_SUCH_FILE.iter().find_map(|it| line.split_once(it)))?;
     let word = match after.strip_prefix(": ") {
@@ -60,7 +108,12 @@ fn missing_file(error_text: &str, exists: impl Fn(&Path) -> bool) -> Option<Stri
             .split_whitespace()
             .next_back()?,
     };
-    let path = word.trim_matches(|letter| "'\"‘’:".contains(letter));
+    Some(word.trim_matches(|letter| QUOTES.contains(letter)))
+}
+
+/// The relative form of the [`missing_path`], if it `exists` locally.
+fn missing_file(error_text: &str, exists: impl Fn(&Path) -> bool) -> Option<String> {
+    let path = missing_path(error_text)?;
     // Also try each suffix of an absolute path, because Python prefixes a script's name with the job's directory.
     let ends = path.match_indices('/').filter(|_| path.starts_with('/')).map(|(at, _)| &path[at + 1..]);
     let mut relative = [path].into_iter().chain(ends).filter(|path| TreePath::from_path(Path::new(path)).is_some());

@@ -8,7 +8,7 @@
 //!   engine         runs a batch, however it was submitted;  command_result: parses a command's result
 //!   files          uploads the inputs of jobs, and saves their outputs
 //!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's journals
-//!   project        the root and the files of the user's project
+//!   project        the root and the files of the user's project;  project_run: what a run there decides and says
 //!   batches        summaries and updates of whole batches
 //!   job_output     writes the output of a running job, each byte once;  write_with: a function as a writer
 //!   lock           a lease as a lock
@@ -35,6 +35,7 @@ mod json_lines;
 mod lock;
 pub mod masters;
 pub mod project;
+pub mod project_run;
 pub mod question;
 mod read_position;
 pub mod retry;

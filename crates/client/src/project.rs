@@ -114,12 +114,42 @@ impl Project {
         }
     }
 
-    /// Whether a text has the absolute path of the root, or of something below it.
+    /// Whether a text has the absolute path of the root, or of something below it, also after `~` or `$HOME`.
     pub fn is_named_in(&self, text: &[u8]) -> bool {
-        let root = self.root.as_os_str().as_encoded_bytes();
         let is_in_name = |byte: Option<&u8>| byte.is_some_and(|it| it.is_ascii_alphanumeric() || b"_-.".contains(it));
-        let is_whole = |at: usize| !is_in_name(text[..at].last()) && !is_in_name(text.get(at + root.len()));
-        memchr::memmem::find_iter(text, root).any(is_whole)
+        // Quotes and backslashes may stand anywhere in a path with spaces.
+        let unquoted = |text: &[u8]| Vec::from_iter(text.iter().copied().filter(|byte| !b"'\"\\".contains(byte)));
+        let last = self.root.file_name().unwrap_or_default().as_encoded_bytes();
+        let start = last.split(|byte| !byte.is_ascii_alphanumeric()).next().unwrap_or_default();
+        if memchr::memmem::find(text, start).is_none() {
+            return false;
+        }
+        let plain = unquoted(text);
+        let has = |path: &Path| {
+            let occurs = |text: &[u8], path: &[u8]| {
+                let is_whole = |at: usize| !is_in_name(text[..at].last()) && !is_in_name(text.get(at + path.len()));
+                memchr::memmem::find_iter(text, path).any(is_whole)
+            };
+            let path = path.as_os_str().as_encoded_bytes();
+            occurs(text, path) || occurs(&plain, &unquoted(path))
+        };
+        let in_home = env::home_dir().and_then(|home| Some(self.root.strip_prefix(home).ok()?.to_owned()));
+        let has_after = |home: &str| in_home.as_ref().is_some_and(|below| has(&Path::new(home).join(below)));
+        has(&self.root) || ["~", "$HOME", "${HOME}"].into_iter().any(has_after)
+    }
+
+    /// The patterns of `--exclude` or `--discard` for the root. One with a slash may start at either directory.
+    pub fn patterns(&self, typed: &[String]) -> Vec<String> {
+        let mut patterns = Vec::new();
+        for pattern in typed {
+            let (sign, path) = pattern.strip_prefix('!').map_or(("", pattern.as_str()), |path| ("!", path));
+            let is_path = path.trim_end_matches('/').contains('/');
+            let end = if path.ends_with('/') { "/" } else { "" };
+            let name = if is_path { self.name_of(Path::new(path)) } else { None };
+            patterns.extend(name.map(|name| format!("{sign}/{name}{end}")));
+            patterns.extend((!path.starts_with("./") && !path.starts_with("../")).then(|| pattern.clone()));
+        }
+        patterns
     }
 
     /// The scripts and settings among `inputs` that have the absolute path of the root.
@@ -174,7 +204,9 @@ mod tests {
         ] {
             assert_eq!(project.at_root(Path::new(typed)), Path::new(expected));
         }
-        let names = ["cat '/none/my study/a'", "cd /none/my study", "/none/my study2/a", "/mnt/none/my study/a"];
+        let patterns = ["*.log", "../data/raw/", "!tmp/*.csv"].map(str::to_owned);
+        assert_eq!(project.patterns(&patterns), ["*.log", "/data/raw/", "!/scripts/tmp/*.csv", "!tmp/*.csv"]);
+        let names = ["cat '/none/my study/a'", r"cd /none/my\ study", "/none/my study2/a", "/mnt/none/my study/a"];
         assert_eq!(names.map(|text| project.is_named_in(text.as_bytes())), [true, true, false, false]);
     }
 }

@@ -28,6 +28,7 @@ use mutirao_client::gather::{Gathered, PlacedJobs};
 use mutirao_client::masters::OUTAGE_TIMEOUT;
 use mutirao_client::question::{WithLines, question};
 use mutirao_client::stalls::stuck_job_note;
+use mutirao_client::user_files::undo::LogSubject;
 use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
@@ -46,6 +47,7 @@ use crate::cli::confirmation::{self, NotConfirmed};
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::submit::project::{InProject, locate};
 use ls::list;
 use missing::BatchCompleteness;
 
@@ -198,7 +200,9 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
             let code = batch.for_each(Access::Change, "retry", |batch| {
                 let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
                 let ids = failed.iter().map(|(_, job)| job.view.job_id.clone()).collect();
+                let root = InProject::of(LogSubject::Batch(batch.name.as_str()));
                 retried::note_unsaved(failed.iter().map(|(_, job)| job), wait.wait.is_some());
+                drop(root);
                 let code =
                     changes.retry_many(&batch.request.to, failed).into_output(RETRIED, batch.request.style()).print();
                 retried.extend((code == exit::OK && wait.wait.is_some()).then_some((batch, ids)));
@@ -206,6 +210,7 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
             })?;
             Ok(code.max(names::for_each(retried, |(batch, ids)| {
                 wait.explain_interrupt(&batch.name)?;
+                let _root = InProject::of(LogSubject::Batch(batch.name.as_str()));
                 if !PendingOutputs::of(".".as_ref()).is_empty() {
                     warn_on_interrupt("repeat this command".to_owned())?;
                 }
@@ -238,7 +243,9 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
         BatchCommand::Results { batch, dir, save, keep_order, wait, .. } => {
             batch.for_each(Access::Read, "show", |batch| {
                 wait.explain_interrupt(&batch.name)?;
-                batch.results(dir.as_deref(), save, keep_order, wait.deadline())
+                let root = InProject::of(LogSubject::Batch(batch.name.as_str()));
+                let dir = dir.as_deref().map(|dir| locate(root.get(), dir));
+                batch.results(root.get(), dir.as_deref(), save, keep_order, wait.deadline())
             })
         }
     }

@@ -15,6 +15,7 @@ use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::results::{CollectedStatus, collect_results};
 use mutirao_client::engine::saving::FileLinkPools;
 use mutirao_client::files::pending::{PendingJob, PendingOutputs};
+use mutirao_client::project::Project;
 use mutirao_client::user_files::canonical;
 use mutirao_client::user_files::undo::{is_running, logged_batches, other_directories_of};
 use mutirao_os::PROGRAM;
@@ -34,6 +35,7 @@ impl BatchArgs {
     /// only those that an earlier command in this directory left unsaved.
     pub(super) fn results(
         &self,
+        project: Option<&Project>,
         dir: Option<&Path>,
         saves_all: bool,
         keeps_order: bool,
@@ -56,7 +58,8 @@ impl BatchArgs {
         }
         let total = jobs.len();
         let BatchArgs { name: batch, request } = self;
-        let collector = Collector::new(saver)?;
+        let mut collector = Collector::new(saver)?;
+        collector.failures.project = project.cloned();
         let mut printer =
             ResultPrinter { request, batch, bar: progress_bar(total), collector, links: Default::default() };
         let exchange = PipelinedRequests::long_polling(&request.to.open(), show);

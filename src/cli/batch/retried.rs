@@ -59,7 +59,7 @@ impl BatchArgs {
             // Only jobs submitted by `node each` have an input row.
             let save = || match job.options.row {
                 Some(_) => save_named(outputs, files, saved),
-                None => OutputSaver { files, dir: dir.as_deref(), inputs: None, saved, edits: None }
+                None => OutputSaver { files, dir: dir.as_deref(), inputs: None, saved, edits: None, merge: None }
                     .save(outputs, &view)
                     .map(drop),
             };

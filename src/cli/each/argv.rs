@@ -149,7 +149,7 @@ fn option_word_count(word: &OsStr, known: &[&Arg]) -> Option<usize> {
         let has_name =
             |arg: &Arg| arg.get_long() == Some(name) || arg.get_all_aliases().unwrap_or_default().contains(&name);
         let arg = known.iter().find(|arg| has_name(arg))?;
-        return Some(1 + usize::from(arg.get_action().takes_values() && name == long));
+        return Some(1 + usize::from(arg.get_action().takes_values() && !arg.is_require_equals_set() && name == long));
     }
     let letters = text.strip_prefix('-').filter(|letters| !letters.is_empty())?;
     for (at, letter) in letters.char_indices() {

@@ -17,6 +17,7 @@ use mutirao_client::files::incidental::{IncidentalFiles, output_directories};
 use mutirao_client::files::inputs::{self as files, Exclusions, InputNaming};
 use mutirao_client::files::merge::OutputMerge;
 use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::project::Project;
 use mutirao_files::after::TakePattern;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_files::scan::PathPatterns;
@@ -27,6 +28,7 @@ use super::EachArgs;
 use super::resume::values_of;
 use crate::cli::submit::files::ExcludeArgs;
 use crate::cli::submit::job_args::check_patterns;
+use crate::cli::submit::project::{ProjectJobs, locate, locate_dataset};
 
 /// The options of `node each` for files.
 #[derive(Args, Debug)]
@@ -49,7 +51,7 @@ pub(super) struct EachFileArgs {
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
     pub(super) output: Vec<PathBuf>,
 
-    /// Leave matching outputs, such as Rplots.pdf, out of the merge of --output .; same syntax as .gitignore; can be
+    /// Leave matching outputs, such as Rplots.pdf, out of the merge of --project or --output .; same syntax as .gitignore; can be
     /// repeated
     #[arg(long, value_name = "PATTERN", help_heading = "Files")]
     pub(super) discard: Vec<String>,
@@ -61,17 +63,28 @@ impl EachFileArgs {
         let job = &args.job;
         let output_dir = args.results.as_deref();
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
-        let fixed_start =
-            |path: &PathBuf| path.iter().take_while(|part| !part.as_encoded_bytes().contains(&b'{')).collect();
-        let destinations = self.output.iter().map(fixed_start).chain(output_dir.map(Path::to_owned));
-        let (shared, own) = split_shared_paths(&self.input, inputs);
-        let (shared_datasets, own_datasets) = split_shared_paths(&self.dataset, inputs);
+        let project = job.project.get();
+        let fixed_start = |path: &PathBuf| {
+            let start = PathBuf::from_iter(path.iter().take_while(|part| !part.as_encoded_bytes().contains(&b'{')));
+            locate(project, &start)
+        };
+        let root = project.map(|_| PathBuf::from("."));
+        let destinations =
+            self.output.iter().map(fixed_start).chain(output_dir.map(Path::to_owned)).chain(root.clone());
+        let (shared, own) = split_shared_paths(&self.input, inputs, project);
+        let shared = Vec::from_iter(shared.iter().map(|path| locate(project, path)).chain(root));
+        let (shared_datasets, own_datasets) = split_shared_paths(&self.dataset, inputs, project);
+        let shared_datasets = Vec::from_iter(shared_datasets.iter().map(|path| locate_dataset(project, path)));
+        let mut exclusions = self.exclude.exclusions(args.request.to.open(), output_dir, project)?;
+        if project.is_some() {
+            shared_datasets.iter().filter(|path| path.is_absolute()).for_each(|path| exclusions.leave_out(path));
+        }
         let is_here = |path: &PathBuf| path.components().eq([Component::CurDir]);
         let mut saved = SavedOutputs::new(job.options().batch.as_ref(), destinations, job.update);
         let command = args.command_digest();
-        saved.merging_command = self.output.iter().any(is_here).then_some(command);
+        saved.merging_command = (project.is_some() || self.output.iter().any(is_here)).then_some(command);
         if saved.merging_command.is_none() && !self.discard.is_empty() {
-            return Err("--discard applies to merged outputs, so it needs `--output .`".to_owned());
+            return Err("--discard applies to merged outputs, so it needs --project or `--output .`".to_owned());
         }
         PathPatterns::new(&self.discard).map_err(|error| format!("--discard: {error}"))?;
         let updated = job.update.then(|| job.options().batch.map(|batch| batch.to_string())).flatten();
@@ -80,11 +93,14 @@ impl EachFileArgs {
             || Arc::new(EditTracker::open(command, updated, args.again, (!args.dry_run).then_some(&saved)));
         Ok(BatchPaths {
             merge: saved.merging_command.map(|_| Arc::default()),
-            edits: (!self.output.is_empty()).then(open_edits),
+            edits: (project.is_some() || !self.output.is_empty()).then(open_edits),
+            project: project.cloned(),
+            project_jobs: None,
             saved,
             incidental: IncidentalFiles::default(),
             is_resumed: false,
-            transfers_files: !self.input.is_empty()
+            transfers_files: project.is_some()
+                || !self.input.is_empty()
                 || !self.output.is_empty()
                 || shared_datasets.iter().any(|path| path.is_relative()),
             shared,
@@ -94,7 +110,7 @@ impl EachFileArgs {
             own_datasets,
             outputs: self.output.iter().filter(|path| !is_here(path)).map(|path| template(path)).collect(),
             take: job.take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
-            exclusions: self.exclude.exclusions(args.request.to.open(), output_dir)?,
+            exclusions,
             checkpoints: Vec::new(),
             targets: HashMap::new(),
             has_warned: false,
@@ -103,13 +119,17 @@ impl EachFileArgs {
 }
 
 /// Splits paths into those shared by all jobs and per-job templates that contain a placeholder.
-fn split_shared_paths(paths: &[PathBuf], inputs: &EachInputs) -> (Vec<PathBuf>, Vec<PathTemplate>) {
+fn split_shared_paths(
+    paths: &[PathBuf],
+    inputs: &EachInputs,
+    project: Option<&Project>,
+) -> (Vec<PathBuf>, Vec<PathTemplate>) {
     let mut shared = Vec::new();
     let mut own = Vec::new();
     for path in paths {
         // Take an existing path literally even if it has braces. The exception is `{}`: a file of that name was
         // probably created by mistake.
-        let is_literal = path.exists() && !path.to_string_lossy().contains("{}");
+        let is_literal = locate(project, path).exists() && !path.to_string_lossy().contains("{}");
         match inputs.path(path.as_os_str().as_encoded_bytes()) {
             _ if is_literal => shared.push(path.clone()),
             fixed if fixed.is_fixed() => shared.extend(fixed.fill(0, &[], append_raw).into_iter().map(path_from_bytes)),
@@ -127,6 +147,10 @@ pub(super) struct BatchPaths {
     /// The state for applying the jobs' file changes to the current directory, with `--output .`. That path is not
     /// listed in `outputs`.
     pub(super) merge: Option<Arc<OutputMerge>>,
+    /// The project of `--project`. The templates of paths are relative to the user's directory in it, and all other paths
+    /// to its root.
+    project: Option<Project>,
+    pub(super) project_jobs: Option<ProjectJobs>,
     /// The files under the shared input paths that do not count as inputs, such as saved outputs.
     incidental: IncidentalFiles,
     /// Whether this run resumes an interrupted one. Its jobs may then have received older versions of files that the
@@ -180,7 +204,7 @@ impl BatchPaths {
         self.own_datasets
             .iter()
             .flat_map(|path| path.fill(input.number, &input.values, append_raw))
-            .map(path_from_bytes)
+            .map(|path| locate_dataset(self.project.as_ref(), &path_from_bytes(path)))
             .collect()
     }
 
@@ -196,11 +220,18 @@ impl BatchPaths {
     }
 
     fn inputs_of(&self, input: &EachInput) -> Vec<PathBuf> {
-        self.inputs
-            .iter()
-            .flat_map(|path| path.fill(input.number, &input.values, append_raw))
-            .map(path_from_bytes)
-            .collect()
+        self.fill(&self.inputs, input).into_iter().map(path_from_bytes).collect()
+    }
+
+    /// The paths that these templates have for an input.
+    fn fill(&self, templates: &[PathTemplate], input: &EachInput) -> Vec<Vec<u8>> {
+        let typed = templates.iter().flat_map(|path| path.fill(input.number, &input.values, append_raw));
+        let at_root = |path: Vec<u8>| self.locate(path).into_os_string().into_encoded_bytes();
+        if self.project.is_some() { typed.map(at_root).collect() } else { typed.collect() }
+    }
+
+    fn locate(&self, typed: Vec<u8>) -> PathBuf {
+        locate(self.project.as_ref(), &path_from_bytes(typed))
     }
 
     /// Whether outputs might be saved inside a shared input directory.
@@ -209,7 +240,7 @@ impl BatchPaths {
     }
 
     pub(super) fn outputs_of(&self, input: &EachInput) -> Vec<Vec<u8>> {
-        self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, append_raw)).collect()
+        self.fill(&self.outputs, input)
     }
 
     pub(super) fn checkpoints_of(&self, input: &EachInput) -> Result<Vec<String>, String> {
@@ -217,7 +248,7 @@ impl BatchPaths {
             let path = String::from_utf8(path).map_err(|_| "--checkpoint: expected a path in UTF-8")?;
             parse_checkpoint(&path).map_err(|why| format!("--checkpoint {path:?}: {why}"))
         };
-        self.checkpoints.iter().flat_map(|path| path.fill(input.number, &input.values, append_raw)).map(parse).collect()
+        self.fill(&self.checkpoints, input).into_iter().map(parse).collect()
     }
 
     /// The outputs that this input's command must write, in the form used in `PARAMS`.
@@ -241,7 +272,7 @@ impl BatchPaths {
     }
 
     fn is_in_place(&self, input: &EachInput, output: &TreePath) -> bool {
-        let value = if let [only] = &input.values[..] { Some(path_from_bytes(only.clone())) } else { None };
+        let value = if let [only] = &input.values[..] { Some(self.locate(only.clone())) } else { None };
         self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
     }
 
@@ -265,13 +296,13 @@ impl BatchPaths {
     }
 
     fn edit_candidate<'a>(
-        &self,
+        &'a self,
         input: &'a EachInput,
         own: Option<&'a files::InputFiles>,
         has_dependencies: bool,
     ) -> Option<EditCandidate<'a>> {
         self.edits.as_ref()?;
-        let paths = Vec::from_iter(input.values.iter().cloned().map(path_from_bytes));
+        let paths = Vec::from_iter(input.values.iter().map(|value| self.locate(value.clone())));
         let targets = if self.merge.is_some() {
             let is_in_project = |path: &&PathBuf| TreePath::from_path(path).is_some_and(|it| !it.is_empty());
             Vec::from_iter(paths.iter().filter(is_in_project).cloned())
@@ -287,7 +318,16 @@ impl BatchPaths {
         }
         let EachInput { number, line, .. } = input;
         let values = values_of(input);
-        Some(EditCandidate { number: *number, values, paths, line, targets, own_inputs: own, has_dependencies })
+        Some(EditCandidate {
+            number: *number,
+            values,
+            paths,
+            line,
+            project: self.project.as_ref(),
+            targets,
+            own_inputs: own,
+            has_dependencies,
+        })
     }
 
     /// The directories that this input's job needs for its outputs, and that no shared input provides.
@@ -304,7 +344,8 @@ impl BatchPaths {
 
     /// Scans the inputs that only this input's job has, if there are any.
     fn own_files(&self, input: &EachInput) -> Result<Option<(files::InputFiles, IncidentalFiles)>, String> {
-        let (paths, datasets) = (self.inputs_of(input), self.own_datasets(input));
+        let paths = self.inputs_of(input);
+        let datasets = self.own_datasets(input);
         if paths.is_empty() && datasets.iter().all(|path| path.is_absolute()) {
             return Ok(None);
         }

@@ -7,6 +7,7 @@ use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft};
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::project::ProjectSpec;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::{BatchName, Capability, JobOptions, MAX_JSON_BYTES, Submit};
 use uuid::Uuid;
@@ -16,6 +17,7 @@ use super::files::{BatchPaths, EachJobFiles};
 use super::outputs::InputInfo;
 use super::resume::values_of;
 use crate::cli::submit::progress::unsent;
+use crate::cli::submit::project::ProjectJobs;
 
 /// The settings shared by all jobs of the batch.
 pub(super) struct JobTemplate<'a> {
@@ -38,6 +40,7 @@ impl<'a> JobTemplate<'a> {
         let input_error = |what: String| unsent(format!("input {}: {what}", input.number));
         let mut submit = self.submit(input).map_err(input_error)?;
         let mut options = self.options.clone();
+        self.project_of(&submit).map_err(input_error)?;
         let setup = self.setup().map_err(input_error)?;
         let command = CommandOptions { env: &self.args.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
         command.apply(&mut submit, &mut options).map_err(|error| input_error(error.into()))?;
@@ -82,6 +85,7 @@ impl<'a> JobTemplate<'a> {
         self.written_twice.check(&submit.params).map_err(|error| input_error(error.to_string()))?;
         let mut draft = JobDraft { files: inputs, ..JobDraft::new(submit, self.options.clone()) };
         let setup = self.setup().map_err(input_error)?;
+        let project = self.project_of(&draft.submit).map_err(input_error)?;
         let command = CommandOptions {
             env: &self.args.job.env,
             inherited: self.args.job.inherited.as_ref(),
@@ -89,7 +93,7 @@ impl<'a> JobTemplate<'a> {
             checkpoints: &self.paths.checkpoints_of(&input).map_err(input_error)?,
             datasets: Some(&datasets),
             conda: self.args.job.bundle.as_deref(),
-            project: None,
+            project: project.as_ref(),
             has_files: self.paths.transfers_files,
         };
         command.apply(&mut draft.submit, &mut draft.options).map_err(|error| input_error(error.into()))?;
@@ -145,6 +149,11 @@ impl<'a> JobTemplate<'a> {
         let labels = (self.args.tag(&input), input.row.as_str().to_owned());
         draft.options.row = Some(input.row);
         (draft, key_suffix, (input.number, input.line, outputs, labels))
+    }
+
+    fn project_of(&mut self, job: &Submit) -> Result<Option<ProjectSpec>, String> {
+        let describe = |jobs: &mut ProjectJobs| jobs.spec_for(&CommandSpec::parse(&job.params), &self.args.job.env);
+        self.paths.project_jobs.as_mut().map(describe).transpose().map_err(|error| error.to_string())
     }
 
     fn setup(&self) -> Result<Option<SetupSpec>, String> {

@@ -108,6 +108,7 @@ pub(crate) struct EachArgs {
 
 const EXAMPLES: &str = "\
 Examples:
+  node each --project 'python3 fit.py {}' ::: ../data/*.csv
   node each 'convert {} -resize 50% small/{/}' < photos.txt
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..9
   node each --batch fit --update --input fit.py 'python3 fit.py {}' ::: 1..9
@@ -126,9 +127,9 @@ For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg, {/.} is b and
 {NAME} one of that column. Without any of them, the input is the last argument.
 They need no quotes; \\{} keeps the braces.
 
-Workers need --allow-exec. Without --input they must see the same files. The
-output of each job is printed in one piece when it finishes. The exit code is 1
-if any job failed; with --halt it follows GNU parallel.
+Workers need --allow-exec. Without --project or --input they must see the same
+files. The output of each job is printed in one piece when it finishes. The exit
+code is 1 if any job failed; with --halt it follows GNU parallel.
 
 After Ctrl-C the accepted jobs keep running. To resume, run the same command
 within 20 hours (or later, with --batch and --input): it submits the remaining
@@ -143,6 +144,8 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
     if !args.dry_run {
         args.job.target_dependency_master(&mut args.request.to)?;
     }
+    args.job.find_project()?;
+    args.results = args.results.map(|dir| args.job.project.locate(&dir));
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
     let (mut inputs, total, mut paths) = args.open().map_err(unsent)?;
     if args.dry_run && !args.job.update {
@@ -224,6 +227,9 @@ impl EachArgs {
     fn share_inputs(&self, plan: &mut BatchPlan, paths: &mut BatchPaths) -> CliResult<()> {
         if paths.transfers_files || self.job.bundle.is_some() {
             let mut inputs = paths.shared_inputs()?;
+            if paths.project_jobs.is_none() {
+                paths.project_jobs = self.job.project.jobs(&inputs, self.job.bundle.as_deref(), &self.request.to);
+            }
             if let Some(bundle) = &self.job.bundle {
                 bundle.send_with(&mut inputs)?;
             }
@@ -240,7 +246,8 @@ impl EachArgs {
     /// a run is repeated.
     fn command_digest(&self) -> u64 {
         let setup = self.job.setup(self.shell()).ok().flatten().map(|setup| setup.command);
-        digest([json!([self.inputs.command, self.job.env, setup]).to_string()])
+        let directory = self.job.project.get().map(|project| project.dir.to_string()).unwrap_or_default();
+        digest([json!([self.inputs.command, self.job.env, setup]).to_string() + &directory])
     }
 
     fn end_without_inputs(&self) -> CliResult {
@@ -282,6 +289,7 @@ impl EachArgs {
         if self.dry_run && !self.job.update && !self.request.json {
             inputs.quote_in_place();
         }
+        self.job.project.enter().map_err(|error| format!("--project: {error}"))?;
         let mut paths = self.files.paths(self, &inputs)?;
         paths.checkpoints = self.job.table.checkpoints.iter().map(|path| inputs.path(path.as_bytes())).collect();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());

@@ -83,6 +83,10 @@ impl<'a> EachCollector<'a> {
         let total = plan.total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
         // Register the run first, so that the undo log attributes the directories created below to this run.
+        let project = args.job.project.get();
+        if project.is_some() {
+            paths.saved.files.set_project();
+        }
         paths.saved.files.start_run(batch, &plan.record.run, is_shared);
         let dir = args.results.clone();
         let expects_files = dir.is_some() || paths.edits.is_some();
@@ -92,8 +96,11 @@ impl<'a> EachCollector<'a> {
         dir.iter().for_each(|dir| paths.saved.expect_folders(dir));
         let saver = JobSaver { saved: paths.saved.clone(), dir, expects_files, ..JobSaver::default() };
         let mut collector = Collector::new(saver)?;
+        collector.failures.project = project.cloned();
         if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
-            merge.start(&plan.record.run, shared, &plan.content, &args.files.discard);
+            let discards = project.map_or_else(|| args.files.discard.clone(), |it| it.patterns(&args.files.discard));
+            merge.start(&plan.record.run, shared, &plan.content, &discards);
+            project.iter().for_each(|project| merge.set_project(project));
             collector.saver.merges.push(Arc::clone(merge));
         }
         if let Some(edits) = &paths.edits {

@@ -108,7 +108,7 @@ impl<'a> EachJobSource<'a> {
         } else {
             eprintln!("repeat the command within 20 h to run only the remaining jobs");
         }
-        let is_postponed = self.template.args.detach && !self.template.args.files.output.is_empty();
+        let is_postponed = self.template.args.detach && self.template.paths.edits.is_some();
         if is_postponed {
             eprintln!(
                 "to save the --output files, run in this directory: {PROGRAM} batch results {} --wait",

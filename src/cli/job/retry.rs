@@ -11,8 +11,10 @@ use mutirao_client::failover::ask_about;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::edits::outdated_by_retry;
 use mutirao_client::files::{format_paths, is_dash};
+use mutirao_client::project::Project;
 use mutirao_client::retry::{RetriedJob, request, retry};
-use mutirao_client::waiting::status_query;
+use mutirao_client::user_files::undo::LogSubject;
+use mutirao_client::waiting::{record_of, status_query};
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSummary;
 use mutirao_wire::{Address, Body, ErrorCode, JobRecord, JobRef, JobStatus, RetryOptions, RetryRequest, literal};
@@ -22,6 +24,7 @@ use crate::cli::batch::retried::note_unsaved;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::submit::files::ExcludeArgs;
+use crate::cli::submit::project::{InProject, locate};
 use crate::cli::submit::table_args::TableArgs;
 
 /// How jobs are changed before they run again.
@@ -53,18 +56,29 @@ impl RetryArgs {
         literal!(RetryOptions { cancelled, ..changes })
     }
 
+    /// The paths of `--input`, as they must be written in the root of the jobs' project.
+    fn inputs_in(&self, project: Option<&Project>) -> Vec<PathBuf> {
+        self.input.iter().map(|path| locate(project, path)).collect()
+    }
+
     /// Retries one job, and formats its new status.
     pub(super) fn retry_one(&self, job: &JobRef, request: &RequestArgs) -> CommandOutput {
         let mut master = request.to.open();
-        let exclusions = match self.exclude.exclusions(master.duplicate(), None) {
+        let record = match job {
+            JobRef::Id(id) if !self.input.is_empty() => record_of(&mut master, id, Default::default()),
+            _ => None,
+        };
+        let root = record.as_ref().and_then(project_of);
+        let project = root.as_ref().and_then(InProject::get);
+        let exclusions = match self.exclude.exclusions(master.duplicate(), None, project) {
             Ok(exclusions) => exclusions,
             Err(error) => return CommandOutput::error(error),
         };
-        match retry(&mut master, job, &self.options(self.cancelled), &self.input, &exclusions) {
+        match retry(&mut master, job, &self.options(self.cancelled), &self.inputs_in(project), &exclusions) {
             Ok(RetriedJob { line, job, before }) => {
                 note_unsaved(before.iter(), false);
                 self.note_unchanged_files(before.iter());
-                self.warn_of_outdated_jobs(&request.to, &Vec::from_iter(&before));
+                self.warn_of_outdated_jobs(&request.to, &Vec::from_iter(&before), project);
                 CommandOutput::answer(Ok((vec![line], &job)), request.style(), |job| {
                     job_line(job, request.style().terminal)
                 })
@@ -88,8 +102,10 @@ impl RetryArgs {
             eprintln!("note: cancelled jobs were skipped ({left_out}); --cancelled retries them too");
         }
         self.note_unchanged_files(jobs.iter().map(|(_, job)| job));
-        self.warn_of_outdated_jobs(to, &Vec::from_iter(jobs.iter().map(|(_, job)| job)));
-        BulkChange::per_master(jobs, |master, jobs, count| self.retry_at(to, master, &jobs, count))
+        let root = jobs.first().and_then(|(_, job)| project_of(job));
+        let project = root.as_ref().and_then(InProject::get);
+        self.warn_of_outdated_jobs(to, &Vec::from_iter(jobs.iter().map(|(_, job)| job)), project);
+        BulkChange::per_master(jobs, |master, jobs, count| self.retry_at(to, master, &jobs, project, count))
     }
 
     /// Refuses `--input -`, because standard input can be read only once.
@@ -100,7 +116,14 @@ impl RetryArgs {
         Ok(())
     }
 
-    fn retry_at(&self, to: &ToArgs, master: &Address, jobs: &[JobRecord], count: &mut u64) -> Result<(), String> {
+    fn retry_at(
+        &self,
+        to: &ToArgs,
+        master: &Address,
+        jobs: &[JobRecord],
+        project: Option<&Project>,
+        count: &mut u64,
+    ) -> Result<(), String> {
         self.check_for_several()?;
         let mut retries = Vec::from_iter(jobs.iter().map(|job| RetryRequest {
             job: JobRef::Id(job.view.job_id.clone()),
@@ -109,14 +132,14 @@ impl RetryArgs {
             tree: false,
         }));
         let mut connection = to.open_at(master);
-        let exclusions = self.exclude.exclusions(connection.duplicate(), None)?;
-        let upload = || amend(&mut connection, &self.input, &exclusions, jobs.iter().zip(&mut retries));
+        let exclusions = self.exclude.exclusions(connection.duplicate(), None, project)?;
+        let upload = || amend(&mut connection, &self.inputs_in(project), &exclusions, jobs.iter().zip(&mut retries));
         let _hold = (!self.input.is_empty()).then(upload).transpose().map_err(|error| format!("--input: {error}"))?;
         change_at(to, master, &Vec::from_iter(retries.into_iter().map(request)), count)
     }
 
     /// Warns if successful jobs of the batch have used the inputs that are replaced for these `retried` ones.
-    fn warn_of_outdated_jobs(&self, to: &ToArgs, retried: &[&JobRecord]) {
+    fn warn_of_outdated_jobs(&self, to: &ToArgs, retried: &[&JobRecord], project: Option<&Project>) {
         let Some(batch) = retried.first().and_then(|job| job.options.batch.as_ref()) else { return };
         if self.input.is_empty() {
             return;
@@ -125,7 +148,7 @@ impl RetryArgs {
         let succeeded = all.found.iter().map(|(_, job)| job).filter(|job| job.view.status == JobStatus::Ok);
         let succeeded = Vec::from_iter(succeeded.map(command_text));
         let retried = Vec::from_iter(retried.iter().copied().map(command_text));
-        if let (count @ 1.., paths) = outdated_by_retry(&self.input, &succeeded, &retried) {
+        if let (count @ 1.., paths) = outdated_by_retry(&self.inputs_in(project), &succeeded, &retried, project) {
             eprintln!(
                 "warning: {count} successful jobs keep the results that they got from the earlier version of {}. To \
                  redo them too, type `{PROGRAM} batch undo {batch}` and repeat the original command",
@@ -149,6 +172,11 @@ impl RetryArgs {
             eprintln!("note: jobs with a checkpoint resume from it, with the new inputs");
         }
     }
+}
+
+/// Changes to the root of the job's project, if it has one here.
+fn project_of(job: &JobRecord) -> Option<InProject> {
+    Some(InProject::of(LogSubject::Batch(job.options.batch.as_ref()?.as_str())))
 }
 
 fn is_cancelled(job: &JobRecord) -> bool {

@@ -130,6 +130,7 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
         show_packages(&master, &record);
     }
     let saving = OutputSaver {
+        merge: None,
         files: &args.save,
         dir: args.save_dir.as_deref(),
         inputs: None,

@@ -19,9 +19,11 @@ use mutirao_client::engine::scripts::InputPlacement;
 use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::edits::EditTracker;
 use mutirao_client::files::inputs::{Exclusions, InputFiles, InputNaming};
+use mutirao_client::files::merge::{JobToMerge, OutputMerge};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::{OutputKind, SavedOutputs};
 use mutirao_client::files::{TRANSFER_OBSERVER, TransferObserver, is_dash, max_file_bytes, replace};
+use mutirao_client::project::Project;
 use mutirao_files::attached::{internal_outputs, requested_output};
 use mutirao_files::local::with_path;
 use mutirao_files::{TreeNode, TreePath};
@@ -29,6 +31,7 @@ use mutirao_wire::files::{LEFT_BEHIND_FIELD, PARAMS_FILE, RESULT_FILE, RESULT_IN
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, JobStatus, JobView, Json, Stream};
 
+use super::project::{locate, locate_dataset};
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 use crate::cli::software;
@@ -65,9 +68,15 @@ pub(crate) struct ExcludeArgs {
 
 impl ExcludeArgs {
     /// Builds the exclusion rules for input files. `output_dir` is the directory in which the command saves outputs.
-    pub(crate) fn exclusions(&self, master: Connection, output_dir: Option<&Path>) -> Result<Exclusions, String> {
-        let mut exclusions =
-            Exclusions::new(&self.exclude, output_dir).map_err(|error| format!("--exclude: {error}"))?;
+    pub(crate) fn exclusions(
+        &self,
+        master: Connection,
+        output_dir: Option<&Path>,
+        project: Option<&Project>,
+    ) -> Result<Exclusions, String> {
+        let patterns = project.map_or_else(|| self.exclude.clone(), |project| project.patterns(&self.exclude));
+        let mut exclusions = Exclusions::new(&patterns, output_dir).map_err(|error| format!("--exclude: {error}"))?;
+        exclusions.project = project.map(|project| project.root.clone());
         let limit = LazyLock::new(move || max_file_bytes(&master).unwrap_or(u64::MAX));
         exclusions.max_bytes = Some(Arc::new(move || *limit));
         Ok(exclusions)
@@ -115,11 +124,29 @@ pub(crate) struct OutputSaver<'a> {
     pub(crate) saved: &'a SavedOutputs,
     /// The edit tracker and the job's command line, if an `--update` job edits its inputs in place.
     pub(crate) edits: Option<(&'a EditTracker, &'a str)>,
+    /// The merge of `--project`, and the job's command line.
+    pub(crate) merge: Option<(&'a OutputMerge, &'a str)>,
 }
 
 impl SubmitFileArgs {
     pub(crate) fn saver<'a>(&'a self, saved: &'a SavedOutputs) -> OutputSaver<'a> {
-        OutputSaver { files: &self.output, dir: self.output_dir.as_deref(), inputs: None, saved, edits: None }
+        OutputSaver {
+            files: &self.output,
+            dir: self.output_dir.as_deref(),
+            inputs: None,
+            saved,
+            edits: None,
+            merge: None,
+        }
+    }
+
+    /// Rewrites the paths for the root of the project, and adds that to the inputs.
+    pub(super) fn move_to_root(&mut self, project: &Project) {
+        self.output.retain(|path| !name_in_job(path).is_empty());
+        let paths = self.input.iter_mut().chain(&mut self.output).chain(&mut self.output_dir);
+        paths.for_each(|path| *path = locate(Some(project), path));
+        self.dataset.iter_mut().for_each(|path| *path = locate_dataset(Some(project), path));
+        self.input.push(".".into());
     }
 
     /// The paths of `--input` and `--output`.
@@ -133,9 +160,20 @@ impl SubmitFileArgs {
     }
 
     /// Finds the inputs of one job.
-    pub(crate) fn inputs(&self, master: &Connection, params: &Json) -> io::Result<InputFiles> {
-        let exclusions =
-            self.exclude.exclusions(master.duplicate(), self.output_dir.as_deref()).map_err(io::Error::other)?;
+    pub(crate) fn inputs(
+        &self,
+        master: &Connection,
+        params: &Json,
+        project: Option<&Project>,
+    ) -> io::Result<InputFiles> {
+        let mut exclusions = self
+            .exclude
+            .exclusions(master.duplicate(), self.output_dir.as_deref(), project)
+            .map_err(io::Error::other)?;
+        if project.is_some() {
+            self.dataset.iter().filter(|path| path.is_absolute()).for_each(|path| exclusions.leave_out(path));
+            return InputFiles::with_datasets(&self.input, &self.dataset, InputNaming::AsTyped, &exclusions);
+        }
         let InputPlacement { naming, misplaced } = InputPlacement::of(&self.input, params);
         if let Some(input) = misplaced {
             eprintln!("warning: {}", mutirao_batch::unsent::flattened_input_note(&input));
@@ -174,7 +212,7 @@ impl SubmitFileArgs {
 
 impl OutputSaver<'_> {
     pub(crate) fn is_wanted(&self) -> bool {
-        !self.files.is_empty() || self.dir.is_some()
+        !self.files.is_empty() || self.dir.is_some() || self.merge.is_some()
     }
 
     /// Creates the output directories, so that bad paths are detected before the job runs.
@@ -209,7 +247,7 @@ impl OutputSaver<'_> {
         CheckpointWarnings::default().report(&job.job_id, job.result.as_ref(), super::progress::show);
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
         let result = &outputs.result;
-        if let Some(warning) = parent_warning(&job.job_id, result) {
+        if let (Some(warning), None) = (parent_warning(&job.job_id, result), self.merge) {
             eprintln!("warning: {warning}");
         }
         let is_long = result.as_str() == RESULT_IN_FILE;
@@ -226,6 +264,7 @@ impl OutputSaver<'_> {
         // Files that the worker could not deliver are only an error with `--output-dir`. With `--output` alone, the
         // user has named all wanted files.
         match left_behind_message(&outputs) {
+            Some(_) if self.merge.is_some() => {}
             Some(text) if self.dir.is_some() => shown = shown.with_errors([text]),
             Some(text) => shown.err += &format!("warning: {}\n", one_line(&text)),
             None => {}
@@ -280,14 +319,28 @@ impl OutputSaver<'_> {
         let is_ok = job.status == JobStatus::Ok;
         let mut took_result = false;
         edits.into_iter().for_each(|edits| edits.on_accepted(0, &job.job_id, false));
-        self.saved.saving(&job.job_id, if is_ok { self.files } else { &[] }, || {
+        let is_saved = self.saved.saving(&job.job_id, if is_ok { self.files } else { &[] }, || {
             let edited = EditTracker::record(edits, (&job.job_id, line.unwrap_or_default()), self.saved, || {
-                took_result = self.save(outputs, job)?;
-                Ok(is_ok.then(Vec::new))
+                let edited = match self.merge {
+                    Some((merge, line)) => {
+                        merge.apply(&JobToMerge { id: &job.job_id, is_ok, line, outputs }, self.saved)?
+                    }
+                    None => is_ok.then(Vec::new),
+                };
+                if (edited.is_some() || !is_ok) && (self.dir.is_some() || !self.files.is_empty()) {
+                    took_result = self.save(outputs, job)?;
+                }
+                Ok(edited)
             });
             Ok(edited?.is_some())
         })?;
         edits.into_iter().for_each(EditTracker::finish);
+        if let Some((merge, _)) = self.merge {
+            if is_saved {
+                merge.settle(&job.job_id);
+            }
+            merge.finish();
+        }
         Ok(took_result)
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_batch::fields::parse_env;
 use mutirao_batch::inputs::Shell;
+use mutirao_cli_support::CliResult;
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::batches::KeepPolicy;
 use mutirao_client::engine::command::needs_with_setup;
@@ -17,6 +18,7 @@ use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::terminal::{InheritedEnv, TerminalSurvey, exported};
 use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
 use mutirao_client::files::bundle::SoftwareBundle;
+use mutirao_client::project::Project;
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::option_table::{JOB_OPTIONS, appended_identity};
@@ -26,6 +28,7 @@ use mutirao_wire::stable_text::{StableText, format_stable};
 use mutirao_wire::time::exact_duration_text;
 use mutirao_wire::{After, JobId, JobOptions, MAX_JOB_TIME, RecordsQuery, ServiceName, Submit, literal};
 
+use super::project::ProjectArgs;
 use super::table_args::{TableArgs, is_status, values};
 use super::work::ServiceMethod;
 use crate::cli::node_args::ToArgs;
@@ -39,6 +42,9 @@ pub(crate) struct JobSettings {
     /// includes them
     #[arg(long, requires = "batch")]
     pub(crate) update: bool,
+
+    #[command(flatten)]
+    pub(crate) project: ProjectArgs,
 
     /// Set an environment variable; without =VALUE, use its current value; can be repeated. Other users can read
     /// it, so pass secrets with --inherit-env
@@ -105,6 +111,19 @@ impl JobSettings {
         Ok(())
     }
 
+    /// Finds the project of `--project`, and its software unless an option names some.
+    pub(crate) fn find_project(&mut self) -> CliResult<()> {
+        self.project.find()?;
+        let Some(project) = self.project.get() else { return Ok(()) };
+        for path in self.software.iter_mut().chain(&mut self.conda) {
+            *path = project.at_root(path);
+        }
+        if self.software.is_none() && self.conda.is_none() {
+            self.software = mutirao_software::of_project(&project.root, &project.directory());
+        }
+        Ok(())
+    }
+
     /// Adds the files of `--setup-input` to `inputs`, captures the environment for `--inherit-env`, and prints a note
     /// if `--stop-within` exceeds the workers' default limit.
     pub(crate) fn complete(&mut self, inputs: &mut Vec<PathBuf>, datasets: &[PathBuf]) -> Result<(), String> {
@@ -146,10 +165,12 @@ impl JobSettings {
             ["uv", "pixi"].into_iter().find(|it| shell::words_after(&words, it).any(|next| next == "run"))
         {
             eprintln!(
-                "warning: leave out `{tool} run`: {option} activates the environment, and workers may lack {tool}"
+                "warning: leave out `{tool} run`: {} activates the environment, and workers may lack {tool}",
+                if self.project.get().is_some() { "--project" } else { option }
             );
         }
         let bundle = software::prepare(software::request(path, self.conda.is_some(), self.solve_again));
+        let option = if path.is_absolute() && self.project.get().is_some() { "the software of" } else { option };
         self.bundle = Some(Box::new(bundle.map_err(|error| format!("{option} {}: {error}", path.display()))?));
         software::SENDS_BUNDLE.store(true, Ordering::Relaxed);
         Ok(())
@@ -178,8 +199,10 @@ impl JobSettings {
         plan.again = again;
         plan.is_interactive = std::io::IsTerminal::is_terminal(&std::io::stderr());
         plan.confirm = confirmation::is_possible().then_some(confirmation::ask);
-        plan.survey = Some(TerminalSurvey::new(exported(), std::env::current_dir().unwrap_or_default()));
+        let here = self.project.get().map_or_else(|| std::env::current_dir().unwrap_or_default(), Project::directory);
+        plan.survey = Some(TerminalSurvey::new(exported(), here));
         plan.inherited.clone_from(&self.inherited);
+        let has_inputs = has_inputs || self.project.get().is_some();
         plan.misses_edits = self.update && !has_inputs && !again && plan.options.after.is_none();
         if self.setup.is_some() {
             // Workers use a job's file set to decide whether the setup has already run for it, so give jobs without
@@ -202,7 +225,8 @@ impl JobSettings {
         let checkpoint = &format_stable("%%", &[checkpoint, &self.run_key_paths()]);
         let [delay, timeout, stop_within] = &["delay", "job-timeout", "stop-within"]
             .map(|flag| values::<Duration>(matches, flag).pop().map(|time| format_stable("Span(%)", &[&time])));
-        let appended = &StableText(appended_identity(JOB_OPTIONS, &job.options));
+        let project = self.project.get().map(|it| format!(" project {} {}", it.dir, self.project.stays_local()));
+        let appended = &StableText(appended_identity(JOB_OPTIONS, &job.options) + &project.unwrap_or_default());
         let setup = &format_stable(if setup.is_some() { ", setup: %" } else { "" }, &[setup]);
         let preemptible = &format_stable(if *preemptible { ", preemptible: true" } else { "" }, &[]);
         let limits = &format_stable(
@@ -226,7 +250,9 @@ impl JobSettings {
             self.setup_input
                 .iter()
                 .filter(|path| !self.in_place.iter().any(|dataset| Path::new(path).starts_with(dataset)))
-                .map(|path| String::from_utf8_lossy(&name_in_job(path.as_ref()).to_bytes()).into_owned()),
+                .map(|path| {
+                    String::from_utf8_lossy(&name_in_job(&self.project.locate(path.as_ref())).to_bytes()).into_owned()
+                }),
         );
         // The path `.` maps to an empty name. It means that the setup depends on all inputs, so no list is sent.
         let inputs = (once && !paths.iter().any(String::is_empty)).then_some(paths);
@@ -247,6 +273,7 @@ impl JobSettings {
         let [after, any] = ["after", "after-any"].map(|flag| values::<ServiceName>(&self.table.matches, flag));
         options.after = After::with_any(after.clone(), any.into_iter().filter(|name| !after.contains(name)));
         options.after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
+        options.local |= self.project.stays_local();
         if self.setup.is_some() {
             options.needs = needs_with_setup(&options.needs, !self.setup_input.is_empty()).unwrap_or(options.needs);
         }

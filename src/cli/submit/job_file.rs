@@ -137,7 +137,7 @@ impl<'a> JobFile<'a> {
     }
 
     fn find_inputs(&self) -> CliResult<InputFiles> {
-        let exclusions = self.args.files.exclude.exclusions(self.args.to.open(), None)?;
+        let exclusions = self.args.files.exclude.exclusions(self.args.to.open(), None, None)?;
         InputFiles::find_for_batch(&self.args.files.input, &self.args.files.dataset, InputNaming::LastPart, &exclusions)
             .map_err(CommandError::from)
     }

@@ -8,6 +8,7 @@ pub(super) mod job_args;
 pub(super) mod job_file;
 mod outputs;
 pub(super) mod progress;
+pub(crate) mod project;
 pub(super) mod table_args;
 pub(super) mod work;
 
@@ -27,11 +28,14 @@ use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft, long_output_set, new_key, single};
 use mutirao_client::files::edits::{EditCandidate, EditTracker};
+use mutirao_client::files::merge::OutputMerge;
 use mutirao_client::files::saved::{OutputKind, SavedOutputs};
 use mutirao_client::job_output::{Following, OutputWriter};
 use mutirao_client::waiting::{JobWaiter, check_no_worker};
 use mutirao_conventions::software;
+use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_os::PROGRAM;
+use mutirao_wire::BatchName;
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{quoted_line, shell_word};
@@ -132,6 +136,7 @@ pub(crate) struct SubmitArgs {
 const EXAMPLES: &str = "\
 Examples:
   node submit --wait -- make -j4     passes on output and exit code
+  node submit --project -- python3 fit.py
   node submit --input fit.py --output model.bin -- python3 fit.py
   node submit sleep.run '{\"ms\":500}'
   node submit --wait primes.count '{\"n\":100000}'
@@ -174,7 +179,9 @@ pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
     if !args.dry_run {
         args.job.target_dependency_master(&mut args.to)?;
     }
+    args.job.find_project()?;
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
+    args.enter_project()?;
     check_patterns(&args.job.take).map_err(CommandError::usage)?;
     args.job.prepare_software(&args.command)?;
     match &args.file {
@@ -193,10 +200,18 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     {
         hints::check_service(&args.to, target, args.params.is_some())?;
     }
-    let plan = args.plan();
-    let saved = &args.files.saved(&args.job);
+    let mut plan = args.plan();
+    let project = args.job.project.get();
+    let mut saved = args.files.saved(&args.job);
+    saved.merging_command = project.map(|project| digest([submit.params.as_str(), &project.dir.to_string()]));
+    let saved = &saved;
     let line = &args.command.join(" ");
     let edits = args.edits(&submit, saved);
+    if project.is_some() && plan.options.batch.is_none() {
+        // Undoing a merge, or finishing it later, needs a batch.
+        plan.options.batch = BatchName::new(format!("submit-{}", plan.record.short_id()));
+        plan.batches.extend(plan.options.batch.clone());
+    }
     let mut draft = draft(args, submit, &plan, saved)?;
     let among_inputs = draft.files.as_ref().map(|inputs| args.files.outputs_among(inputs)).unwrap_or_default();
     if let Some((edits, inputs)) = edits.as_ref().zip(draft.files.as_ref()) {
@@ -207,7 +222,8 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
             edits.start(&new_key(), draft.options.batch.as_ref());
         }
         let paths = Vec::new();
-        let job = EditCandidate { number: 0, values: "", paths, line, targets, own_inputs: None, has_dependencies };
+        let job =
+            EditCandidate { number: 0, values: "", paths, line, project, targets, own_inputs: None, has_dependencies };
         draft.done_by = edits.already_applied_by(&job, saved)?;
     }
     if args.dry_run {
@@ -220,8 +236,19 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
             return Ok(code);
         }
     }
+    let merge = project.zip(draft.files.as_ref()).map(|(project, inputs)| {
+        saved.files.set_project();
+        let merge = OutputMerge::default();
+        merge.start(&plan.record.run, inputs, &draft.content, &[]);
+        merge.set_project(project);
+        merge
+    });
     if let Some(batch) = &draft.options.batch {
-        saved.files.start_run(batch, &new_key(), draft.files.is_none() && draft.options.after.is_none());
+        saved.files.start_run(batch, &plan.record.run, draft.files.is_none() && draft.options.after.is_none());
+    }
+    if merge.is_some() && args.key.is_none() {
+        // A later command recognises the job of this merge by the start of its key.
+        draft.submit.key = Some(plan.record.run.clone());
     }
     // Create the output directories only now, so that they are not picked up as inputs.
     args.files.saver(saved).check()?;
@@ -242,6 +269,8 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
             target.cloned(),
         );
         watched.map_err(|error| format!("cannot handle signals, so nothing was submitted: {error}"))?;
+    } else if let (Some(batch), Some(_)) = (&draft.options.batch, &merge) {
+        interruption::warn_on_interrupt(format!("{PROGRAM} batch results {batch} --wait"))?;
     } else if args.files.has_outputs() {
         let remedy = format!(
             "{PROGRAM} job show --key {} --wait{}",
@@ -255,7 +284,7 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
             "the job keeps running; to cancel it: {PROGRAM} job cancel --key {key}"
         ))?;
     }
-    let outcome = send(args, &draft, &mut master, &mut printed);
+    let outcome = send(args, &draft, merge.as_ref(), &mut master, &mut printed);
     interruption::yield_to_signal_thread();
     let signal = target.and_then(|target| target.finish(outcome.as_ref().ok().and_then(result_of)));
     if let (Ok(_), Some(batch)) = (&outcome, &draft.options.batch) {
@@ -265,14 +294,27 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
         printed.fetch_rest(&master, reply);
     }
     let errors = printed.finish(outcome.as_ref().ok());
-    let edits = if among_inputs.is_empty() { None } else { edits.as_ref().map(|edits| (edits, line.as_str())) };
-    let saving = files::OutputSaver { inputs: Some(&among_inputs), edits, ..args.files.saver(saved) };
+    let edits = if among_inputs.is_empty() && merge.is_none() {
+        None
+    } else {
+        edits.as_ref().map(|edits| (edits, line.as_str()))
+    };
+    let saving = files::OutputSaver {
+        inputs: Some(&among_inputs),
+        edits,
+        merge: merge.as_ref().map(|merge| (merge, line.as_str())),
+        ..args.files.saver(saved)
+    };
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
     let shown = match args.time_limit() {
         Some(_) => saving.finish(&master, outcome, args.json, printed.has_output(), rest),
         None => rest(outcome, false),
     };
-    let code = shown.with_errors(errors).print();
+    let mut code = shown.with_errors(errors).print();
+    if let (Some(merge), Some(batch)) = (&merge, &draft.options.batch) {
+        let merged = print_report(merge.report(batch.as_str()));
+        code = if code == exit::OK { merged } else { code };
+    }
     if let Some(signal) = signal {
         make::die_of(signal);
     }
@@ -315,8 +357,12 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &BatchPlan, saved: &SavedOutpu
         WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths()).check(&submit.params)?;
     }
     let datasets = args.files.datasets()?;
-    let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
-    args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
+    let mut inputs = args.files.inputs(&args.to.open(), &submit.params, args.job.project.get())?;
+    let mut spec = CommandSpec::parse(&submit.params);
+    let mut project = args.job.project.jobs(&inputs, args.job.bundle.as_deref(), &args.to);
+    spec.project = project.as_mut().map(|project| project.spec_for(&spec, &args.job.env)).transpose()?;
+    let params = if spec.project.is_some() { &spec.to_params() } else { &submit.params };
+    args.files.leave_out_saved(&mut inputs, params, saved)?;
     // `--update` pairs each job with its earlier version by its `input` label. Use an empty label, so that this single
     // job always matches.
     let mut draft = JobDraft { input: Some(String::new()), ..JobDraft::new(submit, plan.options.clone()) };
@@ -325,6 +371,7 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &BatchPlan, saved: &SavedOutpu
         checkpoints: &args.job.table.checkpoints,
         datasets: Some(&datasets),
         conda: args.job.bundle.as_deref(),
+        project: spec.project.as_ref(),
         has_files: args.files.transfers_files(&inputs),
         ..CommandOptions::default()
     };
@@ -345,6 +392,22 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &BatchPlan, saved: &SavedOutpu
 }
 
 impl SubmitArgs {
+    /// With `--project`, changes to the root, and rewrites the typed paths for it.
+    fn enter_project(&mut self) -> CliResult<()> {
+        let Some(project) = self.job.project.get() else { return Ok(()) };
+        if self.command.is_empty() {
+            let hint = format!("for many commands, use `{PROGRAM} each --project`");
+            return Err(CommandError::usage("--project needs a command after `--`").with_hint(hint));
+        }
+        self.files.move_to_root(project);
+        for path in &mut self.job.table.checkpoints {
+            *path = project.at_root(path.as_ref()).to_string_lossy().into_owned();
+        }
+        let checkpoint = &mut self.job.table.job.options.checkpoint;
+        *checkpoint = self.job.table.checkpoints.first().cloned().or(checkpoint.take());
+        Ok(self.job.project.enter()?)
+    }
+
     fn plan(&self) -> BatchPlan {
         let mut plan =
             self.job.plan(&self.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
@@ -360,8 +423,9 @@ impl SubmitArgs {
     /// command cannot edit its inputs.
     fn edits(&self, submit: &Submit, saved: &SavedOutputs) -> Option<EditTracker> {
         let batch = self.job.options().batch?.to_string();
-        let command = digest([submit.params.as_str(), &batch]);
-        let may_edit = self.job.update && !self.files.input.is_empty() && !self.files.output.is_empty();
+        let command = saved.merging_command.unwrap_or_else(|| digest([submit.params.as_str(), &batch]));
+        let has_outputs = !self.files.output.is_empty() || saved.merging_command.is_some();
+        let may_edit = self.job.update && !self.files.input.is_empty() && has_outputs;
         may_edit.then(|| EditTracker::open(command, Some(batch), self.again, (!self.dry_run).then_some(saved)))
     }
 
@@ -383,6 +447,7 @@ impl SubmitArgs {
             (None, command) if target.is_shell() => {
                 let mut spec = CommandSpec::new(self.in_shell(command)?);
                 spec.dir = self.workdir.as_deref().map(work::workdir).transpose()?;
+                spec.outputs.extend(self.job.project.get().map(|_| WHOLE_DIRECTORY.to_owned()));
                 spec.to_params()
             }
             (None, _) => {
@@ -406,7 +471,7 @@ impl SubmitArgs {
 
     /// `None` if the command does not wait for the job, and `Some(None)` if it waits without a limit.
     fn time_limit(&self) -> Option<Option<Duration>> {
-        self.wait.map(|wait| wait.0).or(self.files.has_outputs().then_some(None))
+        self.wait.map(|wait| wait.0).or((self.files.has_outputs() || self.job.project.get().is_some()).then_some(None))
     }
 
     fn is_shell(&self) -> bool {
@@ -435,6 +500,7 @@ impl SubmitArgs {
 fn send(
     args: &SubmitArgs,
     draft: &JobDraft,
+    merge: Option<&OutputMerge>,
     master: &mut Connection,
     printed: &mut OutputWriter,
 ) -> Result<NodeReply, AskError> {
@@ -450,8 +516,9 @@ fn send(
         }
     };
     let advise = |master: &Connection, id: &JobId| {
-        let has_software =
-            software::is_needed(&draft.options.needs) || software::runs_default_python(&draft.submit.params);
+        let has_software = merge.is_some()
+            || software::is_needed(&draft.options.needs)
+            || software::runs_default_python(&draft.submit.params);
         if has_software { JobAdvisor::start(master, id, |note| eprintln!("{note}")) } else { None }
     };
     let mut advisors = Vec::new();
@@ -461,6 +528,7 @@ fn send(
         }
         // Standard output is reserved for the result.
         eprintln!("job {id}");
+        merge.iter().for_each(|merge| merge.postpone(id));
         note_limit(&mut args.to.open_at(master), id);
         advisors.extend(advise(&args.to.open_at(master), id));
     };
@@ -491,8 +559,12 @@ fn format_result(args: &SubmitArgs, outcome: Result<NodeReply, AskError>, stream
         let mut shown = command_output::job(&answer, &line, style, args.is_shell(), streamed);
         if args.is_shell() && shown.code != exit::OK {
             let moved = args.submit().map(|submit| args.files.flattened_inputs(&submit.params)).unwrap_or_default();
-            let note =
-                mutirao_batch::unsent::unsent_note(answer.job.result.as_ref(), answer.job.reason.as_deref(), &moved);
+            let note = mutirao_batch::unsent::unsent_note(
+                answer.job.result.as_ref(),
+                answer.job.reason.as_deref(),
+                &moved,
+                args.job.project.get(),
+            );
             shown.err.extend(note.map(|note| note + "\n"));
         }
         return shown;

@@ -31,7 +31,9 @@ impl SubmitFileArgs {
     }
 
     pub(super) fn saved(&self, job: &JobSettings) -> SavedOutputs {
-        SavedOutputs::new(job.options().batch.as_ref(), self.output.iter().chain(&self.output_dir).cloned(), job.update)
+        let root = job.project.get().map(|project| &project.root);
+        let destinations = self.output.iter().chain(&self.output_dir).chain(root).cloned();
+        SavedOutputs::new(job.options().batch.as_ref(), destinations, job.update)
     }
 
     /// Removes from the inputs any files that were saved earlier as this batch's outputs, unless the job refers to them
@@ -42,7 +44,8 @@ impl SubmitFileArgs {
         params: &Json,
         saved: &SavedOutputs,
     ) -> io::Result<()> {
-        let outputs = Vec::from_iter(self.output.iter().map(|path| name_in_job(path)));
+        let whole = saved.merging_command.map(|_| Default::default());
+        let outputs = Vec::from_iter(self.output.iter().map(|path| name_in_job(path)).chain(whole));
         let named = inputs.exclude_saved_outputs(saved).named(params, &outputs, saved);
         inputs.add_named(named, saved)
     }

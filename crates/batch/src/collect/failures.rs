@@ -5,6 +5,7 @@ use std::mem;
 
 use mutirao_client::command_result::{exit_code, last_stderr_line};
 use mutirao_client::engine::results::CollectedStatus;
+use mutirao_client::project::Project;
 use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::one_line;
@@ -51,6 +52,8 @@ pub struct FailureLog {
     last_start_failure: Option<String>,
     /// A hint about a file that a failed job could not find.
     pub unsent_note: Option<String>,
+    /// The project in which the jobs run, if any.
+    pub project: Option<Project>,
     remedy: Remedy,
     /// Whether a failed job has named outputs, which a retry has to save.
     pub(super) has_postponed: bool,
@@ -90,7 +93,8 @@ impl FailureLog {
     pub fn record(&mut self, job: &FinishedJob<'_>, is_repeated: bool) -> bool {
         let is_new = job.cause == Cause::SetupFailed || self.add_to_group(job);
         if !is_repeated {
-            self.unsent_note = self.unsent_note.take().or_else(|| unsent_note(job.result, job.reason, &[]));
+            self.unsent_note =
+                self.unsent_note.take().or_else(|| unsent_note(job.result, job.reason, &[], self.project.as_ref()));
             self.remedy = self.remedy.max(match (job.cause, job.status) {
                 (Cause::NoDirectory, _) => Remedy::SendDirectory,
                 (Cause::NoEnvironment, _) => Remedy::None,
@@ -157,18 +161,20 @@ impl FailureLog {
         let how = match (self.remedy, rerun) {
             (Remedy::SendDirectory, _) => {
                 return Some(format!(
-                    "the jobs' working directory is missing on a worker; with `{PROGRAM} each --input . --output .` the \
+                    "the jobs' working directory is missing on a worker; with `{PROGRAM} each --project` the \
                  files travel with the jobs, and with `--workdir .` the commands run in the worker's own directory"
                 ));
             }
             (Remedy::None, _) | (_, None) => return None,
             (Remedy::CorrectCommand, _) => {
-                let remedy = "correct it, or send it with --input or --software, and submit the jobs again";
+                let how = if self.project.is_some() { "--software" } else { "--project" };
+                let remedy = format!("correct it, or send it with {how}, and submit the jobs again");
                 return Some(format!("a program was not found or is not executable; {remedy}"));
             }
             (_, Some(Rerun::RepeatUpdate)) => ", with any edits to your files: repeat this command".to_owned(),
             (Remedy::Rerun, _) => format!(" (add --job-timeout or --memory if they need more): {retry} --failed{wait}"),
             (Remedy::FixAndRerun, _) => format!(", once the cause is fixed: {retry} --failed{wait}"),
+            (Remedy::SendEdits, _) if has_merge => format!(", with any edits to your files: repeat `{PROGRAM} each`"),
             (Remedy::SendEdits, _) => format!(", with a file that you have fixed: {retry} --input FILE{wait}"),
         };
         Some(format!("to run the failed jobs again{how}"))

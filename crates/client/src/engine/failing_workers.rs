@@ -15,7 +15,8 @@ use crate::question::question;
 /// The minimum interval between queries, except for the final one.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
-const SEND_ADVICE: &str = "Send missing packages with --software, and missing files with --input or --dataset";
+const SEND_ADVICE: &str =
+    "--project sends your project's files and packages; for others, use --input, --dataset or --software";
 
 /// How programs report, in lower case, that a file or package is missing.
 const SIGNS_OF_MISSING: [&str; 8] =

@@ -110,13 +110,13 @@ impl fmt::Display for EngineEvent<'_> {
                 write!(f, "note: cannot record progress, so after an interruption all jobs would be sent again: {why}")
             }
             EngineEvent::NoInputsToCompare => f.write_str(
-                "warning: --update cannot see changes of files outside --input; name scripts and data with --input, or \
+                "warning: --update cannot see changes of files that are not sent; add --project or --input, or \
                  add --again to run all jobs",
             ),
             EngineEvent::UnsentFiles(paths) => write!(
                 f,
-                "note: these files are named in the command, but neither sent nor checked for changes without \
-                 --input or --dataset: {}",
+                "note: these files are named in the command, but neither sent nor checked for changes unless \
+                 --project, --input or --dataset includes them: {}",
                 mutirao_wire::text::printable(&paths.join(", "))
             ),
             EngineEvent::AddsToBatch(batch) => write!(

@@ -6,6 +6,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::after::TakePattern;
+use mutirao_files::project::is_environment;
 use mutirao_files::{TreePath, listing};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::is_optional;
@@ -14,6 +15,7 @@ use serde_json::Value;
 
 use super::JobDraft;
 use crate::files::inputs::InputFiles;
+use crate::project::Project;
 
 /// System directories, whose files every worker has itself.
 const SYSTEM_DIRS: &str =
@@ -56,9 +58,11 @@ impl UnsentFileCheck {
         }
         let row = options.row.as_ref().map(|row| row.value()).unwrap_or_default();
         let dir = Path::new(spec.dir.as_deref().unwrap_or_default());
+        let project = spec.project.as_ref().map(Project::of_job);
         let words = shell::words(spec.texts());
-        let redirected = shell::words_after(&words, ">").map(Path::new);
-        let written = Vec::from_iter(redirected.chain(self.outputs.iter().map(PathBuf::as_path)));
+        let at_root = |path: &Path| project.as_ref().map_or(path.to_owned(), |project| project.at_root(path));
+        let redirected = shell::words_after(&words, ">").map(|word| at_root(Path::new(word)));
+        let written = Vec::from_iter(redirected.chain(self.outputs.iter().cloned()));
         // A name may have spaces if it is an argument of its own, or is in quotes.
         let quoted = spec.texts().flat_map(shell::between_quotes);
         let values = string_values(&row["INPUTS"]).chain(spec.env.values().map(String::as_str));
@@ -71,6 +75,7 @@ impl UnsentFileCheck {
             if typed.is_absolute() && !is_update {
                 continue;
             }
+            let typed = at_root(&typed);
             let path = dir.join(&typed);
             // A bare word such as `test` is seldom meant as the directory of that name.
             let may_be_directory =
@@ -86,7 +91,8 @@ impl UnsentFileCheck {
                 || TreePath::from_path(&typed).is_some_and(|name| is_created_on_worker(&name, draft, spec))
                 || in_place
                     .any(|top| path.starts_with(top) || top.canonicalize().is_ok_and(|top| real.starts_with(top)))
-                || inputs.iter().any(|inputs| inputs.covers(&typed));
+                || inputs.iter().any(|inputs| inputs.covers(&typed))
+                || project.is_some() && typed.ancestors().any(is_environment);
             if !is_known && found.len() < MAX_NAMED {
                 found.push(word.to_owned());
             }

@@ -15,6 +15,7 @@ use mutirao_wire::shell::{appended_paths, possible_paths};
 
 use super::inputs::{Exclusions, InputFiles};
 use super::saved::SavedOutputs;
+use crate::project::Project;
 use crate::user_files::canonical;
 
 /// Caches that tools write even when they only read or run a project.
@@ -146,7 +147,13 @@ pub(super) fn is_cache(path: &Path) -> bool {
 pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<TreePath> {
     let spec = CommandSpec::parse(params);
     let words = spec.strings_without_outputs().into_iter().flat_map(|text| possible_paths(text, with_overwritten));
-    words.filter_map(|word| TreePath::from_path(Path::new(&word))).filter(|name| !name.is_empty()).collect()
+    let project = spec.project.as_ref().map(Project::of_job);
+    words.filter_map(|word| name_for(&word, project.as_ref())).filter(|name| !name.is_empty()).collect()
+}
+
+/// The name in a job's directory of a path in its command.
+fn name_for(word: &str, project: Option<&Project>) -> Option<TreePath> {
+    project.map_or_else(|| TreePath::from_path(Path::new(word)), |project| project.name_of(Path::new(word)))
 }
 
 /// The local directories into which a merged job's shell line seems to write: those above a path that is new or an
@@ -156,7 +163,7 @@ pub fn output_directories(line: &str, saved: &SavedOutputs) -> Vec<TreePath> {
     if line.contains("mkdir") {
         return Vec::new();
     }
-    let named = NamedPaths::of(line);
+    let named = NamedPaths::of(line, None);
     let has_only_outputs = |dir: &Path| {
         let is_output = |entry: fs::DirEntry| {
             saved.has_created(&entry.path()) || entry.file_name().as_encoded_bytes().starts_with(b".")
@@ -185,9 +192,9 @@ pub(super) struct NamedPaths {
 }
 
 impl NamedPaths {
-    pub(super) fn of(line: &str) -> NamedPaths {
-        let names =
-            |words: Vec<String>| HashSet::from_iter(words.iter().filter_map(|it| TreePath::from_path(Path::new(it))));
+    /// `project` is that of the job, if it has one.
+    pub(super) fn of(line: &str, project: Option<&Project>) -> NamedPaths {
+        let names = |words: Vec<String>| HashSet::from_iter(words.iter().filter_map(|word| name_for(word, project)));
         let read = names(possible_paths(line, false));
         NamedPaths {
             overwritten: &names(possible_paths(line, true)) - &read,

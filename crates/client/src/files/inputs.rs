@@ -168,6 +168,11 @@ impl InputFiles {
         &self.scan.tree
     }
 
+    /// Whether this entry belongs to a dataset.
+    pub(crate) fn is_dataset(&self, name: &TreePath) -> bool {
+        self.scan.added_separately.iter().any(|top| name == top || name.is_below(top))
+    }
+
     /// The package environments that were left out of a project.
     pub fn skipped_environments(&self) -> &[PathBuf] {
         &self.scan.skipped_environments

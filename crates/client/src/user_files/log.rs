@@ -49,6 +49,9 @@ pub(super) struct UndoLogHeader {
     pub directory: StoredPath,
     pub batch: Option<String>,
     pub action: LoggedAction,
+    /// Whether `directory` is the root of a `--project`, so that commands in its subdirectories find the log too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_project: bool,
 }
 
 /// One change to one path. The path is absolute, and has no symlinks among its ancestors.

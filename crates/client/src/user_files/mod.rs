@@ -121,6 +121,7 @@ impl UserFiles {
             directory,
             batch: batch.map(ToString::to_string),
             action: LoggedAction::Save,
+            is_project: false,
         })
     }
 
@@ -156,6 +157,11 @@ impl UserFiles {
         recorder.header.action = LoggedAction::Run { id: id.to_owned(), is_shared };
         // Nothing has changed yet, so do not report an error or fall back to a trash in the working directory.
         let _: io::Result<_> = Trash::create_home().and_then(|_| recorder.log());
+    }
+
+    /// Records that the current directory is the root of a `--project`. Call it before [`UserFiles::start_run`].
+    pub fn set_project(&self) {
+        locked(&self.recorder).header.is_project = true;
     }
 
     /// The id of the run that this command has started or resumed.

@@ -114,7 +114,12 @@ pub fn undo(directory: &Path, target: UndoTarget<'_>, is_redo: bool) -> Result<U
         moved.extend(log.changes()?);
     }
     let action = if is_redo { LoggedAction::Redo } else { undo };
-    let files = UserFiles::with_header(UndoLogHeader { directory: directory.as_path().into(), batch, action });
+    let files = UserFiles::with_header(UndoLogHeader {
+        directory: directory.as_path().into(),
+        batch,
+        action,
+        is_project: false,
+    });
     let is_shared = |log: &&UndoLog| matches!(log.header.action, LoggedAction::Run { is_shared: true, .. });
     Ok(UndoReport {
         has_earlier_runs,
@@ -138,6 +143,33 @@ pub fn logged_batches() -> Vec<String> {
 /// The jobs that can be undone in the current directory, oldest first, with repetitions.
 pub fn logged_jobs() -> Vec<String> {
     saving_logs().flat_map(|log| log.changes().unwrap_or_default()).filter_map(|change| change.job).collect()
+}
+
+/// What a later command is about.
+#[derive(Clone, Copy)]
+pub enum LogSubject<'a> {
+    Batch(&'a str),
+    Job(&'a str),
+    /// Whatever has saved files last.
+    Latest,
+}
+
+/// The root of the `--project` around the current directory in which the subject has run. `None` if it has not, or has
+/// run in the current directory without that option since.
+pub fn project_root_of(subject: LogSubject<'_>) -> Option<PathBuf> {
+    let here = canonical(Path::new("."));
+    let is_subject = |log: &&UndoLog| match subject {
+        LogSubject::Batch(name) => log.header.batch.as_deref() == Some(name),
+        LogSubject::Job(id) => log.changes().is_ok_and(|all| all.iter().any(|it| it.job.as_deref() == Some(id))),
+        LogSubject::Latest => log.header.action.run_id().is_some(),
+    };
+    let latest_in = |directory: &Path| {
+        let logs = UndoLog::for_directory(directory);
+        let latest = logs.iter().rfind(is_subject)?;
+        let is_project = logs.iter().any(|log| log.header.is_project && log.header.batch == latest.header.batch);
+        (is_project || directory == here).then(|| (latest.id().to_owned(), is_project.then(|| directory.to_owned())))
+    };
+    mutirao_files::project::possible_roots(&here).into_iter().filter_map(latest_in).max()?.1
 }
 
 /// The other directories in which this batch has run, the latest first.
@@ -235,7 +267,8 @@ pub(crate) fn take_back(
     mut needed: BTreeSet<PathBuf>,
 ) -> Result<UndoReport, BTreeSet<PathBuf>> {
     let directory = locked(&files.recorder).header.directory.clone();
-    let (mut changes, mut moved) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut moved = Vec::new();
     for change in UndoLog::for_directory(&directory).iter().flat_map(UndoLog::changes).flatten() {
         if is_wanted(&change) {
             changes.push(change);

@@ -1,6 +1,8 @@
 //! Explains why a job is waiting. The scheduler supplies the basic reason. This module adds what only the node knows:
 //! why other masters and Slurm are not helping.
 
+use std::time::Duration;
+
 use mutirao_loans::slots::{LendingRule, ReadyQueueInfo};
 use mutirao_loans::whole::THIRD_PARTY_SERVICE;
 use mutirao_queue::queue::JobClassId;
@@ -9,14 +11,21 @@ use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::course::SUM_RANGE;
-use mutirao_wire::time::Seconds;
-use mutirao_wire::{BEFORE_FAILING, FailingWorker, ServiceName, message_text};
+use mutirao_wire::software::SoftwareAdvice;
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{BEFORE_FAILING, FailingWorker, Presence, ServiceName, message_text, project};
 
 use super::slots::masters_offering;
 use super::subjects::WaitExplainer;
 
 /// The maximum number of workers named in the explanation of one job.
 const MAX_NAMED: usize = 3;
+
+/// How long the jobs of a project must wait before the user is told about idle neighbours.
+const NOTICEABLE_WAIT: Duration = Duration::from_secs(1);
+
+const IDLE_NEIGHBOURS: &str = "jobs are waiting while neighbours are idle, because a project stays in your lab; to share \
+    its files with them, add --neighbours, or neighbours=True in Python";
 
 impl<'a> WaitExplainer<'a> {
     pub(super) fn matcher(&self) -> Matcher<'a> {
@@ -111,6 +120,28 @@ impl<'a> WaitExplainer<'a> {
             clauses.extend(super::loans::why_no_third_party(self.registry, self.load).map(|why| (Cause::Other, why)));
         }
         clauses
+    }
+
+    /// The scheduler's advice for a job's user, and a note if the job's project keeps it from idle neighbours.
+    pub(super) fn advice(&self, number: JobNumber, now: Time) -> Option<SoftwareAdvice> {
+        let advice = self.matcher().advice(self.slots.as_deref(), number, now);
+        let (class, service, _) = self.queue.class_of(number)?;
+        let classes = self.queue.classes();
+        if !classes.is_local(class) || !classes.needs(class).has_name(project::NEED) {
+            return advice;
+        }
+        let has_waited = |since: Time| now >= since + NOTICEABLE_WAIT;
+        let waits = self.queue.shares().startable().any(|(other, _, since)| other == class && has_waited(since));
+        let is_idle = |it: &Presence| {
+            it.load.pending == 0
+                && it.load.running < it.load.workers
+                && it.services.iter().any(|it| it.name == *service)
+        };
+        let mut advice = advice.unwrap_or(SoftwareAdvice { notes: Vec::new(), installing: None, ask_again: true });
+        if waits && self.registry.masters().into_iter().any(|master| is_idle(master.presence)) {
+            advice.notes.push(IDLE_NEIGHBOURS.to_owned());
+        }
+        Some(advice)
     }
 
     /// A clause for `why` that says how many slots could run these jobs but are lent.

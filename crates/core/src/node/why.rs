@@ -147,11 +147,10 @@ impl Explainer<'_> {
                     why: Some(self.with_names(it.reason, now)),
                     ..Facts::default()
                 });
-                let answer =
-                    match job.and_then(|number| self.waits().matcher().advice(self.slots.as_deref(), number, now)) {
-                        Some(advice) => answer.with(ExtraKeys::Advice(advice)),
-                        None => answer,
-                    };
+                let answer = match job.and_then(|number| self.waits().advice(number, now)) {
+                    Some(advice) => answer.with(ExtraKeys::Advice(advice)),
+                    None => answer,
+                };
                 answer.with_facts(facts.collect())
             }
             Err(detail) => {

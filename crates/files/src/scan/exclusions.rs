@@ -80,6 +80,12 @@ impl Exclusions {
         Ok(Exclusions { patterns, directories, files: redirected_files(), project: None, max_bytes: None })
     }
 
+    /// Also excludes this file or directory, if it exists.
+    pub fn leave_out(&mut self, path: &Path) {
+        self.directories.extend(fs::canonicalize(path));
+        self.files.extend(FileStamp::at(path).ok().filter(|stamp| cfg!(unix) && stamp.kind.is_file()).map(|it| it.id));
+    }
+
     /// Wraps a stream so that it fails as soon as it exceeds the master's size limit.
     pub fn limited(&self, stream: impl Read) -> impl Read {
         SizeCheckedReader { stream, size: 0, exclusions: self }

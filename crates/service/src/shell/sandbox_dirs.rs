@@ -38,7 +38,7 @@ impl SandboxDirs {
             // Refuse a directory that is not shared. Running elsewhere instead would let a command such as `ls` succeed
             // with a wrong result.
             Some(dir) => {
-                let advice = "send it with `--input . --output .`, or use `--workdir .` if the job needs no files";
+                let advice = "send it with --project, or use `--workdir .` if the job needs no files";
                 return Err(io::Error::other(format!("the job's directory {} is not shared; {advice}", dir.display())));
             }
         }

@@ -29,7 +29,7 @@ use tempfile::TempDir;
 /// The maximum number of bytes read from the file in which stubs record that they were started.
 const MAX_RECORD_BYTES: u64 = 64 << 10;
 
-const ADVICE: &str = "install it there, or send it with --software or --input";
+const ADVICE: &str = "install it there, or send it with --project or --software";
 
 /// How the program that this worker has for a name differs from the terminal's.
 #[derive(Clone, Debug, PartialEq)]

@@ -116,12 +116,12 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
     } else {
         let advice = match ENVIRONMENTS.iter().find(|(name, _)| found.settings.iter().any(|it| it == name)) {
             Some((name, _)) => format!("send it with --software \"${name}\", or add --inherit-env"),
-            None => "add --inherit-env, or send the packages with --software".to_owned(),
+            None => "add --inherit-env, or send the packages with --project or --software".to_owned(),
         };
         clauses.push(format!("does not use your active {}; {advice}", active.join(" and ")));
     }
     clauses.extend(found.versions.iter().map(|name| {
-        format!("has run its own `{name}`, which differs from your terminal's; send yours with --software or --input")
+        format!("has run its own `{name}`, which differs from your terminal's; send yours with --project or --software")
     }));
     clauses.extend(found.locales.iter().map(|name| {
         format!(

@@ -37,6 +37,7 @@ use super::{SaveReport, format_names, format_paths, note};
 use crate::engine::record::RESUME_WINDOW;
 use crate::engine::terminal::InheritedEnv;
 use crate::json_lines::StoredPath;
+use crate::project::Project;
 use crate::user_files::undo::take_back;
 use crate::user_files::{FileChange, FileVersion, UserFiles, canonical, canonical_parent, locked};
 
@@ -82,6 +83,7 @@ pub struct EditCandidate<'a> {
     pub paths: Vec<PathBuf>,
     /// The job's shell command line.
     pub line: &'a str,
+    pub project: Option<&'a Project>,
     /// The output paths at which the job may overwrite its own input files. With `--output .`, these are the job's
     /// input values, read as paths.
     pub targets: Vec<PathBuf>,
@@ -288,18 +290,27 @@ impl EditTracker {
 
 /// Which of the inputs that a retry `replaces` make successful jobs outdated, and how many jobs those are. `succeeded`
 /// and `retried` have the command lines of the batch's jobs.
-pub fn outdated_by_retry(replaces: &[PathBuf], succeeded: &[String], retried: &[String]) -> (usize, BTreeSet<PathBuf>) {
+pub fn outdated_by_retry(
+    replaces: &[PathBuf],
+    succeeded: &[String],
+    retried: &[String],
+    project: Option<&Project>,
+) -> (usize, BTreeSet<PathBuf>) {
     let replaced = Vec::from_iter(replaces.iter().map(|path| (path, TreePath::from_path(path).unwrap_or_default())));
     let names = |line: &String| {
-        let named = NamedPaths::of(line);
+        let named = NamedPaths::of(line, project);
         HashSet::<&PathBuf>::from_iter(replaced.iter().filter(|(_, it)| named.reads(it)).map(|(path, _)| *path))
     };
     let named_by_any = HashSet::<_>::from_iter(succeeded.iter().chain(retried).flat_map(names));
     let mut outdated = (0, BTreeSet::new());
     for own in succeeded.iter().map(names) {
         let changed = Vec::from_iter(replaces.iter().filter(|path| own.contains(path) || !named_by_any.contains(path)));
-        let (effect, files) = (JobEffect::WroteOutputs, FilesState::AsLeft);
-        let job = FinishedJob { effect, files, is_changed: !changed.is_empty(), is_recent: true };
+        let job = FinishedJob {
+            effect: JobEffect::WroteOutputs,
+            files: FilesState::AsLeft,
+            is_changed: !changed.is_empty(),
+            is_recent: true,
+        };
         if decide(Repetition::Retry, job) == Verdict::KeepOutdated {
             outdated.0 += 1;
             outdated.1.extend(changed.into_iter().cloned());
@@ -334,7 +345,7 @@ impl EditTrackerState {
             run: self.run.id.clone(),
             targets: candidate.targets.iter().map(|path| canonical(path)).chain(links).map(StoredPath).collect(),
             own_inputs: candidate.own_inputs.map(|own| self.history.snapshot(own, saved)).unwrap_or_default(),
-            named: NamedPaths::of(candidate.line).read().map(digest_of).collect(),
+            named: NamedPaths::of(candidate.line, candidate.project).read().map(digest_of).collect(),
             stage: SaveStage::Awaited,
             outdated_by: BTreeSet::new(),
         }
@@ -429,7 +440,7 @@ fn edits_of(job: &EditJob, merged: &[PathBuf], line: &str, saved: &SavedOutputs)
     let merged: HashSet<&Path> = merged.iter().map(PathBuf::as_path).collect();
     let cwd = canonical(Path::new("."));
     let replaces_input = |edit: &FileEdit| {
-        let is_overwritten = |name: TreePath| NamedPaths::of(line).is_only_overwritten(&name);
+        let is_overwritten = |name: TreePath| NamedPaths::of(line, None).is_only_overwritten(&name);
         saved.merging_command.is_none()
             && edit.from != FileVersion::Absent
             && job.targets.iter().any(|target| edit.path.starts_with(&target.0))

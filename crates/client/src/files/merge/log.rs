@@ -13,6 +13,7 @@ use mutirao_files::TreePath;
 use mutirao_files::listing::{escape, unescape};
 use mutirao_files::scan::PathPatterns;
 use mutirao_wire::batch::digest;
+use mutirao_wire::project::ProjectSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::record::LONG_RESUME_WINDOW;
@@ -20,6 +21,7 @@ use crate::files::incidental::is_cache;
 use crate::files::inputs::InputFiles;
 use crate::files::journal;
 use crate::json_lines::{self, Journal};
+use crate::project::Project;
 use crate::user_files::FileVersion;
 use crate::user_files::records::journal_of;
 
@@ -30,6 +32,8 @@ const EXTENSION: &str = "merges";
 enum MergeLogLine {
     /// A command started or resumed the run. That command merges all jobs, including those that were merged before.
     Started,
+    /// The jobs run in this project.
+    Project(ProjectSpec),
     /// The patterns of the outputs that are not merged.
     Discards(Vec<String>),
     Sent {
@@ -82,6 +86,7 @@ struct LastChange {
 pub(super) struct MergeLog {
     file: Option<Journal>,
     path: PathBuf,
+    pub(super) project: Option<Project>,
     /// Matches the outputs that are not merged.
     pub(super) discarded: PathPatterns,
     /// The version of each project file that was sent to the jobs.
@@ -167,6 +172,10 @@ impl MergeLog {
         }
     }
 
+    pub(super) fn record_project(&mut self, project: &Project) {
+        self.add(MergeLogLine::Project(project.spec(None, false)));
+    }
+
     pub(super) fn record_discards(&mut self, patterns: &[String]) {
         if !patterns.is_empty() {
             self.add(MergeLogLine::Discards(patterns.to_vec()));
@@ -207,6 +216,7 @@ impl MergeLog {
                 self.kept.clear();
                 self.failed.clear();
             }
+            MergeLogLine::Project(spec) => self.project = Some(Project::of_job(&spec)),
             MergeLogLine::Discards(patterns) => self.discarded = PathPatterns::new(&patterns).unwrap_or_default(),
             MergeLogLine::Sent { fingerprint, digest, entries } => {
                 self.digests.insert(fingerprint, digest);

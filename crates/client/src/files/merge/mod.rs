@@ -4,7 +4,7 @@
 //! that cannot be merged go to [`CONFLICTS_DIR`]. Results are untrusted: nothing is changed in `.git`, and nothing
 //! outside the project except through the user's own symlinks.
 //!
-//! The *project* is the current directory. A *run* is one submission of jobs, which a later invocation may resume. A
+//! The *project* is the current directory, to which a command with `--project` has changed. A *run* is one submission of jobs, which a later invocation may resume. A
 //! *local loop* is a shell loop that would run the same commands in the project, one after another.
 //!
 //! ```text
@@ -44,6 +44,7 @@ use super::inputs::InputFiles;
 use super::outputs::JobOutputs;
 use super::saved::SavedOutputs;
 use crate::engine::saving::{folder_of, left_behind_message};
+use crate::project::Project;
 use crate::user_files::{FileVersion, canonical, locked};
 
 /// The merge state of one run, shared by the submitting and collecting threads.
@@ -90,6 +91,11 @@ impl OutputMerge {
         log.record_discards(discards);
         log.record_sent(shared, digest.to_owned());
         log.record_run(run);
+    }
+
+    /// Records that the jobs start in a directory of this project, whose root must be the current directory.
+    pub fn set_project(&self, project: &Project) {
+        locked(&self.log).record_project(project);
     }
 
     /// Records one job's inputs. If this run's own jobs have edited them, `own` is given the digest from before the
@@ -175,7 +181,7 @@ impl OutputMerge {
         let discarded = locked(&self.log).discarded.clone();
         deleted.retain(|name| !discarded.matches(name, name.to_path().is_ok_and(|path| path.is_dir())));
         discarded.remove_from(&mut tree);
-        let named = &NamedPaths::of(job.line);
+        let named = &NamedPaths::of(job.line, locked(&self.log).project.as_ref());
         let origin = is_from_neighbour(&outputs.result);
         let modes = ModePolicy { keeps_read_only: attached.modes_kept, is_guest: origin != Some(false) };
         let plan = &MergePlanner::new(self, job, saved, named, &attached, modes).plan(&mut tree, deleted)?;
