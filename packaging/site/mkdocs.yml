@@ -57,6 +57,7 @@ nav:
           - troubleshooting.md
           - Português: overview.pt-BR.md
       - Running jobs:
+          - project.md
           - jobs.md
           - gpus.md
           - preemption.md

@@ -89,7 +89,11 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
                 .read(&format!("{OPEN_PREFIX}{name}"))
                 .is_ok_and(|value| value.is_some())
             {
-                return Err(format!("--after {name}: there is no such job or batch{caveat}; nothing was submitted"));
+                let is_last = name.as_str() == crate::cli::names::LAST;
+                let hint = if is_last { "; name it, as in --after \"$(mutirao submit ...)\"" } else { "" };
+                return Err(format!(
+                    "--after {name}: there is no such job or batch{caveat}{hint}; nothing was submitted"
+                ));
             }
             // The batch is open, and its first job has not been submitted yet.
             sizes[nth] = 0;

@@ -24,7 +24,7 @@ const MAX_NAMED: usize = 3;
 /// How long the jobs of a project must wait before the user is told about idle neighbours.
 const NOTICEABLE_WAIT: Duration = Duration::from_secs(1);
 
-const IDLE_NEIGHBOURS: &str = "jobs are waiting while neighbours are idle, because a project stays in your lab; to share \
+const IDLE_NEIGHBOURS: &str = "jobs are waiting while neighbours are idle, because a project stays with its master; to share \
     its files with them, add --neighbours, or neighbours=True in Python";
 
 impl<'a> WaitExplainer<'a> {
