@@ -5,6 +5,7 @@
 //! ```text
 //!   tree          a process with its descendants, and the watchdog that kills them
 //!   sandbox       isolates a process tree from the machine owner's files and processes
+//!   view          shows a process tree a directory at another path
 //!   cgroup        the memory limit of this program, and the number of OOM kills
 //!   limits        how many commands the limits on open files and processes allow
 //!   start_error   explains why a program does not start
@@ -19,6 +20,7 @@ mod loader;
 pub mod sandbox;
 pub mod start_error;
 pub mod tree;
+pub mod view;
 
 /// The environment variables that set the thread count of numeric libraries.
 pub const THREAD_VARIABLES: [&str; 9] = [

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{TreeOptions, TreeUsage, children};
 use crate::sandbox::SandboxSpec;
+use crate::view::ViewSpec;
 
 /// The placeholder that `Command` stores for an argument that contains a null byte.
 const NULL_BYTE: &str = "<string-with-nul>";
@@ -37,6 +38,8 @@ pub(super) enum WatchdogRequest {
     Forward(i32),
     /// Raise the memory limit to this many bytes.
     RaiseMemory(u64),
+    /// Change what the tree's view shows. A pipe comes with it, for the answer: an error message, and a newline.
+    UpdateView(Box<ViewSpec>),
     /// Send TERM immediately, and KILL at this time.
     Stop(#[serde(with = "super::micros")] Time),
 }
@@ -55,6 +58,7 @@ pub(super) struct StartRequest {
     pub(super) options: TreeOptions,
     #[serde(rename = "cell")]
     pub(super) sandbox: Option<SandboxSpec>,
+    pub(super) view: Option<ViewSpec>,
     /// Where the process ids of a sandbox with namespaces start, as a fraction of 2^32.
     pub(super) pid_seed: u32,
     /// The soft limit of open files for the tree, if the owner has raised its own.
@@ -89,6 +93,7 @@ impl StartRequest {
         command: &Command,
         options: TreeOptions,
         sandbox: Option<SandboxSpec>,
+        view: Option<ViewSpec>,
     ) -> io::Result<StartRequest> {
         let argv: Vec<OsText> = [command.get_program()].into_iter().chain(command.get_args()).map(OsText::of).collect();
         if argv.iter().any(|word| word.as_ref() == NULL_BYTE) {
@@ -99,7 +104,7 @@ impl StartRequest {
         let mark = uuid::Uuid::new_v4().simple().to_string();
         let pid_seed = if sandbox.is_some() { next_pid_seed() } else { 0 };
         let open_files = children::original_limit();
-        Ok(StartRequest { argv, variables, dir, mark, options, sandbox, pid_seed, open_files })
+        Ok(StartRequest { argv, variables, dir, mark, options, sandbox, view, pid_seed, open_files })
     }
 }
 
@@ -118,6 +123,8 @@ pub(super) enum WatchdogReport {
     Started(i32),
     /// The tree could not be started. `code` is the OS error number. This report is final.
     Failed { code: Option<i32>, text: String },
+    /// The tree was not started, because its view cannot be built. This report is final.
+    NoView(String),
     /// The first process has exited, but others are still running.
     FirstEnded,
     /// The tree has ended. This report is final. `survivors` are processes that outlived KILL; the watchdog exits if
@@ -145,8 +152,8 @@ pub(super) struct WatchdogLink {
 }
 
 impl WatchdogLink {
-    pub(super) fn new(socket: UnixStream) -> WatchdogLink {
-        WatchdogLink { socket: Arc::new(socket), unread: Vec::new(), descriptors: Vec::new() }
+    pub(super) fn new(socket: impl Into<Arc<UnixStream>>) -> WatchdogLink {
+        WatchdogLink { socket: socket.into(), unread: Vec::new(), descriptors: Vec::new() }
     }
 
     /// Sends a message with at most four descriptors. Blocks if the socket buffer is full.

@@ -27,6 +27,7 @@ use super::protocol::{StartRequest, WatchdogLink, WatchdogReport, WatchdogReques
 use super::watchdog_main::{mode_for, self_command};
 use super::{KillSchedule, StdioHandles, TreeExit, TreeOptions, children, meter, watchdog};
 use crate::sandbox::{SandboxFindings, SandboxSpec};
+use crate::view::{View, ViewError};
 
 /// How long `drop` waits for a tree to exit.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,11 +41,11 @@ thread_local! {
     static IDLE_WATCHDOGS: RefCell<Vec<(WatchdogKind, WatchdogHandle)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The kind of tree that a watchdog can be reused for. A watchdog cannot regain the environment variables, priority or
-/// network access that it gave up for an earlier tree.
+/// The kind of tree that a watchdog can be reused for. A watchdog cannot regain the environment variables, priority,
+/// namespaces or network access that it gave up for an earlier tree.
 #[derive(Clone, Copy, PartialEq)]
 enum WatchdogKind {
-    Unsandboxed { is_low_priority: bool },
+    Unsandboxed { is_low_priority: bool, has_view: bool },
     Sandboxed { is_guest: bool, has_network: bool, is_low_priority: bool },
 }
 
@@ -56,7 +57,7 @@ struct WatchdogHandle {
 }
 
 impl WatchdogHandle {
-    fn start(options: TreeOptions, sandbox: Option<&SandboxSpec>) -> io::Result<WatchdogHandle> {
+    fn start(options: TreeOptions, sandbox: Option<&SandboxSpec>, has_view: bool) -> io::Result<WatchdogHandle> {
         let (ours, theirs) = children::open_uninherited(UnixStream::pair)?;
         let link = WatchdogLink::new(ours);
         let Some(mut command) = self_command(mode_for(sandbox)) else {
@@ -65,6 +66,9 @@ impl WatchdogHandle {
                     "cannot sandbox the command: this program cannot start the copy of itself that enforces the \
                      sandbox. If it embeds mutirao as a library, call `use_guards` first in `main`",
                 ));
+            }
+            if has_view {
+                return Err(io::Error::other(ViewError("this program has not called `use_guards`".to_owned())));
             }
             thread::Builder::new().name("guard".to_owned()).spawn(move || watchdog::serve(theirs, None))?;
             return Ok(WatchdogHandle { link, process: None });
@@ -147,13 +151,24 @@ impl ProcessTree {
         streams: StdioHandles,
         options: TreeOptions,
     ) -> io::Result<(ProcessTree, TreeWaiter)> {
+        ProcessTree::spawn_with(sandbox, None, command, streams, options)
+    }
+
+    /// Like [`ProcessTree::spawn_in`], but a tree without a sandbox may have a `view`.
+    pub fn spawn_with(
+        sandbox: Option<&SandboxSpec>,
+        view: Option<&View>,
+        command: &Command,
+        streams: StdioHandles,
+        options: TreeOptions,
+    ) -> io::Result<(ProcessTree, TreeWaiter)> {
+        debug_assert!(sandbox.is_none() || view.is_none());
         let is_low_priority = options.is_low_priority;
-        let kind = sandbox.map_or(WatchdogKind::Unsandboxed { is_low_priority }, |sandbox| WatchdogKind::Sandboxed {
-            is_guest: sandbox.is_guest,
-            has_network: sandbox.has_network,
-            is_low_priority,
+        let has_view = view.is_some();
+        let kind = sandbox.map_or(WatchdogKind::Unsandboxed { is_low_priority, has_view }, |sandbox| {
+            WatchdogKind::Sandboxed { is_guest: sandbox.is_guest, has_network: sandbox.has_network, is_low_priority }
         });
-        let start = StartRequest::of(command, options, sandbox.cloned())?;
+        let start = StartRequest::of(command, options, sandbox.cloned(), view.map(|view| view.spec().clone()))?;
         let mark = start.mark.clone();
         let request = WatchdogRequest::Start(Box::new(start));
         let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
@@ -172,7 +187,7 @@ impl ProcessTree {
             IDLE_WATCHDOGS.with_borrow_mut(|spares| Some(spares.extract_if(.., |spare| spare.0 == kind).last()?.1));
         let watchdog = match spare.filter(|spare| options.is_detached && spare.link.send(&request, &sent).is_ok()) {
             Some(spare) => spare,
-            None => WatchdogHandle::start(options, sandbox)
+            None => WatchdogHandle::start(options, sandbox, has_view)
                 .and_then(|watchdog| watchdog.link.send(&request, &sent).map(|()| watchdog))?,
         };
         let id = watchdog.process.as_ref().map(|process| process.id().cast_signed());
@@ -228,6 +243,22 @@ impl ProcessTree {
     /// Raises the tree's memory limit, if it has one, to this many bytes.
     pub fn raise_memory(&self, bytes: u64) {
         self.send_request(&WatchdogRequest::RaiseMemory(bytes));
+    }
+
+    /// Makes the tree's view show its new source. Unlike other requests, this waits, and the tree must have started.
+    pub fn update_view(&self, view: &View) -> io::Result<()> {
+        let socket = self.shared.state().socket.clone().ok_or(io::ErrorKind::BrokenPipe)?;
+        let (mut answers, writer) = super::pipe()?;
+        let request = WatchdogRequest::UpdateView(Box::new(view.spec().clone()));
+        WatchdogLink::new(socket).send(&request, &[writer.as_fd()])?;
+        drop(writer);
+        let mut answer = String::new();
+        answers.read_to_string(&mut answer)?;
+        match answer.strip_suffix('\n') {
+            Some("") => Ok(()),
+            Some(error) => Err(io::Error::other(ViewError(error.to_owned()))),
+            None => Err(io::ErrorKind::UnexpectedEof.into()),
+        }
     }
 
     /// Abandons a hung watchdog. The waiting thread then kills both the tree and the watchdog.
@@ -394,6 +425,7 @@ impl TreeWaiter {
                     self.id = Some(id.unsigned_abs());
                     self.shared.state().members.group = Pid::from_raw(id).filter(|_| self.leads_group);
                 }
+                WatchdogReport::NoView(why) => self.finish(Err(io::Error::other(ViewError(why)))),
                 WatchdogReport::FirstEnded => self.has_first = false,
                 WatchdogReport::Failed { code: Some(code), .. } => self.finish(Err(io::Error::from_raw_os_error(code))),
                 WatchdogReport::Failed { text, .. } => {

@@ -5,7 +5,7 @@
 //! unless the owner extends it.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
@@ -27,6 +27,7 @@ use super::protocol::{StartRequest, WatchdogLink, WatchdogReport, WatchdogReques
 use super::watchdog_main::{EXEC_WRAPPER, self_command, take_term};
 use super::{TreeOptions, children};
 use crate::sandbox::ActiveSandbox;
+use crate::view::mounts;
 
 /// The interval for polling processes whose exit causes no notification, and for repeating KILL.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -95,12 +96,23 @@ impl TreeWatchdog {
     /// Starts a process tree and monitors it until it has exited.
     fn run_tree(&mut self, start: StartRequest) {
         take_term();
-        let mut tree = match self.start(start) {
-            Ok(tree) => tree,
-            Err(error) => {
-                return self.report(&WatchdogReport::Failed { code: error.raw_os_error(), text: error.to_string() });
+        let report = match start.view.as_ref().map(mounts::enter) {
+            Some(Err(error)) => {
+                self.link.descriptors.clear();
+                WatchdogReport::NoView(error.to_string())
             }
+            _ => match self.start(start) {
+                Ok(tree) => self.monitor(tree),
+                Err(error) => WatchdogReport::Failed { code: error.raw_os_error(), text: error.to_string() },
+            },
         };
+        // Leave first, because the owner deletes the mount points next, which is slow while they are in use.
+        self.has_owner &= mounts::leave().is_ok();
+        self.report(&report);
+    }
+
+    /// Returns the final report once the tree has exited.
+    fn monitor(&mut self, mut tree: WatchedTree) -> WatchdogReport {
         let mut survivors = Vec::new();
         loop {
             // Read the clock first, so that no lease extension written before this time is missed.
@@ -137,7 +149,7 @@ impl TreeWatchdog {
         let findings = sandboxed.map(ActiveSandbox::finish).unwrap_or_default();
         let usage = meter.as_ref().and_then(UsageMeter::usage);
         let excess = meter.as_ref().and_then(UsageMeter::excess);
-        self.report(&WatchdogReport::Ended {
+        WatchdogReport::Ended {
             status,
             stopped,
             killed: killed_at.is_some(),
@@ -149,7 +161,7 @@ impl TreeWatchdog {
             busy_threads: meter.as_ref().map_or(0, UsageMeter::busy_threads),
             breach: exceeded_limit,
             findings,
-        });
+        }
     }
 
     fn report_start(&self, tree: &mut WatchedTree) {
@@ -238,6 +250,11 @@ impl TreeWatchdog {
                 WatchdogRequest::Stop(kill_at) => tree.deadlines.stop(now, kill_at),
                 WatchdogRequest::Forward(signal) => tree.forward_signal(signal),
                 WatchdogRequest::RaiseMemory(bytes) => tree.meter.iter_mut().for_each(|meter| meter.raise_limit(bytes)),
+                WatchdogRequest::UpdateView(view) => {
+                    let error = mounts::update(&view).err().map(|error| error.to_string()).unwrap_or_default();
+                    // An owner that gets no answer takes that as a failure.
+                    let _ = self.link.descriptors.pop().map(|pipe| writeln!(File::from(pipe), "{error}"));
+                }
                 WatchdogRequest::Start(_) => {}
             }
         }
