@@ -380,6 +380,7 @@ pub fn add_capabilities(
         let _: Result<(), _> = resources.named.add(mutirao_wire::conda::NEED);
         let _: Result<(), _> = resources.named.add(mutirao_wire::conda::NEED_PYTHON_PARTS);
     }
+    let _: Result<(), _> = resources.named.add(mutirao_wire::project::NEED);
     for name in services.iter().flat_map(|service| service.capabilities()) {
         let _: Result<(), _> = resources.named.add(&name);
     }

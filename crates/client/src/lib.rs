@@ -9,6 +9,7 @@
 //!   files          uploads the inputs of jobs, and saves their outputs
 //!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's journals
 //!   project        the root and the files of the user's project;  project_run: what a run there decides and says
+//!   own_path       which workers show a job its project at its own path
 //!   batches        summaries and updates of whole batches
 //!   job_output     writes the output of a running job, each byte once;  write_with: a function as a writer
 //!   lock           a lease as a lock
@@ -34,6 +35,7 @@ pub mod job_output;
 mod json_lines;
 mod lock;
 pub mod masters;
+mod own_path;
 pub mod project;
 pub mod project_run;
 pub mod question;

@@ -12,6 +12,7 @@ use mutirao_files::{TreeNode, TreePath};
 use mutirao_wire::project::ProjectSpec;
 
 use crate::files::inputs::InputFiles;
+pub use crate::own_path::{own_path_is_offered, workers_by_own_path};
 use crate::user_files::canonical_parent;
 
 /// The files in which a path may be more than a record of the past. Larger ones are taken to be data.

@@ -5,10 +5,14 @@ use mutirao_wire::conda::GLIBC;
 use mutirao_wire::needs::{INTERNAL_PREFIX, WorkerResources};
 use mutirao_wire::setup::PYTHON_PREFIX;
 use mutirao_wire::software::{CIRCLES_PYTHON, GUESTS_PYTHON, RUNS_PYTHON, is_platform};
-use mutirao_wire::{Json, Needs, checkpoint, shell};
+use mutirao_wire::{Json, Needs, checkpoint, project, shell};
 
 /// The mismatch message for a worker or master whose release lacks a required feature.
 pub const TOO_OLD: &str = "an outdated release of mutirao";
+
+/// What to do if no worker can show a job its project at the project's own path.
+pub const OWN_PATH_REMEDY: &str = "use relative paths or $JOB_PROJECT, or a Linux worker that allows user namespaces \
+    (`mutirao doctor` says how)";
 
 /// Whether a job requires a specific Python version.
 pub fn needs_python(needs: &Needs) -> bool {
@@ -53,6 +57,9 @@ pub fn mismatch(resources: Option<&WorkerResources>, needs: &Needs) -> Option<St
     };
     if let Some((own, needed)) = names().find(|name| is_platform(name)).zip(lacking().find(|name| is_platform(name))) {
         return Some(format!("the platform {own} instead of {needed}"));
+    }
+    if has(project::NEED) && lacking().any(|name| name == project::NEED_OWN_PATH) {
+        return Some(format!("no way to show the project at its own path, which the job names; {OWN_PATH_REMEDY}"));
     }
     // A missing internal resource means that the worker runs an earlier release. Check this before glibc, because those
     // releases do not report their glibc version.
@@ -102,6 +109,7 @@ mod tests {
             ("mutirao-conda linux-x86_64", conda, Some("no glibc 2.28 or later")),
             ("macos-aarch64", conda, Some("the platform macos-aarch64 instead of linux-x86_64")),
             ("linux-x86_64", conda, Some(TOO_OLD)),
+            ("linux-x86_64", project::NEED_OWN_PATH, Some(TOO_OLD)),
             ("python3-14", "python3-14t", Some("Python 3.14 instead of 3.14t")),
             ("python3-14", "python3-14 gpu", None),
         ] {

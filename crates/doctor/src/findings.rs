@@ -10,6 +10,7 @@ use mutirao_dashboard::{GpuOverview, LabPresence};
 use mutirao_lab::circles::{CircleView, PairState};
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
+use mutirao_process::view::OFF_VARIABLE;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::CredentialLifetime;
@@ -67,6 +68,21 @@ pub(crate) fn sandbox(sandbox: &SandboxSupport) -> DoctorFinding {
             "check that TMPDIR or /var/tmp is writable and that no security policy blocks Landlock, then restart the worker",
         ),
     }
+}
+
+/// Reports which workers show `--project` jobs their project at its own path. Most jobs do not care, so neither kind is
+/// a warning.
+pub(crate) fn own_paths(workers: &[(String, bool)]) -> impl Iterator<Item = DoctorFinding> + use<> {
+    let names = |kind| abbreviated_list(workers.iter().filter(|it| it.1 == kind).map(|it| it.0.clone()).collect());
+    let with = names(true).map(|names| ok(format!("--project jobs see their project at its own path on {names}")));
+    let without = names(false).map(|names| {
+        ok(format!(
+            "--project jobs cannot use absolute paths into their project on {names}. That needs a current worker on \
+             Linux, without --confine or {OFF_VARIABLE}, and user namespaces: on Ubuntu, install the AppArmor profile \
+             in the manual's reference/confinement.md"
+        ))
+    });
+    with.into_iter().chain(without)
 }
 
 /// Reports whether an invited neighbour is connected, and warns if its jobs run here without a sandbox.

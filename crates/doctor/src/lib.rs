@@ -18,6 +18,7 @@ use mutirao_cli_support::credentials;
 use mutirao_client::ask::{self, AskError};
 use mutirao_client::connection::Connection;
 use mutirao_client::credentials::Credentials;
+use mutirao_client::project::workers_by_own_path;
 use mutirao_client::question::all_pages;
 use mutirao_dashboard::GpuOverview;
 use mutirao_dashboard::health::FindingLevel;
@@ -242,6 +243,10 @@ impl Doctor {
             }
         });
         self.spawn(Doctor::check_voters);
+        self.spawn(|doctor| {
+            let workers = workers_by_own_path(&doctor.connect_with_token()).unwrap_or_default();
+            doctor.report_all(&doctor.target, "projects", findings::own_paths(&workers));
+        });
         self.check_disk(at);
         self.check_network(&node, has_remote_peers);
     }

@@ -6,7 +6,7 @@ use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use mutirao_conventions::time_limits::max_stop_time;
@@ -39,6 +39,31 @@ impl JobFiles {
     }
 }
 
+/// What a run knows about its project, besides the member of its `PARAMS`. Paths are relative to [`JobFiles::dir`].
+#[derive(Debug)]
+pub struct JobProject {
+    /// The directory in which the command starts.
+    pub(super) dir: PathBuf,
+    /// The path that leads to the job's software.
+    pub(super) environment: Option<PathBuf>,
+    /// Whether the directory `after` has the outputs of other jobs.
+    pub(super) has_dependencies: bool,
+    /// Why the command cannot see the project at its own path, once that has been tried.
+    pub(super) view_error: OnceLock<String>,
+    pub(super) lost: Mutex<Vec<String>>,
+}
+
+impl JobProject {
+    pub fn new(dir: PathBuf, environment: Option<PathBuf>, has_dependencies: bool) -> JobProject {
+        JobProject { dir, environment, has_dependencies, view_error: OnceLock::new(), lost: Mutex::default() }
+    }
+
+    /// What the command has written outside the project, and is gone.
+    pub fn lost(&self) -> Vec<String> {
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
 /// A job's dataset, all of whose files are already on this worker.
 pub trait LocalDataset: std::fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {
     /// Fails if any of the dataset's files has been modified.
@@ -63,6 +88,8 @@ pub struct Workspace {
     /// The job's datasets, which are in [`JobFiles::dir`] only while the command runs.
     #[doc(hidden)]
     pub datasets: OnceLock<Vec<Arc<dyn LocalDataset>>>,
+    #[doc(hidden)]
+    pub project: OnceLock<JobProject>,
     has_spilled: AtomicBool,
     /// Whether the sandbox has denied a guest something of which its master did not know when it stopped the job.
     #[doc(hidden)]
@@ -110,6 +137,7 @@ impl Workspace {
             input_fetch_time: OnceLock::new(),
             files: OnceLock::new(),
             datasets: OnceLock::new(),
+            project: OnceLock::new(),
             has_spilled: AtomicBool::new(false),
             has_unreported_denial: AtomicBool::new(false),
             checkpoint: None,

@@ -57,7 +57,7 @@ pub use builtin::{Primes, Query, Sleep, SlowQuery, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;
 pub use executor::Executor;
-pub use files::{JobFiles, LocalDataset, Workspace};
+pub use files::{JobFiles, JobProject, LocalDataset, Workspace};
 pub use inner_call::CallCallback;
 pub use interface::{Services, ServicesAtRest};
 pub use mutirao_process::tree::use_guards;

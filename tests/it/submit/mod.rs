@@ -21,6 +21,8 @@ mod needs;
 mod own_files;
 #[cfg(target_os = "linux")]
 mod pipeline;
+#[cfg(target_os = "linux")]
+mod project_layout;
 #[cfg(unix)]
 mod running;
 mod setup;

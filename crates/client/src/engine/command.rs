@@ -166,8 +166,9 @@ impl CommandBuilder<'_> {
     fn add_project(&mut self, project: &ProjectSpec) -> Result<(), String> {
         self.expect_command("--project is only for the commands of shell.run")?;
         self.spec.project = Some(project.clone());
-        // A worker that supports projects also meets these needs.
-        let implied = [setup::NEED, setup::NEED_ONCE, datasets::NEED, checkpoint::NEED_PATHS, terminal::NEED];
+        // A worker that supports projects also meets these needs. That of a setup stays, because it makes the master
+        // allow time for one.
+        let implied = [setup::NEED_ONCE, datasets::NEED, checkpoint::NEED_PATHS, terminal::NEED];
         self.options.needs = implied.iter().fold(self.options.needs.clone(), |needs, name| needs.without_name(name));
         let need = if project.needs_own_path { project::NEED_OWN_PATH } else { project::NEED };
         self.add_need(need, "too many --needs for a job with --project")?;

@@ -206,8 +206,7 @@ impl Checkpoint {
     fn stable_snapshot(&self, tree: &ProcessTree, quiet: Duration) -> Option<CheckpointSnapshot> {
         let snapshot = self.snapshot().ok()?;
         let is_quiet = snapshot.is_quiet_for(quiet);
-        let mut tops = snapshot.0.iter().filter(|entry| self.paths.contains(&entry.name));
-        if tops.any(|top| tree.members().into_iter().any(|id| has_open_for_writing(id, &top.path))) {
+        if !snapshot.0.is_empty() && tree.members().into_iter().any(|id| has_open_for_writing(id, &snapshot)) {
             self.state().last_open = snapshot;
             return None;
         }
@@ -384,12 +383,17 @@ fn has_writer(path: &Path) -> bool {
     opened.is_err_and(|error| error.raw_os_error() == Some(SHARING_VIOLATION))
 }
 
-/// Whether a process has `top`, or any file below it, open for writing.
-fn has_open_for_writing(process: i32, top: &Path) -> bool {
+/// Whether a process has a file of the checkpoint open for writing. Files are compared by device and inode, because the
+/// process may see them at its project's path. Their paths also reveal files that are new or already unlinked.
+fn has_open_for_writing(process: i32, snapshot: &CheckpointSnapshot) -> bool {
+    let is_in_checkpoint = |link: &Path| {
+        let (Ok(path), Ok(found)) = (fs::read_link(link), link.metadata()) else { return false };
+        let id = FileStamp::of(&found).id;
+        snapshot.0.iter().any(|entry| entry.stamp.id == id || path.starts_with(&entry.path))
+    };
     fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten().any(|descriptor| {
         // The permissions of the link say how the file was opened.
-        fs::read_link(descriptor.path()).is_ok_and(|file| file.starts_with(top))
-            && !descriptor.metadata().is_ok_and(|link| link.permissions().readonly())
+        !descriptor.metadata().is_ok_and(|link| link.permissions().readonly()) && is_in_checkpoint(&descriptor.path())
     })
 }
 
@@ -406,6 +410,19 @@ fn handles_term(process: i32) -> Option<bool> {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_writer_is_found_under_any_path() {
+        let job = tempfile::tempdir().unwrap();
+        let file = File::create(job.path().join("elsewhere")).unwrap();
+        fs::hard_link(job.path().join("elsewhere"), job.path().join("state")).unwrap();
+        let snapshot = snapshot_of(job.path(), &["state".into()]).unwrap();
+        let is_written = || has_open_for_writing(std::process::id().cast_signed(), &snapshot);
+        assert!(is_written());
+        drop(file);
+        let _reader = File::open(job.path().join("state")).unwrap();
+        assert!(!is_written());
+    }
 
     #[test]
     fn a_link_that_appears_after_the_snapshot_is_not_followed() {

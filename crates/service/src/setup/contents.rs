@@ -190,13 +190,13 @@ pub(super) fn copy(source: &Path, target: &Path, modified: SystemTime) -> io::Re
 }
 
 #[cfg(unix)]
-pub(super) fn link(to: &Path, path: &Path) -> io::Result<()> {
+pub(crate) fn link(to: &Path, path: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(to, path)
 }
 
 /// Symlinks need special privileges on Windows, so files are hard-linked, or copied if that fails.
 #[cfg(windows)]
-pub(super) fn link(to: &Path, path: &Path) -> io::Result<()> {
+pub(crate) fn link(to: &Path, path: &Path) -> io::Result<()> {
     if to.is_dir() {
         // Callers copy real directories instead of linking them, so `to` must be a symlink that the setup created.
         return std::os::windows::fs::symlink_dir(to, path);

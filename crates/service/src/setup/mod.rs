@@ -29,6 +29,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+pub(crate) use contents::link;
 pub(crate) use environment::CondaInstallation;
 pub use environment::JobCondaEnv;
 pub use eviction::CacheDisk;
@@ -263,6 +264,7 @@ impl SetupAccess {
         let mut version = String::new();
         if !is_resident {
             text += &self.spec.setup_key(setup);
+            text.extend(self.spec.project.as_ref().map(|project| format_stable(" at %", &[&project.dir]).0));
             version.clone_from(&self.job_files().digest);
             for in_place in setup.datasets.iter().flatten().filter_map(|path| self.spec.datasets_in_place.get(path)) {
                 version = contents::digest_of((version + in_place).as_bytes());

@@ -6,6 +6,7 @@ mod denial;
 mod gpus;
 mod outputs;
 mod overuse;
+mod project;
 mod residents;
 mod sandbox_dirs;
 mod slurm;
@@ -25,7 +26,8 @@ use std::time::Duration;
 use mutirao_process::limits;
 use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec, SandboxSupport};
 use mutirao_process::start_error::explain_start_error;
-use mutirao_process::tree::{self, Handle, ProcessTree, TreeExit, TreeOptions};
+use mutirao_process::tree::{self, Handle, TreeExit, TreeOptions};
+use mutirao_process::view::{self, ViewError};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::STDIN_FILE;
@@ -35,6 +37,7 @@ use mutirao_wire::{InvalidInput, Json, ServiceOffer, shell};
 use serde_json::Value;
 
 use self::outputs::OutputCollector;
+use self::project::ProjectLayout;
 use self::residents::ResidentPool;
 pub(crate) use self::residents::SentJob;
 use self::sandbox_dirs::SandboxDirs;
@@ -63,6 +66,7 @@ const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
 ///
 /// With `setup`, another command runs first, once for all jobs of a run. With `resident` too, the process stays for the
 /// next job. See [`mutirao_wire::setup`]. With `conda`, all of them run in an environment: [`mutirao_wire::conda`].
+/// With `project`, the command starts in a copy of the user's project: [`mutirao_wire::project`].
 ///
 /// Four more methods take the same parameters: `shell.guest` for a sandboxed neighbour's command, `shell.circle` for a
 /// circle member's, `shell.confined` for a sandboxed user's, and `shell.isolated` for a speculative attempt.
@@ -112,11 +116,15 @@ impl Service for ShellService {
     }
 
     fn capabilities(&self) -> Vec<String> {
-        crate::pythons::default_python_names(
+        let mut names = crate::pythons::default_python_names(
             self.policy_for("run"),
             self.policy_for(GUEST_METHOD),
             self.policy_for(CIRCLE_METHOD),
-        )
+        );
+        if self.policy_for("run").is_none() && view::unavailable_reason().is_none() {
+            names.push(mutirao_wire::project::NEED_OWN_PATH.to_owned());
+        }
+        names
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
@@ -154,13 +162,14 @@ impl ShellService {
         if method == CONFINED_METHOD && self.policy_for(method).is_none() {
             return Err(Failure::broken("the command did not run: it needs a sandbox, and this worker has none"));
         }
-        let work = || {
+        let run_in = |layout: Option<&ProjectLayout<'_>>| {
             if spec.specifies_setup_or_resident() {
-                return self.run_with_setup(method, spec, context);
+                return self.run_with_setup(layout, method, spec, context);
             }
-            let prepared = self.prepare_command(build_run_command(spec, context)?, method, spec, context)?;
-            run(&prepared, spec.stdin.as_deref(), context)
+            let prepared = self.prepare_in_project(build_run_command(spec, context)?, layout, method, spec, context)?;
+            run(&prepared, layout, spec.stdin.as_deref(), context)
         };
+        let work = || self.with_project(method, spec, context, run_in);
         let outcome = self.with_datasets(method, spec, context, || self.with_conda(method, spec, context, work));
         outcome.map_err(|failure| {
             // Any step before the start may have failed for lack of open files or threads.
@@ -202,9 +211,21 @@ fn command_of(program: &str, arguments: &[impl AsRef<OsStr>]) -> Command {
 }
 
 /// Runs a job's command with its datasets linked into its directory.
-fn run(prepared: &PreparedCommand, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
+fn run(
+    prepared: &PreparedCommand,
+    layout: Option<&ProjectLayout<'_>>,
+    input: Option<&str>,
+    context: &Context,
+) -> Result<Value, Failure> {
     context.0.check_start()?;
-    datasets::with_job_datasets(context, &mut || run_to_result(prepared, input, context))
+    let outcome = datasets::with_job_datasets(context, &mut || {
+        let _added = layout.map(ProjectLayout::complete).transpose()?;
+        run_to_result(prepared, input, context)
+    });
+    if let Some((layout, view)) = layout.zip(prepared.view.as_ref()) {
+        layout.collect_outside(view.new_entries());
+    }
+    outcome
 }
 
 fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
@@ -221,7 +242,7 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     }
     outputs.differences.clone_from(&prepared.differences);
     outputs.watch_denials(sandbox, &prepared.violations);
-    let end = execute(command, file, input, sandbox, &mut outputs);
+    let end = execute(prepared, file, input, &mut outputs);
     let end = end
         .map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some(), context))?;
     let denial =
@@ -333,12 +354,12 @@ fn tree_options(sandbox: Option<&SandboxSpec>, context: &Context) -> TreeOptions
 
 /// Runs the command to completion. Its standard input is `input` if given, and otherwise `file`.
 fn execute(
-    command: &Command,
+    prepared: &PreparedCommand,
     file: Option<File>,
     input: Option<&str>,
-    sandbox: Option<&SandboxSpec>,
     outputs: &mut OutputCollector<'_>,
 ) -> io::Result<TreeExit> {
+    let sandbox = prepared.sandbox();
     let (stdin, input) = match input {
         Some(text) => {
             tree::pipe().map(|(reader, writer)| (Some(Handle::from(reader)), Some((writer, text.as_bytes()))))?
@@ -356,10 +377,7 @@ fn execute(
     let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_setup);
     checkpoint.iter().for_each(|checkpoint| checkpoint.record_other_files());
     let streams = [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())];
-    #[cfg(unix)]
-    let (tree, waiter) = ProcessTree::spawn_in(sandbox, command, streams, options)?;
-    #[cfg(windows)]
-    let (tree, waiter) = ProcessTree::spawn(command, streams, options)?;
+    let (tree, waiter) = prepared.spawn(streams, options)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
     outputs.context.0.set_tree(&tree);
@@ -392,6 +410,9 @@ fn hand_back(error: &io::Error, context: &Context) -> Failure {
 }
 
 fn start_failure(program: &str, error: &io::Error, is_sandboxed: bool, context: &Context) -> Failure {
+    if let Some(why) = ViewError::of(error) {
+        return project::view_failure(why, context);
+    }
     if limits::is_exhaustion(error) {
         return hand_back(error, context);
     }

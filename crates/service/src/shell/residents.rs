@@ -10,8 +10,8 @@
 
 #[cfg(target_os = "linux")]
 mod ahead;
+mod inputs;
 
-use std::fs;
 use std::io::{self, BufReader, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -22,6 +22,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::cgroup::oom_kills;
 use mutirao_process::tree::{self, ProcessTree, TreeExit, spawn_small_thread};
+use mutirao_process::view::ViewError;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, ResidentRequest};
 use mutirao_wire::files::OUTPUT_FILE;
@@ -31,11 +32,13 @@ use serde::Serialize;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use self::inputs::MovedInputs;
 use super::denial::{self, DenialScanner};
 use super::outputs::MAX_KEPT_BYTES;
 use super::overuse::{oom_failure, oom_reason};
 use super::{
-    OutputCollector, PreparedCommand, exceeded_limit, exit_failure, is_terminated, start_failure, tree_options,
+    OutputCollector, PreparedCommand, ProjectLayout, exceeded_limit, exit_failure, is_terminated, start_failure,
+    tree_options,
 };
 use crate::checkpoint::Checkpoint;
 use crate::output::OutputTail;
@@ -82,6 +85,15 @@ struct ResidentPoolState {
     violation_streak: u64,
 }
 
+/// A job for a resident process.
+pub(super) struct ResidentJob<'a> {
+    pub(super) resident: &'a ResidentRequest,
+    pub(super) spec: &'a CommandSpec,
+    pub(super) layout: Option<&'a ProjectLayout<'a>>,
+    pub(super) is_sandboxed: bool,
+    pub(super) context: &'a Context,
+}
+
 struct ResidentProcess {
     /// Encodes everything that two jobs must have in common to share this process.
     key: String,
@@ -106,6 +118,8 @@ struct ResidentProcess {
     /// before its directories are deleted.
     tree: Arc<ProcessTree>,
     prepared: PreparedCommand,
+    /// The project of the first job, which the process needs from its start.
+    first_inputs: Option<MovedInputs>,
     /// The working directory of an unsandboxed process, or the directory in which a sandboxed one can read its job's
     /// inputs.
     scratch: TempDir,
@@ -181,10 +195,16 @@ fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Encodes everything that two jobs must have in common to share a process. `setup` is the number of the setup's lease.
-fn process_key(setup: u64, resident: &ResidentRequest, spec: &CommandSpec, context: &Context) -> String {
+fn process_key(
+    setup: u64,
+    resident: &ResidentRequest,
+    spec: &CommandSpec,
+    has_view: bool,
+    context: &Context,
+) -> String {
     let setups = (setup, super::conda::installed(context).map(|installed| installed.number));
     let variables = (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited);
-    let files = (resident.has_outputs, checkpoint_of(context).is_some());
+    let files = (resident.has_outputs, checkpoint_of(context).is_some(), &spec.project, has_view);
     format!("{:?}", (setups, &resident.key, files, variables, &context.0.grant))
 }
 
@@ -193,18 +213,27 @@ fn checkpoint_of(context: &Context) -> Option<&Arc<Checkpoint>> {
 }
 
 /// The line that gives a job to a process.
-fn request_line(resident: &ResidentRequest, attempt: &Attempt, inputs: Option<&Path>) -> io::Result<Vec<u8>> {
+fn request_line(
+    resident: &ResidentRequest,
+    attempt: &Attempt,
+    inputs: Option<&Path>,
+    dir: Option<&Path>,
+) -> io::Result<Vec<u8>> {
     #[derive(Serialize)]
     #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
     struct RequestLine<'a> {
         attempt: u32,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        dir: Option<&'a str>,
         files: Option<&'a str>,
         job_id: &'a str,
         request: &'a str,
     }
     let files = inputs.map(Path::to_string_lossy);
+    let dir = dir.map(Path::to_string_lossy);
     let fields = RequestLine {
         attempt: attempt.attempt,
+        dir: dir.as_deref(),
         files: files.as_deref(),
         job_id: attempt.job_id.as_str(),
         request: &resident.request,
@@ -253,15 +282,15 @@ impl ResidentPoolState {
 
 impl ResidentPool {
     /// Runs a job in an idle process with a matching key, or in a new process. A [`SentJob`] continues in its process.
+    /// `start` gets the path at which a new process will see its jobs' project.
     pub(super) fn serve(
         &self,
-        resident: &ResidentRequest,
-        spec: &CommandSpec,
+        job: &ResidentJob<'_>,
         lease: &SetupLease,
-        context: &Context,
-        start: impl FnOnce() -> Result<PreparedCommand, Failure>,
+        start: impl FnOnce(Option<&Path>) -> Result<PreparedCommand, Failure>,
     ) -> Result<Value, Failure> {
-        let key = process_key(lease.number, resident, spec, context);
+        let ResidentJob { resident, spec, layout, context, .. } = *job;
+        let key = process_key(lease.number, resident, spec, layout.is_some_and(|it| it.has_own_path), context);
         let sent = context.0.sent().take();
         let kills = sent.as_ref().map_or_else(oom_kills, |sent| sent.exchange.kills);
         let (reused, busy) = match sent {
@@ -274,10 +303,8 @@ impl ResidentPool {
                 (idle.map(|process| process.begin(kills, context)), busy)
             }
         };
-        let caller_dir = spec.caller_dir.as_deref();
-        let finish = |(process, exchange)| ResidentProcess::serve(process, exchange, resident, caller_dir, context);
-        let serve_in_new_process = || match start().and_then(|start| ResidentProcess::start(key, start, lease, context))
-        {
+        let finish = |(process, exchange)| ResidentProcess::serve(process, exchange, job);
+        let serve_in_new_process = || match ResidentProcess::start(key, start, lease, job) {
             Ok(mut process) => {
                 process.idle_policy = IdlePolicy::of(resident, process.prepared.sandbox_dirs.is_some());
                 finish(process.begin(kills, context))
@@ -332,6 +359,12 @@ impl ResidentPool {
     }
 }
 
+fn create_scratch(context: &Context) -> io::Result<TempDir> {
+    let parent = context.0.workspace.as_ref().and_then(|it| it.root.parent()).ok_or(ErrorKind::NotFound)?;
+    mutirao_os::create_scratch_dir(parent)?;
+    tempfile::Builder::new().prefix("resident-").tempdir_in(crate::real_dir(parent)?)
+}
+
 fn has_grant(context: &Context) -> bool {
     context.0.grant.as_ref().is_some_and(|it| it.needs.memory().is_some() || !it.units.is_empty())
 }
@@ -369,25 +402,28 @@ impl ResidentProcess {
 
     fn start(
         key: String,
-        start: PreparedCommand,
+        prepare: impl FnOnce(Option<&Path>) -> Result<PreparedCommand, Failure>,
         lease: &SetupLease,
-        context: &Context,
+        job: &ResidentJob<'_>,
     ) -> Result<ResidentProcess, Failure> {
-        let program = start.command.get_program().to_string_lossy().into_owned();
-        let is_sandboxed = start.sandbox_dirs.is_some();
-        ResidentProcess::spawn(key, start, lease, context)
-            .map_err(|error| start_failure(&program, &error, is_sandboxed, context))
+        let failure = |program: &str, error| start_failure(program, &error, job.is_sandboxed, job.context);
+        let named = job.spec.texts().next().unwrap_or_default();
+        let scratch = create_scratch(job.context).map_err(|error| failure(named, error))?;
+        let root = job.layout.and_then(|_| job.visible_dir(scratch.path()));
+        let prepared = prepare(root.as_deref())?;
+        let program = prepared.command.get_program().to_string_lossy().into_owned();
+        ResidentProcess::spawn(key, prepared, scratch, lease, job).map_err(|error| failure(&program, error))
     }
 
     fn spawn(
         key: String,
         mut prepared: PreparedCommand,
+        scratch: TempDir,
         lease: &SetupLease,
-        context: &Context,
+        job: &ResidentJob<'_>,
     ) -> io::Result<ResidentProcess> {
-        let parent = context.0.workspace.as_ref().and_then(|it| it.root.parent()).ok_or(ErrorKind::NotFound)?;
-        mutirao_os::create_scratch_dir(parent)?;
-        let scratch = tempfile::Builder::new().prefix("resident-").tempdir_in(crate::real_dir(parent)?)?;
+        let context = job.context;
+        let first_inputs = if job.layout.is_some() { job.move_inputs(scratch.path())? } else { None };
         prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.allow_read(scratch.path()));
         let work_dir = prepared.sandbox().map_or(scratch.path(), |sandbox| &sandbox.home).to_owned();
         prepared.command.env("RESIDENT_DIR", work_dir).env_remove("JOB_ID").env_remove("ATTEMPT");
@@ -407,10 +443,7 @@ impl ResidentProcess {
         let (mut error_pipe, their_errors) = tree::pipe()?;
         let streams = [Some(their_requests.into()), Some(their_frames.into()), Some(their_errors.into())];
         let options = tree_options(prepared.sandbox(), context);
-        #[cfg(unix)]
-        let (tree, waiter) = ProcessTree::spawn_in(prepared.sandbox(), &prepared.command, streams, options)?;
-        #[cfg(windows)]
-        let (tree, waiter) = ProcessTree::spawn(&prepared.command, streams, options)?;
+        let (tree, waiter) = prepared.spawn(streams, options)?;
         let errors = Arc::new(Mutex::new(OutputTail::new(MAX_KEPT_BYTES)));
         let tail = Arc::clone(&errors);
         let collect = move || {
@@ -442,6 +475,7 @@ impl ResidentProcess {
             checkpoint,
             tree,
             prepared,
+            first_inputs,
             scratch,
         })
     }
@@ -474,27 +508,23 @@ impl ResidentProcess {
     fn serve(
         mut self,
         ResidentExchange { serving, kills, started_at, written }: ResidentExchange,
-        resident: &ResidentRequest,
-        caller_dir: Option<&str>,
-        context: &Context,
+        job: &ResidentJob<'_>,
     ) -> (Result<Value, Failure>, ProcessOutcome) {
+        let ResidentJob { resident, spec, layout, is_sandboxed, context } = *job;
         let mut outputs = OutputCollector::since(started_at, context);
         outputs.warn(&std::mem::take(&mut self.prepared.warnings));
         if let Some(sandbox) = self.prepared.sandbox()
-            && let Some(dir) = caller_dir
+            && let Some(dir) = &spec.caller_dir
         {
             sandbox.ignore_denial_of(dir.as_ref());
         }
         outputs.denial_scanner = DenialScanner::for_stderr(self.prepared.sandbox());
         outputs.watch_denials(self.prepared.sandbox(), &self.prepared.violations);
-        let inputs = context.files().filter(|_| resident.has_inputs).map(|files| &*files.dir);
-        let is_sandboxed = self.prepared.sandbox_dirs.is_some();
-        // Decide whether to move the inputs into the process's scratch directory. For a job with outputs, never do so
-        // on Windows, which cannot move a directory that has an open file, or while its checkpoint is being watched.
         let has_checkpoint = self.checkpoint.is_some();
-        let is_moved = if resident.has_outputs { !is_sandboxed && !has_checkpoint && cfg!(unix) } else { is_sandboxed };
-        let reply = self.with_inputs(inputs, is_moved, |process, inputs| {
-            let line = request_line(resident, context.attempt().ok_or(ErrorKind::InvalidInput)?, inputs)?;
+        let reply = self.with_inputs(job, |process, inputs| {
+            let dir = layout.zip(inputs).map(|(layout, root)| layout.start_in(root));
+            let line =
+                request_line(resident, context.attempt().ok_or(ErrorKind::InvalidInput)?, inputs, dir.as_deref())?;
             process.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(&line[written..])?;
             process.read_reply(&mut outputs)
         });
@@ -527,13 +557,16 @@ impl ResidentProcess {
                     // There was an OOM kill during the job. End the process, because only its exit report shows whether
                     // the victim was one of its children.
                     None if oom_kills() != kills => (self.stop_and_finish(reply, outputs), ProcessOutcome::Ended),
-                    None if reply.is_last || has_gpu(context) => {
+                    None if reply.is_last || !job.leaves_process_usable() || has_gpu(context) => {
                         (result_of_reply(reply, outputs), ProcessOutcome::Ended)
                     }
                     None => (result_of_reply(reply, outputs), ProcessOutcome::Ready(self)),
                 }
             }
-            Err(error) => self.fail_unanswered(&error, outputs),
+            Err(error) => match ViewError::of(&error) {
+                Some(why) => (Err(super::project::view_failure(why, context)), ProcessOutcome::Ended),
+                None => self.fail_unanswered(&error, outputs),
+            },
         }
     }
 
@@ -594,22 +627,6 @@ impl ResidentProcess {
             *cause = Cause::Other;
         }
         result_of_reply(reply, outputs)
-    }
-
-    /// Lets the process read its job's `inputs` during `work`. A running sandbox cannot be given access to new paths,
-    /// so with `is_moved` the directory is temporarily renamed to a path that is already readable. Every job uses the
-    /// same path, in case the process remembers it.
-    fn with_inputs<T>(
-        &mut self,
-        inputs: Option<&Path>,
-        is_moved: bool,
-        work: impl FnOnce(&mut ResidentProcess, Option<&Path>) -> io::Result<T>,
-    ) -> io::Result<T> {
-        let (Some(inputs), true) = (inputs, is_moved) else { return work(self, inputs) };
-        let visible_dir = self.scratch.path().join("files");
-        fs::rename(inputs, &visible_dir)?;
-        let outcome = work(self, Some(&visible_dir));
-        fs::rename(&visible_dir, inputs).and(outcome)
     }
 
     /// Reads frames up to the answer.

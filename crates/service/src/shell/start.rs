@@ -1,20 +1,22 @@
 //! Turns a [`CommandSpec`] into a process that is ready to start: its environment variables, its directory and its
 //! sandbox. An error refuses the job before anything has run.
 
-use std::env;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
+use std::{env, io};
 
 use mutirao_process::THREAD_VARIABLES;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
+use mutirao_process::tree::{ProcessTree, StdioHandles, TreeOptions, TreeWaiter};
+use mutirao_process::view::View;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, SANDBOXED_VARIABLE};
 use mutirao_wire::quote;
 use mutirao_wire::slots::CONFINED_METHOD;
 use mutirao_wire::terminal::{SEND_DIRECTORY, TerminalDifferences};
 
-use super::{ProgramStubs, SandboxDirs, ShellService, command_of, conda, slurm, terminal};
+use super::{ProgramStubs, SandboxDirs, ShellService, command_of, conda, project, slurm, terminal};
 use crate::{Context, Failure, SlurmAllocation, locale, set_pwd, set_unless_given};
 
 /// A command that is ready to start.
@@ -31,6 +33,8 @@ pub(super) struct PreparedCommand {
     pub(super) scratch: Vec<tempfile::TempDir>,
     /// The stubs on the command's `PATH`, if the worker's programs differ from those of the submitter's terminal.
     pub(super) stubs: Option<ProgramStubs>,
+    /// Shows the job's directory at the path of its project.
+    pub(super) view: Option<View>,
 }
 
 impl PreparedCommand {
@@ -44,11 +48,19 @@ impl PreparedCommand {
             violations: Vec::new(),
             scratch: Vec::new(),
             stubs: None,
+            view: None,
         }
     }
 
     pub(super) fn sandbox(&self) -> Option<&SandboxSpec> {
         self.sandbox_dirs.as_ref().map(|sandbox_dirs| &sandbox_dirs.spec)
+    }
+
+    pub(super) fn spawn(&self, streams: StdioHandles, options: TreeOptions) -> io::Result<(ProcessTree, TreeWaiter)> {
+        #[cfg(unix)]
+        return ProcessTree::spawn_with(self.sandbox(), self.view.as_ref(), &self.command, streams, options);
+        #[cfg(windows)]
+        ProcessTree::spawn(&self.command, streams, options)
     }
 
     /// Changes the command's working directory, and the variables that name it.
@@ -119,6 +131,7 @@ impl ShellService {
             set_unless_given(&mut command, "PYTHONUNBUFFERED", "1");
         }
         set_pwd(&mut command);
+        project::offer_view_builder(&mut command, spec, sandbox_dirs.is_some(), context);
         // Set this last and unconditionally, so that neither the job nor its conda environment can override it.
         command.env(SANDBOXED_VARIABLE, if sandbox_dirs.is_some() { "1" } else { "0" });
         let mut prepared = PreparedCommand { stubs, ..PreparedCommand::new(command, sandbox_dirs) };

@@ -12,13 +12,16 @@ use mutirao_conventions::time_limits::max_setup_time;
 use mutirao_process::sandbox::SandboxPolicy;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::project::ROOT_VARIABLE;
 use mutirao_wire::quote;
 use mutirao_wire::setup::{SETUP_FAILED, SetupSpec};
 use mutirao_wire::time::human_duration;
 use serde_json::Value;
 
+use super::residents::ResidentJob;
 use super::{
-    OutputCollector, PreparedCommand, ShellService, build_command, build_run_command, describe_exit, execute, run,
+    OutputCollector, PreparedCommand, ProjectLayout, ShellService, build_command, build_run_command, describe_exit,
+    execute, run,
 };
 use crate::active_run::RunStopReason;
 use crate::setup::{SetupAccess, SetupLease};
@@ -50,7 +53,13 @@ pub(super) fn usable_python(version: &str, named: &Path, policy: Option<&Sandbox
 }
 
 impl ShellService {
-    pub(super) fn run_with_setup(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
+    pub(super) fn run_with_setup(
+        &self,
+        layout: Option<&ProjectLayout<'_>>,
+        method: &str,
+        spec: &CommandSpec,
+        context: &Context,
+    ) -> Result<Value, Failure> {
         let setup = spec.check_setup().map_err(Failure::refused)?;
         let Some(access) = context.0.workspace.as_ref().and_then(|workspace| workspace.setups.as_ref()) else {
             return Err(Failure::refused(
@@ -60,25 +69,38 @@ impl ShellService {
         // Report an invalid command before spending time on the setup.
         let command = build_run_command(spec, context)?;
         let blame_setup = |_: &Failure| context.0.report_cause(Cause::SetupFailed);
-        let prepare = || self.prepare(access, setup, method, spec, context);
+        // The setup of a resident command installs what its process needs, and is no part of the project.
+        let setup_layout = if spec.resident.is_some() { None } else { layout };
+        let prepare = || self.prepare(access, setup, setup_layout, method, spec, context);
         let lease = context.0.charge_to_setup(prepare).inspect_err(blame_setup)?;
         let lease =
             lease.ok_or_else(|| context.0.stop_failure(context.0.stop_reason().unwrap_or(RunStopReason::Stopped)))?;
         if let Some(resident) = &spec.resident {
             context.0.check_start()?;
-            let start = || self.start_resident(build_run_command(spec, context)?, method, spec, &lease, context);
-            let mut work = || self.residents.serve(resident, spec, &lease, context, start);
+            let start = |root: Option<&Path>| {
+                let mut command = build_run_command(spec, context)?;
+                command.envs(root.map(|root| (ROOT_VARIABLE, root)));
+                let mut prepared = self.start_resident(command, method, spec, &lease, context)?;
+                layout.map(|layout| layout.add_view(&mut prepared, context)).transpose()?;
+                Ok(prepared)
+            };
+            let job = ResidentJob { resident, spec, layout, is_sandboxed: self.policy_for(method).is_some(), context };
+            let mut work = || {
+                let _added = layout.map(ProjectLayout::complete).transpose()?;
+                self.residents.serve(&job, &lease, start)
+            };
             return super::datasets::with_job_datasets(context, &mut work);
         }
         let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir).inspect_err(blame_setup)?;
         let mut command = self.with_python(command, spec.python.as_deref(), method).inspect_err(blame_setup)?;
         let explicit_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
-        set_unless_given(&mut command, SETUP_DIR, explicit_dir.as_ref().unwrap_or(&dir));
-        let mut start = self.prepare_command(command, method, spec, context)?;
+        let setup_dir = layout.map_or_else(|| dir.clone(), |layout| layout.start_in(&dir));
+        set_unless_given(&mut command, SETUP_DIR, explicit_dir.as_ref().unwrap_or(&setup_dir));
+        let mut start = self.prepare_in_project(command, layout, method, spec, context)?;
         start.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.allow_read(&dir));
         start.violations.extend(lease.violations());
         let (Some(products), None) = (&lease.products, explicit_dir) else {
-            return run(&start, spec.stdin.as_deref(), context);
+            return run(&start, layout, spec.stdin.as_deref(), context);
         };
         let scratch;
         let work_dir = match (context.files(), start.sandbox()) {
@@ -90,10 +112,12 @@ impl ShellService {
                 scratch.path().to_owned()
             }
         };
-        start.set_dir(&work_dir);
+        if layout.is_none() {
+            start.set_dir(&work_dir);
+        }
         let _provided =
             products.provide(&work_dir, access.job_files()).map_err(unusable_dir).inspect_err(blame_setup)?;
-        let outcome = run(&start, spec.stdin.as_deref(), context);
+        let outcome = run(&start, layout, spec.stdin.as_deref(), context);
         if lease.is_modified(start.sandbox_dirs.is_some()) && lease.stop_sharing() {
             return Err(Failure::broken(format!(
                 "a job has changed an environment or a large file of the setup while several jobs used it{}; make that \
@@ -110,6 +134,7 @@ impl ShellService {
         &self,
         access: &SetupAccess,
         setup: &SetupSpec,
+        layout: Option<&ProjectLayout<'_>>,
         method: &str,
         spec: &CommandSpec,
         context: &Context,
@@ -131,7 +156,7 @@ impl ShellService {
             lease
                 .update(context.files().map(|files| &*files.dir), access.job_files(), is_reused)
                 .map_err(unusable_dir)?;
-            let mut work = || self.run_setup(setup, method, spec, &lease, &hit_oom, context).map(|()| Value::Null);
+            let mut work = || self.run_setup(layout, method, spec, &lease, &hit_oom, context).map(|()| Value::Null);
             super::datasets::with_datasets_in(&lease.dir(), &access.job_files().datasets, &mut work)?;
             let is_sandboxed = self.policy_for(method).is_some();
             if access.installed().is_some_and(|installed| !installed.products.is_intact(is_sandboxed)) {
@@ -160,19 +185,24 @@ impl ShellService {
     /// `hit_oom` if the OOM killer may have hit it.
     fn run_setup(
         &self,
-        setup: &SetupSpec,
+        layout: Option<&ProjectLayout<'_>>,
         method: &str,
         spec: &CommandSpec,
         lease: &SetupLease,
         hit_oom: &Cell<bool>,
         context: &Context,
     ) -> Result<(), Failure> {
+        let setup = spec.check_setup().map_err(Failure::refused)?;
         let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir)?;
+        // Many jobs share a setup's products, so it never sees its copy of a project at the project's own path.
+        let _added = layout.map(|layout| layout.add_entries(&dir, false)).transpose().map_err(unusable_dir)?;
+        let start_dir = layout.map_or_else(|| dir.clone(), |layout| layout.start_in(&dir));
         let explicit_dir = spec.dir.as_deref().filter(|dir| *dir != ".");
         let command = build_command(&spec.for_setup(setup, explicit_dir))
             .map_err(|why| setup_failure(format!("in `setup`, {why}")))?;
         let mut command = self.with_python(command, spec.python.as_deref(), method)?;
-        set_unless_given(&mut command, SETUP_DIR, explicit_dir.map_or(&*dir, Path::new));
+        set_unless_given(&mut command, SETUP_DIR, explicit_dir.map_or(&*start_dir, Path::new));
+        command.envs(layout.map(|_| (ROOT_VARIABLE, &dir)));
         let mut prepared =
             self.prepare_command(command, method, spec, context).map_err(|failure| setup_failure(failure.detail))?;
         // These variables are specific to one job, so the setup does not get them.
@@ -180,11 +210,11 @@ impl ShellService {
             prepared.command.env_remove(name);
         }
         if explicit_dir.is_none() {
-            prepared.set_dir(&dir);
+            prepared.set_dir(&start_dir);
         }
         prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.restrict_writes_to(&dir));
         let mut outputs = OutputCollector::for_setup(context);
-        let end = execute(&prepared.command, None, None, prepared.sandbox(), &mut outputs);
+        let end = execute(&prepared, None, None, &mut outputs);
         let end = end.map_err(|error| {
             setup_failure(format!("{:?} cannot be started: {error}", prepared.command.get_program()))
         })?;

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::collections::HashSet;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,8 +17,8 @@ use mutirao_files::sets::{FolderKind, RemoteFolder, bundle};
 use mutirao_files::store::{AccessScope, Folder, ObjectPin};
 use mutirao_files::unread::OpenWatch;
 use mutirao_files::worker::{Checkout, InputTree, main_input};
-use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, refused};
-use mutirao_service::Workspace;
+use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, listing, refused};
+use mutirao_service::{JobProject, Workspace};
 use mutirao_wire::files::{
     AFTER_FILE, AFTER_VERSION_FILE, FolderListing, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_optional,
 };
@@ -246,6 +246,15 @@ pub(super) fn prepare(
             run_files.with_peer(|peer| super::datasets::provide(run_files, &peer, &inputs.datasets, workspace))?;
     }
     let dir = checkout.dir();
+    let mut input = inputs.input.as_ref();
+    if let Some(project) = workspace.command.as_ref().and_then(|(_, spec)| spec.project.as_ref()) {
+        let start = if project.dir.is_empty() { PathBuf::new() } else { project_path(&project.dir)? };
+        let environment = project.environment.as_deref().map(project_path).transpose()?;
+        workspace.project.get_or_init(|| JobProject::new(start, environment, run_files.instructions.after));
+        // The only file of a project is not the job's input.
+        input = input.filter(|input| **input == name(STDIN_FILE));
+    }
+    let input = input.map(TreePath::to_path).transpose()?;
     if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {
         checkout.wait_for_stable_stamps();
     }
@@ -264,19 +273,24 @@ pub(super) fn prepare(
             setups::setup_inputs(run_files, workspace, setup, &all.tree.merged(), &common.tree.merged())?;
         super::datasets::add_to_setup(setup, &inputs.datasets, workspace, &mut setup_files);
         setup_files.outputs = setups::to_paths(outputs);
-        setup_files.stdin = inputs.input.as_ref().map(TreePath::to_path).transpose()?;
+        setup_files.stdin.clone_from(&input);
         access.job_files.get_or_init(|| setup_files);
     }
     if let Some(checkpoint) = &workspace.checkpoint {
         checkpoint.set_outputs(setups::to_paths(expected.iter().map(|output| &output.name)));
     }
-    workspace.set_inputs(inputs.input.as_ref().map(TreePath::to_path).transpose()?.as_deref());
+    workspace.set_inputs(input.as_deref());
     // Watch whether the run opens its dependencies' outputs in the directory `after`. That tells nothing if the setup
     // gets them too, because the setup reads its own copies and may have run earlier.
     let setup_files = workspace.setups.as_ref().and_then(|access| access.job_files.get());
     let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
     let watch = if run_files.instructions.after && !is_in_setup { OpenWatch::begin(dir.join(DIRECTORY)) } else { None };
     Ok(PreparedInputs { checkout, params, waited, watch })
+}
+
+fn project_path(escaped: &str) -> io::Result<PathBuf> {
+    let wrong = || refused(format!("PARAMS `project` has the path {escaped:?}; expected one below its root"));
+    listing::unescape(escaped).ok_or_else(wrong)?.to_path()
 }
 
 /// Creates a run's directory at `root`. `fetch` must download all objects into the store and pin them, at the latest

@@ -14,7 +14,7 @@ use mutirao_files::sets::{FolderKind, PackedTree};
 use mutirao_files::store::Folder;
 use mutirao_files::worker::{Checkout, RunOutputs};
 use mutirao_files::{TreeNode, TreePath, is_transient, listing, refused};
-use mutirao_service::Workspace;
+use mutirao_service::{JobProject, Workspace};
 use mutirao_state_machine::Outcome;
 use mutirao_store::files::{DATASETS, FILES, SETUPS};
 use mutirao_wire::command::CommandSpec;
@@ -88,6 +88,7 @@ pub(super) fn deliver(
     if is_merged {
         outputs.left_behind.extend(checkout.stray_writes(is_worker_entry));
     }
+    outputs.left_behind.extend(workspace.project.get().into_iter().flat_map(JobProject::lost));
     checkout.add_internal(&mut outputs, OUTPUT_FILE);
     let count = outputs.tree.iter().filter(|(_, node)| **node != TreeNode::Directory).count();
     if let Outcome::Ok(result) = outcome {

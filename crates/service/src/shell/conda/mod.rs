@@ -34,7 +34,7 @@ use crate::setup::{CondaInstallation, JobCondaEnv, POLL_INTERVAL, SetupAccess, S
 use crate::{Context, Failure, LocalDataset};
 
 /// The name of the environment's directory within its setup directory.
-const PREFIX: &str = "env";
+pub(super) const PREFIX: &str = "env";
 
 /// The longest environment path that fits into the placeholders of compiled packages.
 const MAX_PREFIX_BYTES: usize = 255;

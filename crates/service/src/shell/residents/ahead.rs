@@ -21,6 +21,7 @@ use crate::Context;
 /// Whether a command is valid, and needs no look at the disk before or after it runs.
 fn is_plain(spec: &CommandSpec) -> bool {
     !spec.specifies_dir()
+        && spec.project.is_none()
         && !spec.specifies_conda()
         && !spec.specifies_visible_datasets()
         && spec.datasets_in_place.is_empty()
@@ -51,8 +52,8 @@ impl ResidentPool {
         if context.files().is_some() || workspace.checkpoint.is_some() || !is_plain(spec) {
             return None;
         }
-        let key = process_key(setup, resident, spec, context);
-        let line = request_line(resident, context.attempt()?, None).ok()?;
+        let key = process_key(setup, resident, spec, false, context);
+        let line = request_line(resident, context.attempt()?, None, None).ok()?;
         // Another thread may look at a slow disk while it holds this lock.
         let mut pool = self.0.try_lock().ok()?;
         let at = pool.find(&key)?;

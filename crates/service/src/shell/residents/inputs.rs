@@ -1,0 +1,121 @@
+//! Shows each job's directory to a resident process that is already running.
+//!
+//! A running sandbox cannot be given access to new paths, and a process may remember the paths of its first job. So the
+//! directory is mounted at its project's own path, or renamed to one path in the process's scratch directory.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::{ResidentJob, ResidentProcess, checkpoint_of};
+
+/// A job's directory while it has another name. Dropping this moves it back.
+pub(super) struct MovedInputs {
+    original: PathBuf,
+    /// `None` once the directory is back.
+    moved: Option<PathBuf>,
+}
+
+impl MovedInputs {
+    fn move_back(&mut self) -> io::Result<()> {
+        self.moved.take().map_or(Ok(()), |moved| fs::rename(moved, &self.original))
+    }
+}
+
+impl Drop for MovedInputs {
+    fn drop(&mut self) {
+        // The job has already failed.
+        let _: io::Result<()> = self.move_back();
+    }
+}
+
+impl ResidentJob<'_> {
+    fn inputs(&self) -> Option<&Path> {
+        if self.resident.has_inputs { self.context.files().map(|files| &*files.dir) } else { None }
+    }
+
+    /// Whether the directory is renamed. With outputs, it never is on Windows, which cannot move a directory that has
+    /// an open file, or while its checkpoint is being watched.
+    fn moves_inputs(&self) -> bool {
+        match self.layout {
+            Some(layout) if layout.has_own_path => false,
+            _ if self.resident.has_outputs => !self.is_sandboxed && checkpoint_of(self.context).is_none() && cfg!(unix),
+            Some(_) => cfg!(unix),
+            None => self.is_sandboxed,
+        }
+    }
+
+    /// Whether the next job would be where the process expects its project.
+    pub(super) fn leaves_process_usable(&self) -> bool {
+        self.layout.is_none_or(|layout| layout.has_own_path || self.moves_inputs())
+    }
+
+    /// The path at which a process with this scratch directory sees the job's directory.
+    pub(super) fn visible_dir(&self, scratch: &Path) -> Option<PathBuf> {
+        let inputs = self.inputs()?;
+        Some(match (self.layout, self.moves_inputs()) {
+            // With the level between them, what a job writes to `..` is apart from the process's own files.
+            (Some(_), true) => scratch.join("project/files"),
+            (Some(layout), false) => layout.root().to_owned(),
+            (None, true) => scratch.join("files"),
+            (None, false) => inputs.to_owned(),
+        })
+    }
+
+    /// Renames the job's directory to its [`ResidentJob::visible_dir`], if that is how the process gets it.
+    pub(super) fn move_inputs(&self, scratch: &Path) -> io::Result<Option<MovedInputs>> {
+        let (Some(inputs), Some(visible), true) = (self.inputs(), self.visible_dir(scratch), self.moves_inputs())
+        else {
+            return Ok(None);
+        };
+        if self.layout.is_some() {
+            fs::create_dir_all(visible.with_file_name(""))?;
+        }
+        fs::rename(inputs, &visible)?;
+        Ok(Some(MovedInputs { original: inputs.to_owned(), moved: Some(visible) }))
+    }
+}
+
+impl ResidentProcess {
+    /// Lets the process see its job's directory during `work`, which gets the path.
+    pub(super) fn with_inputs<T>(
+        &mut self,
+        job: &ResidentJob<'_>,
+        work: impl FnOnce(&mut ResidentProcess, Option<&Path>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let visible = job.visible_dir(self.scratch.path());
+        let moved = self.first_inputs.take().map_or_else(|| job.move_inputs(self.scratch.path()), |it| Ok(Some(it)))?;
+        if let Some(layout) = job.layout {
+            self.show(&layout.dir, &layout.kept)?;
+        }
+        let outcome = work(self, visible.as_deref());
+        if let Some(mut moved) = moved {
+            moved.move_back()?;
+            if let Some((layout, visible)) = job.layout.zip(visible) {
+                let beside = fs::read_dir(visible.with_file_name(""))?.flatten();
+                layout.collect_outside(beside.map(|entry| (1, entry.path())).collect());
+            }
+        }
+        if let Some((layout, view)) = job.layout.zip(self.prepared.view.as_ref()) {
+            layout.collect_outside(view.new_entries());
+            // Another job may get the directory, and the real project must stay hidden. A process with a checkpoint
+            // keeps the directory until it exits.
+            if outcome.is_ok() && self.checkpoint.is_none() {
+                let empty = self.scratch.path().join("project");
+                if fs::create_dir_all(&empty).and_then(|()| self.show(&empty, &[])).is_err() {
+                    self.tree.stop(std::time::Duration::ZERO);
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Changes what the process sees at its project's own path, if it has a view.
+    fn show(&mut self, source: &Path, kept: &[PathBuf]) -> io::Result<()> {
+        if let Some(view) = self.prepared.view.as_mut().filter(|view| view.source() != source) {
+            view.set_source(source, kept)?;
+            #[cfg(unix)]
+            self.tree.update_view(view)?;
+        }
+        Ok(())
+    }
+}
