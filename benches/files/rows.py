@@ -340,6 +340,39 @@ def dataset(settings: Settings) -> Iterator[Figure]:
     yield Figure("a second run", "s", [(run("--dataset=data"), run()) for _ in range(settings.rounds)], Target(1.3))
 
 
+def in_project(lab: Lab, jobs: int, *words: str) -> tuple[float, float]:
+    """Runs jobs in `study`. Returns the seconds until the first result, and the milliseconds for each further one."""
+    begin = time.monotonic()
+    command = lab.launch(["each", f"--to=127.0.0.1:{lab.port}", *words, ":::", f"1..{jobs}"], Path("study"))
+    times = [time.monotonic() for _ in command.stdout or []]
+    expect(command.wait() == 0 and len(times) == jobs, f"all jobs of {words} succeed")
+    return times[0] - begin, 1000 * (times[-1] - times[0]) / (jobs - 1)
+
+
+def project(settings: Settings) -> Iterator[Figure]:
+    """time that --project adds in a large project / the local command, and --input . --output ."""
+    files, jobs = (10, 3) if settings.smoke else (10_000, 200)
+    for number in range(files):
+        write_random(Path(f"study/package{number // 100}/module{number}.py"), 2000)
+    lab = Lab(settings.node).start(1, 1)
+    first: list[tuple[float, float]] = []
+    further: list[tuple[float, float]] = []
+    in_project(lab, 2, "--project", "sh /dev/null; echo")
+    for version in range(settings.rounds):
+        Path("study/fit.sh").write_text(f"echo {version} | tee out$1")
+        settle(settings)
+        begin = time.monotonic()
+        subprocess.run(["sh", "fit.sh", "0"], cwd="study", check=True, stdout=subprocess.DEVNULL)
+        local = time.monotonic() - begin
+        until_first, ours = in_project(lab, jobs, "--project", "sh fit.sh")
+        Path("study/fit.sh").write_text(f"echo {version} again | tee out$1")
+        _, theirs = in_project(lab, jobs, "--input=.", "--output=.", "sh fit.sh")
+        first.append((until_first - local, local))
+        further.append((ours - theirs, theirs))
+    yield Figure(f"{files:,} files, added until the first result", "s", first, Target(2, "s"))
+    yield Figure(f"{files:,} files, added to each job", "ms", further, Target(5, "ms"))
+
+
 def settle(settings: Settings) -> None:
     """Keeps the writing of earlier data out of the next measurement."""
     if not settings.smoke:
@@ -347,5 +380,6 @@ def settle(settings: Settings) -> None:
 
 
 ROWS: dict[str, Callable[[Settings], Iterator[Figure]]] = {
-    row.__name__: row for row in [edit, start, neighbour, distance, tiny, memory, many, untouched, replace, dataset]
+    row.__name__: row
+    for row in [edit, start, neighbour, distance, tiny, memory, many, untouched, replace, dataset, project]
 }

@@ -229,8 +229,10 @@ fn a_partly_failed_run_is_repeated_on_the_old_files_or_refused() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn discarding_a_scratch_file_merges_the_jobs_without_running_them_again() {
-    for options in ["", "--batch plots --update"] {
+    let update = "--batch plots --update";
+    for (options, before) in [("", ""), (update, ""), ("", "touch 'R[1].pdf'"), (update, "touch 'R[1].pdf'")] {
         let project = MergeProject::new();
+        project.sh(0, before);
         let plot = format!(r#"$M {options} "echo {{}} | tee R\[1].pdf {{}}.out >> $PWD/../runs" ::: a b d/c"#);
         assert_contains(&project.sh(1, &plot), r"--discard 'R\[1\].pdf'");
         project.sh(0, &plot.replace("$M", r"$M --discard 'R\[1\].pdf'"));

@@ -54,6 +54,8 @@ mod mqtt;
 mod node;
 #[cfg(target_os = "linux")]
 mod processes;
+#[cfg(unix)]
+mod project;
 mod protocol;
 mod proxy;
 mod slurm;

@@ -15,6 +15,7 @@ mod joining;
 mod labs;
 mod loan_cuts;
 mod nat;
+mod project;
 mod sprints;
 #[path = "../support/mod.rs"]
 mod support;

@@ -62,7 +62,12 @@ fn the_tutorial_runs_as_printed() {
     assert!(steps.len() >= 20, "the page has {} commands", steps.len());
 
     let mut invitation = String::new();
+    let mut directories = MACHINES.map(|_| ".");
     for TutorialStep { machine, command, prints } in &steps {
+        if let Some(directory) = command.strip_prefix("cd ") {
+            directories[*machine] = directory;
+            continue;
+        }
         let mut line = command.clone();
         // The page abbreviates the invitation code, so substitute the real one.
         if let Some((shown, options)) = command.split_once("...").filter(|_| command.starts_with("mutirao join ")) {
@@ -71,9 +76,10 @@ fn the_tutorial_runs_as_printed() {
             line = format!("{invitation}{options}");
         }
         let not = if command.ends_with("# fails") { "!" } else { "" };
+        let directory = directories[*machine];
         let mut run = || {
-            let output =
-                networks[*machine].within(|| accounts[*machine].ok_as_guest(&format!("{not} {{ {line}\n}} 2>&1")));
+            let output = networks[*machine]
+                .within(|| accounts[*machine].ok_as_guest(&format!("cd {directory}; {not} {{ {line}\n}} 2>&1")));
             let output: Vec<String> = output.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
             if let Some(line) =
                 output.iter().map(|line| line.trim()).find(|line| matches("... join ...:9101/...", line))

@@ -86,7 +86,8 @@ impl EachFileArgs {
         if saved.merging_command.is_none() && !self.discard.is_empty() {
             return Err("--discard applies to merged outputs, so it needs --project or `--output .`".to_owned());
         }
-        PathPatterns::new(&self.discard).map_err(|error| format!("--discard: {error}"))?;
+        let discards = project.map_or_else(|| self.discard.clone(), |project| project.patterns(&self.discard));
+        PathPatterns::new(&discards).map_err(|error| format!("--discard: {error}"))?;
         let updated = job.update.then(|| job.options().batch.map(|batch| batch.to_string())).flatten();
         // Open the tracker before reading any files, because doing so may roll back the edits of a killed command.
         let open_edits =
@@ -96,6 +97,7 @@ impl EachFileArgs {
             edits: (project.is_some() || !self.output.is_empty()).then(open_edits),
             project: project.cloned(),
             project_jobs: None,
+            discards,
             saved,
             incidental: IncidentalFiles::default(),
             is_resumed: false,
@@ -147,6 +149,8 @@ pub(super) struct BatchPaths {
     /// The state for applying the jobs' file changes to the current directory, with `--output .`. That path is not
     /// listed in `outputs`.
     pub(super) merge: Option<Arc<OutputMerge>>,
+    /// The patterns of the outputs that are not merged.
+    pub(super) discards: Vec<String>,
     /// The project of `--project`. The templates of paths are relative to the user's directory in it, and all other paths
     /// to its root.
     project: Option<Project>,

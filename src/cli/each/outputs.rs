@@ -98,8 +98,7 @@ impl<'a> EachCollector<'a> {
         let mut collector = Collector::new(saver)?;
         collector.failures.project = project.cloned();
         if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
-            let discards = project.map_or_else(|| args.files.discard.clone(), |it| it.patterns(&args.files.discard));
-            merge.start(&plan.record.run, shared, &plan.content, &discards);
+            merge.start(&plan.record.run, shared, &plan.content, &paths.discards);
             project.iter().for_each(|project| merge.set_project(project));
             collector.saver.merges.push(Arc::clone(merge));
         }

@@ -12,6 +12,7 @@ use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_cli_support::CliResult;
 use mutirao_client::batches::supports_batch;
 use mutirao_client::engine::{BatchPlan, Error};
+use mutirao_files::scan::PathPatterns;
 use mutirao_wire::batch::digest;
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{After, JobOptions, Submit};
@@ -78,7 +79,7 @@ pub(super) fn examine_finished_jobs(template: &mut JobTemplate<'_>, inputs: &mut
     template.args.request.to.join()?;
     let ahead = inputs.peek(LOOK_AHEAD + edits.earlier_jobs(), EXAMINATION_TIMEOUT);
     let jobs = ahead.filter_map(|input| template.paths.foresee(&input, template.has_dependencies())).collect();
-    Ok(edits.prepare(jobs, &mut template.paths.saved)?)
+    Ok(edits.prepare(jobs, &PathPatterns::new(&template.paths.discards)?, &mut template.paths.saved)?)
 }
 
 /// Makes the plan resume the interrupted run that these inputs belong to, if there is one. `first` is the first job.
@@ -129,6 +130,9 @@ pub(super) fn resume(
                 !ahead.is_disjoint(&record.inputs)
             }
     });
+    // After an edit, this run takes the place of the stopped one, whose batch would otherwise stay incomplete.
+    let replaced = paths.edits.as_ref().and_then(|edits| edits.replaced_run()).filter(|run| *run != plan.record.run);
+    plan.record.discarded_run = plan.record.discarded_run.take().or(replaced);
     Ok(())
 }
 

@@ -228,7 +228,7 @@ impl JobSource for EachJobSource<'_> {
             match verdict {
                 SubmitVerdict::Accepted(id) => {
                     let BatchPaths { saved, merge, edits, .. } = &self.template.paths;
-                    edits.iter().for_each(|edits| edits.on_accepted(*number, id, self.template.args.detach));
+                    edits.iter().for_each(|edits| edits.on_accepted(*number, id, self.template.args.detach, saved));
                     if self.template.args.detach && !edits.as_ref().is_some_and(|edits| edits.is_skipped(id)) {
                         saved.postpone(id, &Vec::from_iter(outputs.iter().cloned().map(path_from_bytes)));
                         merge.iter().for_each(|merge| merge.postpone(id));

@@ -318,7 +318,7 @@ impl OutputSaver<'_> {
         let (edits, line) = self.edits.unzip();
         let is_ok = job.status == JobStatus::Ok;
         let mut took_result = false;
-        edits.into_iter().for_each(|edits| edits.on_accepted(0, &job.job_id, false));
+        edits.into_iter().for_each(|edits| edits.on_accepted(0, &job.job_id, false, self.saved));
         let is_saved = self.saved.saving(&job.job_id, if is_ok { self.files } else { &[] }, || {
             let edited = EditTracker::record(edits, (&job.job_id, line.unwrap_or_default()), self.saved, || {
                 let edited = match self.merge {

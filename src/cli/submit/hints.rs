@@ -43,10 +43,8 @@ fn script_command(script: &str) -> String {
         Some("sh" | "bash" | "sbatch" | "slurm" | "pbs") => "bash ",
         _ => "",
     };
-    // `submit` sends an input without its directories.
-    let sent = format!("./{}", path.file_name().unwrap_or_default().display());
-    printable(&format!("submit --wait --input {} -- {interpreter}{}", shell_word(script), shell_word(&sent)))
-        .to_string()
+    let start = if interpreter.is_empty() && !script.contains('/') { "./" } else { "" };
+    printable(&format!("submit --project -- {interpreter}{}", shell_word(&format!("{start}{script}")))).to_string()
 }
 
 /// Checks a service that nobody offers and that is named like a local file or program. A script such as `job.sh` is

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
+use mutirao_files::project::CONFLICTS_DIR;
 use mutirao_files::{FileEntry, Object};
 use mutirao_os::{FileStamp, PROGRAM, is_write_protected, nanoseconds_of};
 use mutirao_wire::text::bytes_text;
@@ -567,13 +568,6 @@ impl SavedOutputs {
         self.remove(&canonical(folder), &|entry| entry.source == FileSource::Written)
     }
 
-    /// Removes the unedited outputs below this canonical path, without mentioning them in the report.
-    pub(super) fn remove_quietly(&self, top: &Path) -> io::Result<()> {
-        let removed = self.remove(top, &|entry| entry.source == FileSource::Written);
-        self.state().removed.retain(|path| !path.starts_with(top));
-        removed
-    }
-
     /// Removes the obsolete outputs below `top` for which `is_selected` is true. Their journal entries stay until the
     /// next `--update`, so that files restored by an undo are still recognised as outputs.
     fn remove(&self, top: &Path, is_selected: &dyn Fn(&JournalEntry) -> bool) -> io::Result<()> {
@@ -602,7 +596,9 @@ impl SavedOutputs {
                 found => {
                     let failed = |error| io::Error::other(format!("cannot remove the old output {path:?}: {error}"));
                     self.files.remove(&path, found, OldVersionPolicy::Output).map_err(failed)?;
-                    removed.insert(path);
+                    if !path.iter().any(|part| part == CONFLICTS_DIR) {
+                        removed.insert(path);
+                    }
                 }
             }
         }

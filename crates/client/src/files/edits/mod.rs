@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use mutirao_files::TreePath;
+use mutirao_files::scan::PathPatterns;
 use mutirao_os::wall_clock;
 use mutirao_wire::batch::digest;
 use mutirao_wire::{BatchName, JobId};
@@ -58,6 +59,8 @@ struct EditTrackerState {
     /// The jobs that may edit files, by input number. Once accepted, they move to `accepted`, keyed by job id.
     unsent: HashMap<u64, EditJob>,
     accepted: HashMap<String, EditJob>,
+    /// An earlier run that had some of this one's inputs.
+    replaced_run: Option<String>,
     outcome: RepeatOutcome,
 }
 
@@ -164,8 +167,8 @@ impl EditTracker {
 
     /// Decides about the finished jobs that these would replace, before anything is sent. Those that must run again on
     /// the old versions of their files have their changes taken back. Returns whether any file was changed, so that the
-    /// inputs must be read again. After a refusal, nothing was changed, unless it says that a file cannot be restored.
-    pub fn prepare(&self, jobs: Vec<ForeseenJob>, saved: &mut SavedOutputs) -> Result<bool, RepeatRefusal> {
+    /// inputs must be read again. `discarded` matches the outputs that are not merged. After a refusal, nothing was changed, unless it says that a file cannot be restored.
+    pub fn prepare(&self, jobs: Vec<ForeseenJob>, discarded: &PathPatterns, saved: &mut SavedOutputs) -> Result<bool, RepeatRefusal> {
         let state = &mut *locked(&self.0);
         state.counts.clear();
         let mut judged = Vec::new();
@@ -173,6 +176,17 @@ impl EditTracker {
             let Some(earlier) = state.log.jobs.get(&new.input).cloned() else { continue };
             judged.extend(state.judge(&earlier, &new, has_dependencies).map(|judgement| (earlier, judgement)));
         }
+        // An update keeps the jobs that conflicted only if it finds the inputs that they were sent.
+        let cwd = canonical(Path::new("."));
+        let is_discarded = |path: PathBuf| {
+            path.strip_prefix(&cwd).ok().and_then(TreePath::from_path).is_some_and(|name| discarded.matches(&name, false))
+        };
+        for (earlier, judgement) in &mut judged {
+            if state.run.updated.is_some() && judgement.verdict == Verdict::Keep && earlier.edited_paths().any(is_discarded) {
+                judgement.verdict = Verdict::RunOnOldVersions;
+            }
+        }
+        state.replaced_run = judged.first().map(|(earlier, _)| earlier.run.clone());
         let with = |verdict| Vec::from_iter(judged.iter().filter(|(_, judgement)| judgement.verdict == verdict));
         state.refusal(&with(Verdict::Refuse)).map_or(Ok(()), Err)?;
         let outdated = if state.is_dry_run { Vec::new() } else { with(Verdict::RunOnOldVersions) };
@@ -182,6 +196,11 @@ impl EditTracker {
         }
         state.verdicts = judged.into_iter().map(|(earlier, judgement)| (earlier.input, judgement)).collect();
         Ok(has_changed)
+    }
+
+    /// The id of the unfinished run whose inputs [`EditTracker::prepare`] has found again.
+    pub fn replaced_run(&self) -> Option<String> {
+        locked(&self.0).replaced_run.clone()
     }
 
     /// Starts or resumes the run with this id.
@@ -236,9 +255,12 @@ impl EditTracker {
     }
 
     /// Records the job id for the input with this number. `is_detached` means that a later command will save its files.
-    pub fn on_accepted(&self, number: u64, id: &JobId, is_detached: bool) {
+    /// The unsaved outputs of an earlier job for that input are withdrawn, because they may be outdated.
+    pub fn on_accepted(&self, number: u64, id: &JobId, is_detached: bool, saved: &SavedOutputs) {
         let state = &mut *locked(&self.0);
         let Some(job) = state.unsent.remove(&number).map(|job| EditJob { id: id.to_string(), ..job }) else { return };
+        let replaced = state.log.jobs.get(&job.input).filter(|it| it.id != job.id && it.saved_at().is_none());
+        replaced.iter().for_each(|earlier| saved.set_undone(&earlier.id, true));
         // A command that waits may be killed, and then leaves the job to a later one too.
         state.store(job.clone());
         if !is_detached {
@@ -415,6 +437,9 @@ impl EditTrackerState {
             return Err(refuse(report.failed.into_iter().map(|(path, _)| path).collect()));
         }
         let changes = BTreeSet::from_iter(jobs.iter().flat_map(|(_, judgement)| &judgement.changes));
+        if changes.is_empty() {
+            return Ok(());
+        }
         note(&format!(
             "{} of the finished jobs run again, to pick up changes to {}. Their earlier results were moved to the trash",
             jobs.len(),

@@ -293,7 +293,7 @@ fn remove_conflict_folder(job: &JobId, saved: &SavedOutputs) {
     let folder = canonical(&folder_of(Path::new(CONFLICTS_DIR), job));
     if folder.is_dir() {
         // A folder that stays does no harm.
-        let _: io::Result<()> = saved.remove_quietly(&folder);
+        let _: io::Result<()> = saved.remove_folder(&folder);
         let _: Option<io::Result<()>> = folder.parent().map(|all| saved.files.remove_dir(all));
     }
 }
