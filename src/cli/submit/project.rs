@@ -12,7 +12,7 @@ use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_client::files::inputs::InputFiles;
 use mutirao_client::files::is_dash;
-use mutirao_client::project::Project;
+use mutirao_client::project::{Project, own_path_is_offered};
 use mutirao_client::project_run::{NoOwnPath, OwnPathCheck};
 use mutirao_client::user_files::undo::{LogSubject, project_root_of};
 use mutirao_wire::command::CommandSpec;
@@ -77,8 +77,8 @@ impl ProjectArgs {
         let project = self.get()?;
         project.upload_note(inputs).inspect(|line| eprintln!("{line}"));
         project.environments_note(inputs, bundle.is_some()).inspect(|note| eprintln!("note: {note}"));
-        let _master = to.open();
-        let mut own_path = OwnPathCheck::new(project, inputs, || None);
+        let master = to.open();
+        let mut own_path = OwnPathCheck::new(project, inputs, move || own_path_is_offered(&master));
         own_path.warning().inspect(|warning| eprintln!("warning: {warning}"));
         Some(ProjectJobs { spec: project.spec(bundle.and_then(|it| it.environment.as_deref()), false), own_path })
     }

@@ -168,7 +168,12 @@ impl EditTracker {
     /// Decides about the finished jobs that these would replace, before anything is sent. Those that must run again on
     /// the old versions of their files have their changes taken back. Returns whether any file was changed, so that the
     /// inputs must be read again. `discarded` matches the outputs that are not merged. After a refusal, nothing was changed, unless it says that a file cannot be restored.
-    pub fn prepare(&self, jobs: Vec<ForeseenJob>, discarded: &PathPatterns, saved: &mut SavedOutputs) -> Result<bool, RepeatRefusal> {
+    pub fn prepare(
+        &self,
+        jobs: Vec<ForeseenJob>,
+        discarded: &PathPatterns,
+        saved: &mut SavedOutputs,
+    ) -> Result<bool, RepeatRefusal> {
         let state = &mut *locked(&self.0);
         state.counts.clear();
         let mut judged = Vec::new();
@@ -179,10 +184,16 @@ impl EditTracker {
         // An update keeps the jobs that conflicted only if it finds the inputs that they were sent.
         let cwd = canonical(Path::new("."));
         let is_discarded = |path: PathBuf| {
-            path.strip_prefix(&cwd).ok().and_then(TreePath::from_path).is_some_and(|name| discarded.matches(&name, false))
+            path.strip_prefix(&cwd)
+                .ok()
+                .and_then(TreePath::from_path)
+                .is_some_and(|name| discarded.matches(&name, false))
         };
         for (earlier, judgement) in &mut judged {
-            if state.run.updated.is_some() && judgement.verdict == Verdict::Keep && earlier.edited_paths().any(is_discarded) {
+            if state.run.updated.is_some()
+                && judgement.verdict == Verdict::Keep
+                && earlier.edited_paths().any(is_discarded)
+            {
                 judgement.verdict = Verdict::RunOnOldVersions;
             }
         }
