@@ -28,7 +28,7 @@ const CASES: [(&str, &str); 7] = [
     ("", "sort {} > outputs/$(wc -l < {}).sorted; ls inputs/"),
     ("", "gzip -n {}"),
     ("--dataset ../data", "sort {} > ../results/$(wc -l < {})"),
-    ("--checkpoint state", "cp {} state; mv state $(wc -l < {}).state"),
+    ("--checkpoint state", "echo 7 > state; sort {} > {}.sorted"),
     ("", "cat ROOT/rate {} > ROOT/results/$(wc -l < {})"),
     ("", "basename \"$PWD\"; : {}"),
 ];
