@@ -81,7 +81,9 @@ class Caller:
         return any(is_within(path, prefix) for prefix in self.conda)
 
     def _without_other_pythons(self, entries: list[str]) -> list[str]:
-        return [entry for entry in entries if self._is_of_conda(entry) or not _sources.is_installed(entry)]
+        # The standard library of a venv is outside its directory.
+        kept = {entry for entry in entries if self._is_of_conda(entry) or _sources.is_standard(entry)}
+        return [entry for entry in entries if entry in kept or not _sources.is_installed(entry)]
 
     def follow(self, present: tuple[str, bytes]) -> None:
         """Call it before each call, in the call's directory, with what `Private.present` has returned."""

@@ -79,6 +79,13 @@ class Package:
             platform = re.sub(r"\W", "_", sysconfig.get_platform())
         return f"{self.stem()}-{'py3' if abi == 'none' else python}-{abi}-{platform}.whl"
 
+    def usable_wheel_name(self, files: Iterable[str] = ()) -> str:
+        """For a package of this very Python. Some have the tag of another one, although they work with any."""
+        name = self.wheel_name(files)
+        stem, python, abi, platform = name.rsplit("-", 3)
+        is_own = abi == "none" or "abi3" in abi or f"p{sys.version_info[0]}{sys.version_info[1]}" in python
+        return name if is_own else f"{stem}-py3-none-{platform}"
+
     def stem(self) -> str:
         return f"{self.name.replace('-', '_')}-{self.version}"
 
@@ -100,6 +107,8 @@ class Package:
         files = self.metadata()
         name = f"{self.stem()}.dist-info/METADATA"
         text = re.sub(r"(?m)^Version: .*", f"Version: {version}", files[name].decode(), count=1)
+        # It works here, whatever its limits are.
+        text = re.sub(r"(?m)^Requires-Python: .*\n", "", text)
         text = BY_ADDRESS.sub(lambda need: need[1] if plain(need[2]) in present else need[0], text)
         write_wheel(path, {**files, name: text.encode()})
         return path

@@ -98,7 +98,7 @@ def _wheels_on(
     wheels = list(place.glob("*.whl"))
     for package in (installed[_name_of(outline)] for outline in place.glob("*.outline")):
         files = _with_sources(package, may_leave_lab) if package.project else package.files()
-        wheels.append(_wheels.packed(package.wheel_name(files), files))
+        wheels.append(_wheels.packed(package.usable_wheel_name(files), files))
     for wheel in wheels:
         if not target.runs(wheel.name):
             raise SetupError(

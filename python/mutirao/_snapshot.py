@@ -4,7 +4,8 @@ The program `mutirao` embeds this module and runs `main` with the environment's 
 library and embedded modules. It reads `request.json`, and prints its answer as JSON.
 
 An editable package keeps the *hooks* that make it importable: `.pth` files and import finders. Their paths are
-rewritten to point below the environment's directory `projects`, to which workers copy the sources.
+rewritten to point below the environment's directory `projects`, to which workers copy the sources. If jobs
+have a copy of the project, the hooks look there first.
 """
 
 from __future__ import annotations
@@ -33,10 +34,19 @@ _PATH_LINE = re.compile(r"(?m)^/.*\S")
 # `.git` and `.env` of a linked checkout. Hidden directories of shared libraries are needed.
 _NOT_SENT = re.compile(r"_virtualenv\.(py|pth)|.*\.egg-link|(.*/)?\.(?!(dy)?libs/).*")
 
+# Code for the existing paths of a source in the job's copy of the project. A worker of release 0.6.0 sets only `FILES`.
+_IN_JOB = (
+    "(lambda os: [path for root in list(filter(None, map(os.getenv, ['JOB_PROJECT', 'MUTIRAO_FILES', 'FILES'])))[:1] "
+    "for path in [root + {0!a}] if os.path.exists(root + {1!a})])(__import__('os'))"
+)
+
 
 class Snapshot:
-    def __init__(self, has_python_2: bool, withheld: set[Path]) -> None:
-        """The `withheld` files are sent only if a package has installed them."""
+    def __init__(self, has_python_2: bool, withheld: set[Path], job_root: Path | None) -> None:
+        """The `withheld` files are sent only if a package has installed them. Jobs have a copy of `job_root`."""
+        self._job_root = job_root
+        # The names of the packages that hide those of later directories.
+        self.hiding: set[str] = set()
         self._withheld = withheld
         self.left_out: set[str] = set()
         self._python_tag = "py2" if has_python_2 else "py3"
@@ -51,7 +61,8 @@ class Snapshot:
             if package.info / "RECORD" in wanted and package.version and (package.text("WHEEL") or package.project):
                 files = package.files()
                 loose.difference_update(files.values())
-                self._add_package(package, files)
+                if package.name not in self.hiding:
+                    self._add_package(package, files)
         named: Files = {path.relative_to(site).as_posix(): path for path in loose}
         named = {name: it for name, it in named.items() if not OF_THE_INSTALLER.search(name)}
         named = {name: it for name, it in named.items() if not _NOT_SENT.fullmatch(name)}
@@ -87,6 +98,7 @@ class Snapshot:
         top = os.path.commonpath([*real.values(), *([project] if project else [])])
         targets = {path: os.path.normpath(os.path.join(name, os.path.relpath(real[path], top))) for path in places}
         package = name.replace("-", "_")
+        in_job = {path: code for path in places if (code := self._code_in_job(real[path], places[path][0].name))}
         for path, found in sorted(places.items()):
             for source in (real[path].with_name(file.name) for file in found):
                 # setuptools links the files of a strict editable install below `build`, which is usually ignored.
@@ -96,18 +108,27 @@ class Snapshot:
                 has_only_code = source != project and (is_package or is_in_project and path in search_path)
                 root = {"path": str(source), "project": str(project if is_in_project else source)}
                 target = targets[path] + source.name.removeprefix(Path(path).name)
-                self.roots.append({**root, "target": target, "top_package": None if has_only_code else package})
+                top_package = None if has_only_code else package
+                self.roots.append({**root, "target": target, "top_package": top_package, "is_in_job": path in in_job})
 
         def in_code(found: re.Match[str]) -> str:
             target = targets.get(found[2])
-            return f"(__import__('sys').prefix + {f'/projects/{target}'!a})" if target else found[0]
+            code = f"(__import__('sys').prefix + {f'/projects/{target}'!a})" if target else found[0]
+            return f"({in_job[found[2]]} + [{code}])[0]" if found[2] in in_job else code
 
         def in_list(found: re.Match[str]) -> str:
-            return f"../../../projects/{targets[found[0]]}" if found[0] in targets else found[0]
+            line = f"../../../projects/{targets[found[0]]}" if found[0] in targets else found[0]
+            return f"import sys; sys.path += {in_job[found[0]]}\n{line}" if found[0] in in_job else line
 
         for hook, text in texts.items():
             text = _QUOTED_PATH.sub(in_code, text)
             files[hook] = os.fsencode(_PATH_LINE.sub(in_list, text) if hook.endswith(".pth") else text)
+
+    def _code_in_job(self, path: Path, file_name: str) -> str | None:
+        """`file_name` is the name of `path` with its extension, if the hook leaves that out."""
+        if not self._job_root or not path.is_relative_to(self._job_root):
+            return None
+        return _IN_JOB.format(*(str(it).removeprefix(str(self._job_root)) for it in (path, path.with_name(file_name))))
 
 
 def _sources_at(text: str) -> list[Path]:
@@ -139,9 +160,16 @@ def _without_urls(files: Files) -> Files:
 
 def _answer(request: dict[str, Any]) -> dict[str, Any]:
     has_python_2 = any(Path(site).parent.name.startswith("python2") for site in request["sites"])
-    snapshot = Snapshot(has_python_2, set(map(Path, request["withheld"])))
+    job_root = request["project"] and Path(request["project"])
+    snapshot = Snapshot(has_python_2, set(map(Path, request["withheld"])), job_root)
     wanted = set(map(Path, request["files"]))
-    loose = {name: file for site in request["sites"] for name, file in snapshot.add_site(Path(site), wanted).items()}
+    loose: Files = {}
+    for site in request["sites"]:
+        if site in request["overlays"]:
+            snapshot.add_site(Path(site), {path for path in wanted if path.name == "RECORD"})
+            snapshot.hiding.update(Package(info).name for info in Path(site).glob("*.dist-info"))
+        else:
+            loose.update(snapshot.add_site(Path(site), wanted))
     if loose:
         files: Files = {f"{_LOOSE}.data/purelib/{name}": file for name, file in loose.items()}
         files[f"{_LOOSE}.dist-info/METADATA"] = b"Metadata-Version: 2.1\nName: mutirao-loose-files\nVersion: 0\n"

@@ -104,9 +104,16 @@ def globals_of(name: str) -> dict[str, Any]:
 
 def is_installed(path: str) -> bool:
     """Whether it belongs to Python or to an installed package."""
-    return (path + os.sep).startswith(_STANDARD) or not {"site-packages", "dist-packages"}.isdisjoint(
-        path.split(os.sep)
-    )
+    return (path + os.sep).startswith(_STANDARD) or _is_of_package(path)
+
+
+def is_standard(path: str) -> bool:
+    """Whether it belongs to this Python's standard library."""
+    return (path + os.sep).startswith(_STANDARD) and not _is_of_package(path)
+
+
+def _is_of_package(path: str) -> bool:
+    return not {"site-packages", "dist-packages"}.isdisjoint(path.split(os.sep))
 
 
 def _is_own(name: object, path: object) -> bool:

@@ -57,7 +57,7 @@ def install(wheels: list[Path], site: Path, pip: Path) -> None:
 
 
 def _run_pip(wheels: list[Path], site: Path, pip: Path) -> None:
-    options = [f"--target={site}", "-r", "wheels.txt", "--quiet"]
+    options = [f"--target={site}", "-r", "wheels.txt", "--quiet", "--ignore-requires-python"]
     options += ["--no-index", "--no-deps", "--no-compile", "--no-cache-dir", "--disable-pip-version-check"]
     with tempfile.TemporaryDirectory(dir=site.parent) as work:
         if pip.is_file():

@@ -1,6 +1,6 @@
 """`--software` and `software=`, with real uv and pip, on a worker and a sandboxed neighbour that have no packages.
 
-The tests with pixi and conda-forge download about 1 GB, and run only in `.ci/run software`.
+The slow tests, of which those with pixi and conda-forge download about 1 GB, run only in `.ci/run software`.
 """
 
 import base64
@@ -226,9 +226,64 @@ def test_calls_run_in_a_project_whose_python_is_the_callers(monkeypatch):
     sh("uv lock")
     code = "__import__('six').__version__, __import__('study').WORD, __import__('importlib').util.find_spec('pytest')"
     with mutirao.Executor(software=".") as executor:
+        assert executor.submit(eval, "__import__('colorsys').ONE_THIRD", {}).result() == 1 / 3
         assert executor.submit(eval, code, {}).result() == ("1.16.0", "own", None)
     with pytest.raises(mutirao.SetupError, match="software="):
         mutirao.Executor(requirements="pyproject.toml")
+
+
+@pytest.mark.parametrize("backend, package", [("uv_build", "src/study"), ("setuptools", "study")])
+def test_a_job_that_has_its_project_imports_editable_packages_from_there(everywhere, program, backend, package):
+    more = "[tool.uv.sources]\nhelper = { path = '../helper', editable = true }"
+    write(
+        {
+            "pyproject.toml": manifest("study", backend, "helper", more=more),
+            f"{package}/__init__.py": "from .made import WORD",
+            f"{package}/made.py": "WORD = 'made'",
+            ".gitignore": "made.py",
+            ".mutiraoignore": ".venv",
+            "../helper/pyproject.toml": manifest("helper", "uv_build"),
+            "../helper/src/helper/__init__.py": "",
+            "scripts/main.py": "import os, helper, study; print(os.path.relpath(study.__file__), study.WORD)",
+            "main.py": "import study",
+        }
+    )
+    sh("uv sync")
+    assert everywhere(". --input .", "FILES=other python scripts/main.py") == f"{package}/__init__.py made\n"
+    for _ in range(2):
+        line = f"{program} submit --wait --attempts 1 --software . --input main.py -- python main.py"
+        assert sh(line, code=1).count("To send one") == 1
+
+
+@large
+def test_a_venv_precedes_the_requirements_whatever_its_metadata_says(everywhere, program):
+    sh("uv venv venv && uv pip install --python venv six docopt pyflakes")
+    [site] = Path("venv").glob("lib/*/site-packages")
+    for package, file, old, new in [
+        ("pyflakes", "WHEEL", "-none-any", "-cp36m-linux_sbsa"),
+        ("six", "METADATA", "Requires-Python: ", "Requires-Python: <3.8, "),
+        ("docopt", "METADATA", "\nVersion:", "\nRequires-Dist: other (>=1.*) ; extra == 'a'\nVersion:"),
+    ]:
+        [path] = site.glob(f"{package}-*/{file}")
+        text = path.read_text()
+        # uv links the file from its cache.
+        path.unlink()
+        path.write_text(text.replace(old, new))
+    write({"requirements.txt": "absent-from-every-index", "main.py": VERSIONS + "import six, docopt"})
+    assert everywhere(".", "python main.py && pyflakes --help >/dev/null") == sh("venv/bin/python main.py")
+    told = sh(f"{program} tool software . 2>&1")
+    assert "software: using venv" in told and "does not have absent-from-every-index" in told
+
+    write({"requirements.txt": "six", "venv/pyvenv.cfg": "include-system-site-packages = true"})
+    told = sh(f"{program} tool software --interpreter {SYSTEM_PYTHON} . 2>&1")
+    assert "jobs cannot get venv" in told and "software: using requirements.txt" in told
+
+
+def test_jobs_get_the_packages_of_uv_run_with(program):
+    write({"pyproject.toml": manifest("study", "uv_build", "six"), "src/study/__init__.py": ""})
+    write({"main.py": "import docopt, six, study; print(six.__version__)"})
+    submit = f"{program} submit --wait --software . --input main.py -- python main.py"
+    assert sh(f"uv run --with docopt --with six==1.15.0 {submit}") == "1.15.0\n"
 
 
 @large

@@ -119,7 +119,7 @@ fn run_command() -> CliResult {
     if !command.waits_for_children() {
         mutirao_process::tree::adopt_orphans();
     }
-    command.run(program_name)
+    command.run(program_name).inspect(|code| software::explain_exit(*code))
 }
 
 /// Makes writes beyond `ulimit -f` return an error instead of killing the process. This installs a handler rather than

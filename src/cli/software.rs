@@ -3,6 +3,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -10,7 +11,7 @@ use clap::Args;
 use indicatif::{DecimalBytes, ProgressBar, ProgressFinish};
 use mutirao_cli_support::CliResult;
 use mutirao_client::files::bundle::SoftwareBundle;
-use mutirao_software::{DownloadProgress, SoftwareReporter, SoftwareRequest, StepDisplay};
+use mutirao_software::{DownloadProgress, ProjectCopy, SoftwareReporter, SoftwareRequest, StepDisplay};
 use serde_json::json;
 
 use super::exit;
@@ -19,6 +20,9 @@ use super::output::command_output::CommandOutput;
 /// Whether this command uploads a software bundle. If so, file transfers print periodic progress lines when there is no
 /// progress bar.
 pub(crate) static SENDS_BUNDLE: AtomicBool = AtomicBool::new(false);
+
+/// The [`SoftwareBundle::failure_note`] of this command's bundle.
+static FAILURE_NOTE: OnceLock<String> = OnceLock::new();
 
 /// The delay before a step's first progress line, and the interval between later ones.
 const FIRST_LINE_SECS: u64 = 1;
@@ -59,6 +63,10 @@ pub(crate) struct SoftwareArgs {
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
     variables_from: Option<PathBuf>,
 
+    /// Import editable packages from the jobs' copy of this directory
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
+    sources_in: Option<PathBuf>,
+
     /// Choose the versions again, unless they are locked or installed
     #[arg(long)]
     solve_again: bool,
@@ -73,26 +81,50 @@ pub(crate) fn run(args: &SoftwareArgs) -> CliResult {
         python: args.python.as_deref(),
         interpreter: args.interpreter.as_deref(),
         variables_from: args.variables_from.as_deref(),
+        project: args.sources_in.as_deref().map(ProjectCopy::Input),
         ..request(&args.path, false, args.solve_again)
     })
 }
 
 /// Builds the request to bundle the path given by `--software`, or by `--conda` if `is_conda_file` is set.
 pub(crate) fn request(path: &Path, is_conda_file: bool, solve_again: bool) -> SoftwareRequest<'_> {
-    SoftwareRequest { path, is_conda_file, python: None, interpreter: None, variables_from: None, solve_again }
+    SoftwareRequest {
+        path,
+        is_conda_file,
+        python: None,
+        interpreter: None,
+        variables_from: None,
+        solve_again,
+        project: None,
+    }
 }
 
 /// Prepares a bundle, and prints its path, packages and requirements. Returns the exit code.
 fn print_bundle(request: SoftwareRequest<'_>) -> CliResult {
     let bundle = prepare(request).map_err(|error| format!("{}: {error}", request.path.display()))?;
+    let sources = Vec::from_iter(bundle.project_sources.iter().map(|path| path.to_string_lossy()));
     let line = json!({"PATH": bundle.path.to_string_lossy(), "CONDA": {"id": bundle.id},
-        "NEEDS": bundle.needs, "PACKAGES": bundle.packages()});
+        "NEEDS": bundle.needs, "PACKAGES": bundle.packages(), "SOURCES": sources});
     Ok(CommandOutput::line(line.to_string(), exit::OK).print())
 }
 
 /// Calls [`mutirao_software::prepare`] with progress reporting.
 pub(crate) fn prepare(request: SoftwareRequest<'_>) -> io::Result<SoftwareBundle> {
-    mutirao_software::prepare(request, SoftwareReporter { line: |line| eprintln!("{line}"), step: show_step })
+    let reporter = SoftwareReporter { line: |line| eprintln!("{line}"), step: show_step };
+    let bundle = mutirao_software::prepare(request, reporter)?;
+    if let Some(note) = &bundle.failure_note {
+        FAILURE_NOTE.get_or_init(|| note.clone());
+    }
+    Ok(bundle)
+}
+
+/// Reminds the user of the files that the jobs have lacked, if the command ends with the `code` of a failure.
+pub(crate) fn explain_exit(code: u8) {
+    if let Some(note) = FAILURE_NOTE.get()
+        && code != exit::OK
+    {
+        eprintln!("{note}");
+    }
 }
 
 fn show_step(what: &str) -> StepDisplay<'_> {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_client::files::bundle::{INSTALLER, SoftwareBundle};
-use mutirao_files::local::with_path;
+use mutirao_files::local::{create_symlink, with_path};
 use mutirao_os::{CommitMode, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
@@ -20,9 +20,13 @@ use tempfile::{NamedTempFile, TempDir};
 use super::SoftwareReporter;
 use crate::conda::installer::is_self_contained;
 use crate::conda::solved_list::SolvedList;
+use crate::installed::names_in;
 
 const MAX_LISTS: usize = 1000;
 const MAX_BUNDLES: usize = 8;
+
+/// How many variants are kept beside a bundle.
+const MAX_VARIANTS: usize = 4;
 
 /// A bundle is not evicted for this long after its last use, because it may still be uploading to a master.
 const IN_USE_PERIOD: Duration = Duration::from_secs(600);
@@ -129,6 +133,32 @@ impl BundleCache {
         trim(&self.bundles(), MAX_BUNDLES)?;
         SoftwareBundle::open(&dir.join(BUNDLE), list.needs.clone())
     }
+}
+
+/// A bundle with the entries that `fill` writes, and with links to the others of `base`. `key` stands for the former.
+pub(crate) fn variant_of(
+    base: SoftwareBundle,
+    key: u64,
+    fill: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<SoftwareBundle> {
+    let variants = base.path.with_file_name("edited");
+    let dir = variants.join(format!("{key:016x}"));
+    if !dir.exists() {
+        fs::create_dir_all(&variants)?;
+        let staging = tempfile::tempdir_in(&variants)?;
+        let bundle = staging.path().join(BUNDLE);
+        fs::create_dir(&bundle)?;
+        fill(&bundle)?;
+        set_fixed_times(&bundle)?;
+        for name in names_in(&base.path).difference(&names_in(&bundle)) {
+            create_symlink(base.path.join(name).as_os_str().as_encoded_bytes(), &bundle.join(name))?;
+        }
+        // Another command may have been quicker.
+        fs::rename(staging.path(), &dir).or_else(|error| if dir.exists() { Ok(()) } else { Err(error) })?;
+    }
+    drop(NamedTempFile::new_in(&dir));
+    trim(&variants, MAX_VARIANTS)?;
+    SoftwareBundle::open(&dir.join(BUNDLE), base.needs)
 }
 
 /// Evicts all but the `limit` most recently used entries, sparing any that may still be in use.

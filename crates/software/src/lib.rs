@@ -5,8 +5,9 @@
 //!
 //! ```text
 //!   source        recognises what a path is
+//!   choice        chooses among the environments and files of a directory
 //!   conda         solves an environment file;  requirements: reads pip's files
-//!   managers      has uv, pixi or pip install a project, a script or a requirements file
+//!   managers      has uv or pip install a project, a script or a requirements file;  pixi: the same for pixi
 //!   installed     collects an installed venv or conda environment
 //!   cache         stores lists and bundles
 //!   step          runs a program, and reports its progress
@@ -16,20 +17,24 @@
 //! may include tokens. Errors do not name the user's path, and mean that nothing was sent.
 
 mod cache;
+mod choice;
 mod conda;
 mod installed;
 mod managers;
+mod pixi;
 mod requirements;
 mod source;
 mod step;
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{env, io};
 
 use cache::BundleCache;
 use conda::environment_file::EnvironmentFile;
 use installed::InstalledEnvironment;
 use mutirao_client::files::bundle::SoftwareBundle;
+use mutirao_wire::project::ROOT_VARIABLE;
+use mutirao_wire::text::printable;
 use source::SoftwareSource;
 pub use step::{DownloadProgress, SoftwareReporter, StepDisplay};
 
@@ -47,33 +52,135 @@ pub struct SoftwareRequest<'a> {
     pub variables_from: Option<&'a Path>,
     /// Whether to choose the versions again, if they do not come from a lock file or an installed environment.
     pub solve_again: bool,
+    /// The directory of which each job has a copy. Jobs import the editable packages below it from that copy.
+    pub project: Option<ProjectCopy<'a>>,
+}
+
+/// The canonical path of a directory that jobs get, and how they get it.
+#[derive(Clone, Copy, Debug)]
+pub enum ProjectCopy<'a> {
+    /// As with `--project`, so that the worker names it in [`ROOT_VARIABLE`].
+    Project(&'a Path),
+    /// As with `--input .`, which older workers support too.
+    Input(&'a Path),
+}
+
+impl<'a> ProjectCopy<'a> {
+    fn root(self) -> &'a Path {
+        let (ProjectCopy::Project(root) | ProjectCopy::Input(root)) = self;
+        root
+    }
+}
+
+/// A path in the project at `root`, as the value of a bundle's variable. The worker fills in the root.
+fn in_job(root: &Path, path: &Path) -> Option<String> {
+    let below = path.strip_prefix(root).ok()?.iter().map(|part| format!("/{}", part.display()));
+    Some(format!("${{{ROOT_VARIABLE}}}{}", String::from_iter(below)))
 }
 
 /// The path from which a project's software is [prepared](prepare): the nearest directory from `start` up to `root` that
-/// describes some. `None` if the project has none, so that its jobs use the workers' programs.
+/// has an environment or describes software, or else the active environment. `None` if the jobs use the workers'
+/// programs.
 pub fn of_project(root: &Path, start: &Path) -> Option<PathBuf> {
-    let mut above = start.ancestors().take_while(|dir| dir.starts_with(root));
-    above.find(|dir| SoftwareSource::at(dir).is_ok()).map(Path::to_owned)
+    choice::of_project(root, start, choice::active_environment(None).as_deref())
 }
 
-/// Returns the bundle for a request. If nothing has changed since the last one, nothing is solved or downloaded.
+/// A warning for a project without software, if it has a description that [`of_project`] has passed over.
+pub fn why_project_has_none(root: &Path, start: &Path) -> Option<String> {
+    let why = choice::why_none(root, start)?;
+    Some(printable(&format!("warning: jobs use the workers' own programs and packages, because {why}")))
+}
+
+/// Returns the bundle for a request. If nothing has changed since the last one, nothing is solved or downloaded. For a
+/// project's directory, a line names the choice.
 pub fn prepare(request: SoftwareRequest<'_>, reporter: SoftwareReporter) -> io::Result<SoftwareBundle> {
-    let source = match request.is_conda_file {
-        true => SoftwareSource::conda_file(request.path)?,
-        false => SoftwareSource::at(request.path)?,
+    if request.is_conda_file {
+        return collect(&SoftwareSource::conda_file(request.path)?, request, reporter);
+    }
+    let described = SoftwareSource::at(request.path);
+    let is_named = !matches!(request.project, Some(ProjectCopy::Project(_)));
+    if !request.path.is_dir() || is_named && choice::is_installed(request.path) {
+        return collect(&described?, request, reporter);
+    }
+    let dir = &request.path.canonicalize()?;
+    let active = choice::active_environment(request.interpreter);
+    let has_manager = match &described {
+        Ok(SoftwareSource::UvProject(_)) => managers::tool("uv").is_some(),
+        Ok(SoftwareSource::PixiProject(_)) => managers::tool("pixi").is_some(),
+        Ok(SoftwareSource::Installed(_)) => true,
+        _ => described.is_err() && source::is_locked(dir),
     };
+    let installed = if has_manager { None } else { choice::installed_for(dir, active.as_deref()) };
+    let warn = |text: String| (reporter.line)(&format!("warning: {text}"));
+    let (bundle, source) = match installed.map(SoftwareSource::Installed) {
+        None => described.and_then(|file| Ok((collect(&file, request, reporter)?, file)))?,
+        Some(own) => match (collect(&own, request, reporter), described) {
+            (Ok(bundle), file) => {
+                file.ok().and_then(|file| differences(&file, own.path())).into_iter().for_each(warn);
+                (bundle, own)
+            }
+            (Err(error), Ok(file)) => {
+                warn(format!("jobs cannot get {}, so their packages may differ: {error}", shown(own.path())));
+                (collect(&file, request, reporter)?, file)
+            }
+            (Err(error), Err(_)) => return Err(io::Error::other(format!("{}: {error}", shown(own.path())))),
+        },
+    };
+    let chosen = bundle.environment.as_deref().unwrap_or(source.path());
+    let is_chosen = |active: &Path| bundle.environment.as_ref().is_some_and(|own| choice::is_same(own, active));
+    let other = active.filter(|active| !is_chosen(active)).map(|it| format!(", not the active {}", shown(&it)));
+    (reporter.line)(&format!("software: using {}{}", shown(chosen), other.unwrap_or_default()));
+    Ok(bundle)
+}
+
+/// A warning if the environment at `prefix` may not be what its project's `file` describes.
+fn differences(file: &SoftwareSource, prefix: &Path) -> Option<String> {
+    let own = shown(prefix);
+    match file {
+        SoftwareSource::UvProject(_) => Some(format!("uv is not on the PATH, so {own} may not match uv.lock")),
+        SoftwareSource::PixiProject(_) => Some(format!("pixi is not on the PATH, so {own} may not match pixi.lock")),
+        SoftwareSource::Requirements(file) => {
+            let unmet = step::listed(&choice::unmet(file, prefix).filter(|unmet| !unmet.is_empty())?);
+            Some(format!("{own} does not have {unmet} as {} requires; to use that file, name it", shown(file)))
+        }
+        _ => None,
+    }
+}
+
+/// A path for a message, relative if it is below the current directory.
+fn shown(path: &Path) -> String {
+    let below = env::current_dir().ok().and_then(|dir| path.strip_prefix(dir).ok());
+    printable(&below.filter(|path| !path.as_os_str().is_empty()).unwrap_or(path).to_string_lossy())
+}
+
+fn collect(
+    source: &SoftwareSource,
+    request: SoftwareRequest<'_>,
+    reporter: SoftwareReporter,
+) -> io::Result<SoftwareBundle> {
     let cache = &BundleCache::for_current_user()?;
+    let named_root = match request.project {
+        Some(ProjectCopy::Project(root)) => Some(root),
+        _ => None,
+    };
     let mut environment = match source {
-        SoftwareSource::CondaFile(file) => return conda::prepare(&file, request.python, request.solve_again, reporter),
-        SoftwareSource::Installed(prefix) => InstalledEnvironment::at(&prefix)?,
-        SoftwareSource::UvProject(dir) => managers::uv_project(&dir, cache, reporter)?,
-        SoftwareSource::PixiProject(manifest) => managers::pixi_project(&manifest, reporter)?,
-        SoftwareSource::Script(file) => managers::script(&file, request.solve_again, reporter)?,
-        SoftwareSource::Requirements(file) => managers::requirements(&file, request, cache, reporter)?,
+        SoftwareSource::CondaFile(file) => return conda::prepare(file, request, reporter),
+        SoftwareSource::Installed(prefix) => match source::pixi_manifest_of(prefix) {
+            Some(manifest) => pixi::installed(prefix, &manifest, named_root, reporter)?,
+            None => InstalledEnvironment::at(prefix)?,
+        },
+        SoftwareSource::UvProject(dir) => managers::uv_project(dir, cache, reporter)?,
+        SoftwareSource::PixiProject(manifest) => pixi::locked(manifest, named_root, reporter)?,
+        SoftwareSource::Script(file) => managers::script(file, request.solve_again, reporter)?,
+        SoftwareSource::Requirements(file) => managers::requirements(file, request, cache, reporter)?,
     };
     if let Some(file) = request.variables_from {
         environment.variables = EnvironmentFile::read(file, None)?.variables;
     }
+    environment.project = request.project.map(|project| project.root().to_owned());
+    environment.overlays = environment.origin.as_deref().map(managers::uv_overlays).unwrap_or_default();
     request.python.map_or(Ok(()), |wanted| environment.expect_python(wanted))?;
-    environment.bundle(cache, reporter)
+    let mut bundle = environment.bundle(cache, reporter)?;
+    bundle.environment = environment.origin;
+    Ok(bundle)
 }

@@ -11,11 +11,11 @@ use std::{env, fs, io};
 use mutirao_os::fingerprints::find_program;
 use mutirao_os::remove_all;
 use mutirao_wire::batch::digest;
-use serde::Deserialize;
 
 use crate::cache::BundleCache;
+use crate::choice::is_same;
 use crate::conda::environment_file::{package_name, read_text};
-use crate::installed::InstalledEnvironment;
+use crate::installed::{InstalledEnvironment, pins_in};
 use crate::requirements::PipRequirements;
 use crate::source::uv_workspace;
 use crate::step::listed;
@@ -31,13 +31,19 @@ for entry in sys.path[1:]:
         print(os.path.basename(info)[:-10].replace('-', '==', 1))
 ";
 
+/// The first release of uv that can compare an environment with its lock file.
+const OLDEST_UV: &str = "0.6.10";
+
+/// The packages that calls bring along anyway.
+const SENT_WITH_CALLS: [&str; 3] = ["mutirao", "cloudpickle", "joblib"];
+
 /// Locates one of the user's tools. An activated environment names its tool in a variable such as `PIXI_EXE`.
 pub(crate) fn tool(name: &str) -> Option<PathBuf> {
     let named = env::var_os(format!("{}_EXE", name.to_uppercase())).map(PathBuf::from);
     named.filter(|path| path.is_file()).or_else(|| find_program(name, &env::var_os("PATH")?))
 }
 
-fn command_for(name: &str, dir: &Path) -> io::Result<Command> {
+pub(crate) fn command_for(name: &str, dir: &Path) -> io::Result<Command> {
     let missing = format!("{name} is not on the PATH; install it, or name the directory of an installed environment");
     let mut command = Command::new(tool(name).ok_or_else(|| io::Error::other(missing))?);
     // Another active environment has no part in it.
@@ -64,9 +70,23 @@ pub(crate) fn uv_project(
     if own.exists() && uv(&own, "checking the environment", &["sync", "--locked", "--inexact", "--check"]).is_ok() {
         return InstalledEnvironment::at(&own);
     }
+    if own.exists() && !uv(&own, "checking uv", &["sync", "--help"])?.contains("--check") {
+        let mut environment = InstalledEnvironment::at(&own)?;
+        let what = format!("jobs get {} as it is, which may not match uv.lock", own.display());
+        environment.warnings.push(format!("{what}; checking that needs uv {OLDEST_UV} or later"));
+        return Ok(environment);
+    }
     let private = cache.private_environment(&key_of(&[dir]))?;
     uv(&own, "checking that uv.lock is up to date", &["lock", "--locked"])?;
-    uv(&private, "installing the locked packages", &["sync", "--locked"])?;
+    // `uv run` keeps the Python of an existing environment, if the project allows that version.
+    let found = uv(&own, "finding the project's Python", &["python", "find"]).unwrap_or_default();
+    let mut sync = vec!["sync", "--locked"];
+    if Path::new(found.trim()).ancestors().nth(2).is_some_and(|it| is_same(it, &own))
+        && env::var_os("UV_PYTHON").is_none()
+    {
+        sync.extend(["--python", found.trim()]);
+    }
+    uv(&private, "installing the locked packages", &sync)?;
     let mut environment = InstalledEnvironment::at(&private)?;
     if own.exists() {
         let advice = "run `uv sync`, or name that directory to send it as it is";
@@ -74,7 +94,23 @@ pub(crate) fn uv_project(
             .warnings
             .push(format!("jobs get the packages of uv.lock, which differ from {}; {advice}", own.display()));
     }
+    environment.origin = Some(own);
     Ok(environment)
+}
+
+/// The site-packages directories that a surrounding `uv run --with` has put before those of the environment at `prefix`.
+pub(crate) fn uv_overlays(prefix: &Path) -> Vec<PathBuf> {
+    let active = env::var_os("VIRTUAL_ENV").and_then(|active| InstalledEnvironment::at(active.as_ref()).ok());
+    let mut sites = active.map(|active| active.sites()).unwrap_or_default();
+    let hook = sites.iter().find_map(|site| read_text(&site.join("_uv_ephemeral_overlay.pth")).ok());
+    let named = hook.iter().flat_map(|text| text.split('"').skip(1).step_by(2));
+    sites.extend(named.filter_map(|site| fs::canonicalize(site).ok()));
+    let Some(own) = sites.iter().position(|site| site.ancestors().any(|dir| is_same(dir, prefix))) else {
+        return Vec::new();
+    };
+    sites.truncate(own);
+    sites.retain(|site| pins_in(site).any(|pin| !SENT_WITH_CALLS.contains(&&*package_name(&pin))));
+    sites
 }
 
 /// The environment that `uv run` would use for a script with inline metadata.
@@ -91,47 +127,6 @@ pub(crate) fn script(file: &Path, solve_again: bool, reporter: SoftwareReporter)
     let python = reporter
         .run("finding the environment", command_for("uv", dir)?.args(["python", "find", "--script"]).arg(file))?;
     InstalledEnvironment::at(Path::new(python.trim()).ancestors().nth(2).unwrap_or(dir))
-}
-
-#[derive(Deserialize)]
-struct PixiActivation {
-    environment_variables: BTreeMap<String, String>,
-}
-
-/// The environment that `pixi run` would use, with the constant variables of its manifest.
-pub(crate) fn pixi_project(manifest: &Path, reporter: SoftwareReporter) -> io::Result<InstalledEnvironment> {
-    let mut hook = command_for("pixi", manifest.parent().unwrap_or(manifest))?;
-    hook.args(["shell-hook", "--json", "--locked", "--manifest-path"]).arg(manifest);
-    let printed = reporter.run("installing the packages of pixi.lock", &mut hook)?;
-    let active = serde_json::from_str::<PixiActivation>(&printed)?.environment_variables;
-    let prefix = active.get("CONDA_PREFIX").cloned().or(env::var("CONDA_PREFIX").ok());
-    let prefix = prefix.ok_or_else(|| io::Error::other("pixi did not name its environment"))?;
-    let mut environment = InstalledEnvironment::at(prefix.as_ref())?;
-
-    let table: toml::Table = read_text(manifest)?.parse().map_err(io::Error::other)?;
-    let mut omitted = BTreeSet::new();
-    let mut tables = vec![&table];
-    // Features and platforms have `activation` tables of their own. Only pixi knows which of them apply.
-    while let Some(table) = tables.pop() {
-        tables.extend(table.values().filter_map(toml::Value::as_table));
-        let section = |key: &str| table.get("activation")?.get(key);
-        let scripts = section("scripts").and_then(toml::Value::as_array).into_iter().flatten();
-        omitted.extend(scripts.filter_map(toml::Value::as_str).map(str::to_owned));
-        for (name, value) in section("env").and_then(toml::Value::as_table).into_iter().flatten() {
-            let Some((declared, value)) = value.as_str().zip(active.get(name)) else { continue };
-            // An expanded value may be a secret, or a path of this machine.
-            if declared.contains(['$', '`']) {
-                omitted.insert(format!("${name}"));
-            } else if declared == value {
-                environment.variables.insert(name.clone(), value.clone());
-            }
-        }
-    }
-    if !omitted.is_empty() {
-        let what = "jobs do not get pixi's activation scripts and computed variables";
-        environment.warnings.push(format!("{what} ({}); set what they need with --env", listed(&omitted)));
-    }
-    Ok(environment)
 }
 
 /// A private venv with a requirements file. It has the versions that the user's Python has, if they satisfy the file.
@@ -170,6 +165,7 @@ pub(crate) fn requirements(
         }
     }
     let mut environment = InstalledEnvironment::at(&prefix)?;
+    environment.origin = None;
     let differs =
         |pin: &String| own.get(&package_name(pin)).is_some_and(|own| own.rsplit('=').next() != pin.rsplit('=').next());
     let others = BTreeSet::from_iter(environment.python_pins().filter(differs));

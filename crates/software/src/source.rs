@@ -3,12 +3,26 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mutirao_files::project::ENVIRONMENT_MARKERS;
-
+use crate::choice::is_installed;
 use crate::conda::environment_file::{EXPLICIT, lines, read_text};
 
 const EXPECTED: &str = "expected a uv or pixi project, a requirements.txt, a script with inline metadata, an \
     environment.yml, or the directory of a venv or conda environment";
+
+const WITHOUT_LOCK_FILE: &str =
+    "the project has no lock file; run `uv lock`, or name the directory of its installed environment";
+const POETRY: &str = "Poetry's files are not read; run `poetry install`, and name the directory that `poetry env info \
+    --path` prints with --software";
+
+/// The files of other tools that describe software, each with what the user can do.
+const OTHER_FILES: [(&str, &str); 6] = [
+    ("poetry.lock", POETRY),
+    ("pylock.toml", "pylock.toml is not read; install it in .venv with `uv venv && uv pip sync pylock.toml`"),
+    ("pdm.lock", "PDM's files are not read; install them in .venv with `pdm install`"),
+    ("Pipfile", "a Pipfile is not read; name the directory that `pipenv --venv` prints with --software"),
+    ("renv.lock", "renv's packages cannot be sent; list them in an environment.yml"),
+    ("setup.py", "setup.py is not read; install the project in .venv, or activate its environment"),
+];
 
 /// A description of software, with its absolute path.
 #[derive(Debug, PartialEq)]
@@ -26,6 +40,13 @@ pub(crate) enum SoftwareSource {
 }
 
 impl SoftwareSource {
+    pub(crate) fn path(&self) -> &Path {
+        use SoftwareSource::{CondaFile, Installed, PixiProject, Requirements, Script, UvProject};
+        let (CondaFile(path) | Installed(path) | UvProject(path) | PixiProject(path) | Script(path)
+        | Requirements(path)) = self;
+        path
+    }
+
     /// The source for `--conda`. Fails for the files of other tools, which the solver would not understand.
     pub(crate) fn conda_file(path: &Path) -> io::Result<SoftwareSource> {
         if path.is_dir() || path.extension().is_some_and(|end| end == "toml") || path.ends_with("pixi.lock") {
@@ -34,13 +55,22 @@ impl SoftwareSource {
         Ok(SoftwareSource::CondaFile(path.to_owned()))
     }
 
-    /// Fails if the path is missing, describes no software, or is a directory with several descriptions.
+    /// Fails if the path is missing, describes no software, or is a directory with several descriptions. A directory
+    /// stands for its files, and not for the environments in it.
     pub(crate) fn at(path: &Path) -> io::Result<SoftwareSource> {
-        let is_dir = path.metadata()?.is_dir();
-        let path = if is_dir { path.canonicalize()? } else { std::path::absolute(path)? };
-        if is_dir {
-            return SoftwareSource::in_directory(&path);
+        if is_installed(path) {
+            // A link such as `.venv` keeps its name, which jobs in the project use too.
+            let path = std::path::absolute(path)?;
+            return Ok(SoftwareSource::Installed(match path.parent().zip(path.file_name()) {
+                Some((dir, name)) if !dir.ends_with(".pixi/envs") => dir.canonicalize()?.join(name),
+                Some(_) => path,
+                None => path.canonicalize()?,
+            }));
         }
+        if path.metadata()?.is_dir() {
+            return SoftwareSource::in_directory(&path.canonicalize()?);
+        }
+        let path = std::path::absolute(path)?;
         let dir = path.parent().unwrap_or(&path);
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         match (&*name, name.rsplit('.').next()) {
@@ -48,7 +78,7 @@ impl SoftwareSource {
             ("pixi.toml" | "pixi.lock", _) => {
                 pixi_project(dir).ok_or_else(|| io::Error::other("its manifest is missing"))
             }
-            ("pyproject.toml", _) => SoftwareSource::locked_project(dir)?.ok_or_else(without_lock_file),
+            ("pyproject.toml", _) => SoftwareSource::locked_project(dir)?.ok_or_else(|| without_lock_file(dir)),
             (_, Some("yml" | "yaml")) => Ok(SoftwareSource::CondaFile(path)),
             (_, extension) => {
                 let text = read_text(&path)?;
@@ -61,16 +91,14 @@ impl SoftwareSource {
                 } else if matches!(extension, Some("txt" | "in" | "pip")) {
                     Ok(SoftwareSource::Requirements(path))
                 } else {
-                    Err(io::Error::other(EXPECTED))
+                    let known = OTHER_FILES.iter().find(|(other, _)| name.split('.').next() == other.split('.').next());
+                    Err(io::Error::other(known.map_or(EXPECTED, |(_, remedy)| remedy)))
                 }
             }
         }
     }
 
     fn in_directory(dir: &Path) -> io::Result<SoftwareSource> {
-        if ENVIRONMENT_MARKERS.iter().any(|marker| dir.join(marker).exists()) {
-            return Ok(SoftwareSource::Installed(dir.to_owned()));
-        }
         if let Some(project) = SoftwareSource::locked_project(dir)? {
             return Ok(project);
         }
@@ -78,8 +106,9 @@ impl SoftwareSource {
         let files = ["environment.yml", "environment.yaml", "requirements.txt"].map(|name| dir.join(name));
         match files.iter().find(|file| file.exists()) {
             Some(file) => SoftwareSource::at(file),
-            None if dir.join(".venv/pyvenv.cfg").exists() => Ok(SoftwareSource::Installed(dir.join(".venv"))),
-            None if dir.join("pyproject.toml").exists() => Err(without_lock_file()),
+            None if dir.join("pyproject.toml").exists() || unusable_description(dir).is_some() => {
+                Err(without_lock_file(dir))
+            }
             None => Err(io::Error::other(format!("the directory describes no software; {EXPECTED}"))),
         }
     }
@@ -87,13 +116,34 @@ impl SoftwareSource {
     fn locked_project(dir: &Path) -> io::Result<Option<SoftwareSource>> {
         let uses_uv = dir.join("pyproject.toml").exists() && uv_workspace(dir).is_some();
         match pixi_project(dir) {
-            Some(_) if dir.join("uv.lock").exists() => {
-                Err(io::Error::other("the project uses both uv and pixi; name its uv.lock or its pixi.lock"))
-            }
+            Some(_) if dir.join("uv.lock").exists() => Err(io::Error::other(
+                "the project uses both uv and pixi; name its uv.lock or its pixi.lock with --software",
+            )),
             None if uses_uv => Ok(Some(SoftwareSource::UvProject(dir.to_owned()))),
             project => Ok(project),
         }
     }
+}
+
+/// Whether the directory is a project of uv, of pixi, or of both.
+pub(crate) fn is_locked(dir: &Path) -> bool {
+    !matches!(SoftwareSource::locked_project(dir), Ok(None))
+}
+
+/// The remedy, if the directory describes software in a way that cannot be installed. Settings of tools do not count.
+pub(crate) fn unusable_description(dir: &Path) -> Option<&'static str> {
+    if has_tool_table(dir, &["poetry"]) {
+        return Some(POETRY);
+    }
+    let other = OTHER_FILES.iter().find(|(name, _)| dir.join(name).exists()).map(|(_, remedy)| *remedy);
+    let has_only_settings = pyproject(dir).is_some_and(|table| table.keys().all(|key| key == "tool"));
+    other.or((dir.join("pyproject.toml").exists() && !has_only_settings).then_some(WITHOUT_LOCK_FILE))
+}
+
+/// The manifest of the pixi project to which the environment at `prefix` belongs.
+pub(crate) fn pixi_manifest_of(prefix: &Path) -> Option<PathBuf> {
+    let environments = prefix.parent().filter(|dir| dir.ends_with(".pixi/envs"))?;
+    Some(pixi_project(environments.ancestors().nth(2)?)?.path().to_owned())
 }
 
 /// The directory with the `uv.lock` that applies to a project.
@@ -108,10 +158,13 @@ fn pixi_project(dir: &Path) -> Option<SoftwareSource> {
     dir.join(name).exists().then(|| SoftwareSource::PixiProject(dir.join(name)))
 }
 
+fn pyproject(dir: &Path) -> Option<toml::Table> {
+    read_text(&dir.join("pyproject.toml")).ok()?.parse().ok()
+}
+
 /// Whether the directory's `pyproject.toml` has these nested tables below `[tool]`.
 fn has_tool_table(dir: &Path, keys: &[&str]) -> bool {
-    let table = read_text(&dir.join("pyproject.toml")).ok().and_then(|text| text.parse::<toml::Table>().ok());
-    table.is_some_and(|table| {
+    pyproject(dir).is_some_and(|table| {
         table.get("tool").and_then(|tool| keys.iter().try_fold(tool, |it, key| it.get(key))).is_some()
     })
 }
@@ -126,8 +179,8 @@ fn is_conda_line(line: &str) -> bool {
     line == EXPLICIT || line.split_once('=').is_some_and(is_pin)
 }
 
-fn without_lock_file() -> io::Error {
-    io::Error::other("the project has no lock file; run `uv lock`, or name the directory of its installed environment")
+fn without_lock_file(dir: &Path) -> io::Error {
+    io::Error::other(unusable_description(dir).unwrap_or(WITHOUT_LOCK_FILE))
 }
 
 #[cfg(test)]
@@ -147,12 +200,15 @@ mod tests {
             (pixi, "pyproject.toml", "PixiProject"),
             ("pixi.toml= pyproject.toml= uv.lock=", ".", "both uv and pixi"),
             ("pixi.toml= pyproject.toml= uv.lock=", "uv.lock", "UvProject"),
-            ("pyproject.toml= .venv/pyvenv.cfg=", ".", "Installed"),
+            ("pyproject.toml= .venv/pyvenv.cfg=", ".venv", "Installed"),
             ("environment.yml= requirements.txt=", ".", "CondaFile"),
             ("list.txt=numpy=2.0=py312_0", "list.txt", "CondaFile"),
             ("list.txt=numpy>=2\nsix==1\n--index-url=x", "list.txt", "Requirements"),
             ("train.py=", "train.py", "no inline metadata"),
-            ("poetry.lock=", "poetry.lock", "expected a uv"),
+            ("poetry.lock=", "poetry.lock", "poetry env info"),
+            ("pyproject.toml=[project] poetry.lock=", ".", "poetry env info"),
+            ("pylock.dev.toml=", "pylock.dev.toml", "uv pip sync"),
+            ("notes.md=", "notes.md", "expected a uv"),
         ] {
             let dir = tempfile::tempdir().unwrap();
             for (name, text) in files.split(' ').filter_map(|file| file.split_once('=')) {

@@ -151,7 +151,7 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
     if args.dry_run && !args.job.update {
         return print_commands(inputs, &args);
     }
-    args.job.prepare_software(args.inputs.command.as_slice())?;
+    args.job.prepare_software(args.inputs.command.as_slice(), &args.files.input)?;
     let mut plan = args.plan(total, &mut paths)?;
     let mut template = JobTemplate::new(&args, paths, &plan)?;
     let Some(first) = inputs.next().transpose().map_err(unsent)? else {

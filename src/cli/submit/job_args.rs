@@ -3,7 +3,7 @@
 //! A *run* is one submission of jobs by either command. Its *record* is stored under a key made from the options, so
 //! that repeating an interrupted command resumes it.
 
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_client::project::Project;
 use mutirao_client::waiting::record_of;
+use mutirao_software::{ProjectCopy, SoftwareRequest};
 use mutirao_wire::batch::digest;
 use mutirao_wire::option_table::{JOB_OPTIONS, appended_identity};
 use mutirao_wire::setup::SetupSpec;
@@ -120,6 +121,11 @@ impl JobSettings {
         }
         if self.software.is_none() && self.conda.is_none() {
             self.software = mutirao_software::of_project(&project.root, &project.directory());
+            if self.software.is_none()
+                && let Some(warning) = mutirao_software::why_project_has_none(&project.root, &project.directory())
+            {
+                eprintln!("{warning}");
+            }
         }
         Ok(())
     }
@@ -156,8 +162,9 @@ impl JobSettings {
         Ok(())
     }
 
-    /// Builds the bundle if `--software` or `--conda` was given. `command` is what the jobs run, if it is known.
-    pub(crate) fn prepare_software(&mut self, command: &[String]) -> Result<(), String> {
+    /// Builds the bundle if `--software` or `--conda` was given. `command` is what the jobs run, if it is known, and
+    /// `inputs` are the paths of `--input`.
+    pub(crate) fn prepare_software(&mut self, command: &[String], inputs: &[PathBuf]) -> Result<(), String> {
         let Some(path) = self.software.as_ref().or(self.conda.as_ref()) else { return Ok(()) };
         let option = if self.conda.is_some() { "--conda" } else { "--software" };
         let words = shell::words(command.iter().map(String::as_str));
@@ -169,7 +176,13 @@ impl JobSettings {
                 if self.project.get().is_some() { "--project" } else { option }
             );
         }
-        let bundle = software::prepare(software::request(path, self.conda.is_some(), self.solve_again));
+        let here = inputs.iter().find(|input| input.components().eq([Component::CurDir]));
+        let here = here.and_then(|input| input.canonicalize().ok());
+        let project = self.project.get().map(|project| ProjectCopy::Project(&project.root));
+        let bundle = software::prepare(SoftwareRequest {
+            project: project.or(here.as_deref().map(ProjectCopy::Input)),
+            ..software::request(path, self.conda.is_some(), self.solve_again)
+        });
         let option = if path.is_absolute() && self.project.get().is_some() { "the software of" } else { option };
         self.bundle = Some(Box::new(bundle.map_err(|error| format!("{option} {}: {error}", path.display()))?));
         software::SENDS_BUNDLE.store(true, Ordering::Relaxed);

@@ -183,7 +183,7 @@ pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
     args.enter_project()?;
     check_patterns(&args.job.take).map_err(CommandError::usage)?;
-    args.job.prepare_software(&args.command)?;
+    args.job.prepare_software(&args.command, &args.files.input)?;
     match &args.file {
         Some(file) => job_file::submit(&args, file),
         None => submit_one(&args, target.as_ref()),

@@ -31,6 +31,10 @@ pub struct SoftwareBundle {
     pub needs: Vec<String>,
     /// The directory of the user's environment that the bundle reproduces, such as `.venv` in their project.
     pub environment: Option<PathBuf>,
+    /// The files of the editable packages that jobs import from their copy of the project.
+    pub project_sources: Vec<PathBuf>,
+    /// A line to show if a job fails, about files that were left out.
+    pub failure_note: Option<String>,
     files: InputFiles,
 }
 
@@ -53,7 +57,15 @@ impl SoftwareBundle {
             path.join(INSTALLER).metadata()?;
         }
         let files = InputFiles::find(&[path.to_owned()], InputNaming::LastPart, &Exclusions::default())?;
-        Ok(SoftwareBundle { path: path.to_owned(), id: files.digest(), needs, environment: None, files })
+        Ok(SoftwareBundle {
+            path: path.to_owned(),
+            id: files.digest(),
+            needs,
+            environment: None,
+            project_sources: Vec::new(),
+            failure_note: None,
+            files,
+        })
     }
 
     /// The paths that the bundle's files have among a job's inputs.

@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{ZipArchive, ZipWriter};
 
-use crate::SoftwareReporter;
 use crate::installed::sources::package_files;
 use crate::requirements::{SourceHashes, is_code};
 use crate::step::listed;
+use crate::{SoftwareReporter, in_job};
 
 /// A project and its wheel. A *name* is a path inside the wheel.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -132,6 +132,33 @@ impl EditableProject {
         };
         let sent = self.walk()?.into_iter().filter(|(_, (_, may_leave))| *may_leave);
         sent.map(|(name, (path, _))| hash(&path).map(|hash| (name, (path, hash)))).collect()
+    }
+
+    /// The names of the files that stay in the lab.
+    pub(crate) fn omitted(&self) -> io::Result<Vec<String>> {
+        Ok(self.walk()?.into_iter().filter(|(_, (_, may_leave))| !may_leave).map(|(name, _)| name).collect())
+    }
+
+    /// The entries of `PYTHONPATH` with which jobs import the packages from their copy of `root`. `None` if the project
+    /// is elsewhere, and with a warning if its sources do not work without the build.
+    pub(crate) fn search_path_in(&self, root: &Path, reporter: SoftwareReporter) -> Option<Vec<String>> {
+        self.project.strip_prefix(root).ok()?;
+        let mut entries = Vec::new();
+        for (name, source) in &self.roots {
+            let entry = source.ancestors().nth(Path::new(name).iter().count());
+            let is_complete = |entry: &&Path| {
+                source.ends_with(name)
+                    && self.built.iter().all(|it| !Path::new(it).starts_with(name) || entry.join(it).exists())
+            };
+            let Some(entry) = entry.filter(is_complete) else {
+                let what = "is imported from a built copy, so its `__file__` is not in the project; to avoid that, \
+                    activate an environment that has it";
+                self.report(reporter, "warning", what, &BTreeSet::from([name.clone()]));
+                return None;
+            };
+            entries.push(in_job(root, entry)?);
+        }
+        Some(entries)
     }
 
     /// Whether the wheel has the current files.

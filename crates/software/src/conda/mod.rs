@@ -19,7 +19,7 @@ pub(crate) mod solved_list;
 mod tests;
 mod wheels;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
@@ -27,22 +27,49 @@ use environment_file::EnvironmentFile;
 use mamba::Micromamba;
 use mutirao_client::files::bundle::{INSTALLER, ORDER_FILE, PACKAGES, SoftwareBundle, WHEELS};
 use mutirao_os::CommitMode;
+use mutirao_wire::batch::digest;
 use mutirao_wire::conda::BUNDLE;
 use solved_list::{Package, SolvedList};
 
-use crate::SoftwareReporter;
-use crate::cache::{BundleCache, link_all, set_fixed_times};
+use crate::cache::{BundleCache, link_all, set_fixed_times, variant_of};
+use crate::installed::sources::note_on_omitted;
+use crate::{SoftwareReporter, SoftwareRequest};
 
 /// Returns the bundle for an environment file. If it is cached, nothing is solved or downloaded. Errors do not name the
 /// file.
 pub(crate) fn prepare(
     path: &Path,
-    python: Option<&str>,
+    request: SoftwareRequest<'_>,
+    reporter: SoftwareReporter,
+) -> io::Result<SoftwareBundle> {
+    let environment = EnvironmentFile::read(path, request.python)?;
+    let cache = BundleCache::for_current_user()?;
+    let mut bundle = solved_bundle(&environment, &cache, request.solve_again, reporter)?;
+    let mut entries = BTreeSet::new();
+    let mut omitted = BTreeSet::new();
+    for editable in cache.list(&environment.key)?.and_then(|list| list.pip.editables).unwrap_or_default() {
+        match request.project.and_then(|project| editable.search_path_in(project.root(), reporter)) {
+            Some(own) => entries.extend(own),
+            None => omitted.extend(editable.omitted()?),
+        }
+    }
+    if !entries.is_empty() {
+        let mut variables = environment.variables;
+        let search_path = Vec::from_iter(variables.remove("PYTHONPATH").into_iter().chain(entries)).join(":");
+        variables.insert("PYTHONPATH".to_owned(), search_path);
+        let key = digest([serde_json::to_string(&variables)?]);
+        bundle = variant_of(bundle, key, |dir| write_variables(dir, &variables))?;
+    }
+    bundle.failure_note = note_on_omitted(&omitted);
+    Ok(bundle)
+}
+
+fn solved_bundle(
+    environment: &EnvironmentFile,
+    cache: &BundleCache,
     solve_again: bool,
     reporter: SoftwareReporter,
 ) -> io::Result<SoftwareBundle> {
-    let environment = EnvironmentFile::read(path, python)?;
-    let cache = BundleCache::for_current_user()?;
     let cached_list = || if solve_again { Ok(None) } else { cache.list(&environment.key) };
     let ready = || -> io::Result<Option<SoftwareBundle>> {
         let bundle =
@@ -70,14 +97,14 @@ pub(crate) fn prepare(
     }
     let mamba = Micromamba::find(&work.dir, reporter)?;
     let staging = work.dir.join("new").join(BUNDLE);
-    let fill = |list| build_bundle(&staging, list, &environment, &mamba, &cache);
+    let fill = |list| build_bundle(&staging, list, environment, &mamba, cache);
     let list = match cached_list()? {
         Some(list) => fill(list).map_err(|error| {
             io::Error::other(format!(
                 "{error}\nThe package versions come from an earlier run; add --solve-again to choose them again"
             ))
         })?,
-        None => fill(SolvedList { packages: mamba.solve(&environment)?, ..SolvedList::default() })?,
+        None => fill(SolvedList { packages: mamba.solve(environment)?, ..SolvedList::default() })?,
     };
     cache.store(&environment.key, &list, &staging)
 }

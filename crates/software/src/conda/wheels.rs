@@ -30,7 +30,7 @@ pub(crate) struct PipResolution {
     shipped: BTreeSet<String>,
     sources: SourceHashes,
     /// The editable projects. `None` in a list from release 0.4.0, whose wheels were not repacked.
-    editables: Option<Vec<EditableProject>>,
+    pub(super) editables: Option<Vec<EditableProject>>,
 }
 
 impl PipResolution {

@@ -39,8 +39,15 @@ use crate::step::listed;
 const VENV_PROGRAMS: [&str; 6] = ["activate", "Activate", "deactivate", "pydoc", "python", "𝜋thon"];
 
 /// A venv or conda environment on this machine.
+#[derive(Default)]
 pub(crate) struct InstalledEnvironment {
     prefix: PathBuf,
+    /// The user's directory for it, which may be a link. `None` if it exists only to be collected.
+    pub(crate) origin: Option<PathBuf>,
+    /// Further site-packages directories, whose packages hide its own.
+    pub(crate) overlays: Vec<PathBuf>,
+    /// The directory of which each job has a copy.
+    pub(crate) project: Option<PathBuf>,
     /// The version of its Python, such as `3.12` or `3.14t`.
     python: Option<String>,
     /// The variables that the user's project declares for it.
@@ -58,13 +65,13 @@ pub(crate) struct InstalledState {
 }
 
 /// The names in a directory, in order. Empty if it cannot be read.
-fn names_in(dir: &Path) -> BTreeSet<String> {
+pub(crate) fn names_in(dir: &Path) -> BTreeSet<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
 /// The packages in a site-packages directory, as `NAME==VERSION`.
-fn pins_in(site: &Path) -> impl Iterator<Item = String> + use<> {
+pub(crate) fn pins_in(site: &Path) -> impl Iterator<Item = String> + use<> {
     names_in(site).into_iter().filter_map(|name| Some(name.strip_suffix(".dist-info")?.replacen('-', "==", 1)))
 }
 
@@ -74,6 +81,7 @@ impl InstalledEnvironment {
         if cfg!(windows) {
             return Err(io::Error::other("an installed environment can be sent only from Linux or macOS"));
         }
+        let origin = Some(prefix.to_owned());
         let prefix = prefix.canonicalize()?;
         // conda adds the link `python3.1`, and leaves the directories of earlier Pythons behind.
         let is_current = |name: &String| {
@@ -84,7 +92,7 @@ impl InstalledEnvironment {
         libraries.retain(is_current);
         libraries.sort_by_key(|name| prefix.join("bin").join(name).exists());
         let python = libraries.pop().map(|name| name.trim_start_matches("python").to_owned());
-        Ok(InstalledEnvironment { prefix, python, variables: BTreeMap::new(), warnings: Vec::new() })
+        Ok(InstalledEnvironment { prefix, origin, python, ..InstalledEnvironment::default() })
     }
 
     /// Fails unless the environment has this minor version of Python.
@@ -99,11 +107,12 @@ impl InstalledEnvironment {
     }
 
     /// The directories into which Python packages are installed. Some systems have a second one in `lib64`.
-    fn sites(&self) -> BTreeSet<PathBuf> {
+    pub(crate) fn sites(&self) -> Vec<PathBuf> {
         let site = |lib: &str| {
             self.prefix.join(format!("{lib}/python{}/site-packages", self.python.as_ref()?)).canonicalize().ok()
         };
-        ["lib", "lib64"].into_iter().filter_map(site).collect()
+        let own = BTreeSet::from_iter(["lib", "lib64"].into_iter().filter_map(site));
+        self.overlays.iter().cloned().chain(own).collect()
     }
 
     /// The Python packages, as `NAME==VERSION`.
@@ -169,7 +178,8 @@ impl InstalledEnvironment {
 
     /// Returns the bundle, and reports the warnings. Fails if a package cannot be reproduced on a worker.
     pub(crate) fn bundle(&self, cache: &BundleCache, reporter: SoftwareReporter) -> io::Result<SoftwareBundle> {
-        let key = format!("installed-{:016x}", digest([self.prefix.as_os_str().as_encoded_bytes()]));
+        let places = [&self.prefix].into_iter().chain(&self.project);
+        let key = format!("installed-{:016x}", digest(places.map(|path| path.as_os_str().as_encoded_bytes())));
         let site_files = self.site_files();
         let fingerprint = self.fingerprint(&site_files);
         // A damaged list is no error here, because the environment itself decides the versions.
@@ -210,7 +220,7 @@ impl InstalledEnvironment {
         let is_conda = self.prefix.join("conda-meta").exists();
         let base = if is_conda { None } else { Some(BasePython::of(self)?) };
         let conda = match &base {
-            None => CondaPackages::read(&self.prefix, self.sites().first().map(PathBuf::as_path))?,
+            None => CondaPackages::read(&self.prefix, self.sites().get(self.overlays.len()).map(PathBuf::as_path))?,
             Some(BasePython::Conda(prefix)) => CondaPackages::read(prefix, None)?.only_python(),
             Some(_) => CondaPackages::default(),
         };

@@ -168,7 +168,8 @@ pub(super) fn collect_wheels(
     COLLECTOR.iter().try_for_each(|(name, text)| fs::write(scratch.join("collector").join(name), text))?;
     let sites = environment.sites();
     let withheld = Vec::from_iter(sites.iter().flat_map(|site| withheld_in(site, files)));
-    let request = json!({"sites": sites, "files": files, "withheld": withheld, "needs_pip": needs_pip});
+    let request = json!({"sites": sites, "files": files, "withheld": withheld, "needs_pip": needs_pip,
+        "overlays": environment.overlays, "project": environment.project});
     fs::write(scratch.join("request.json"), request.to_string())?;
     // `-S` keeps the environment's `.pth` files from running.
     let start = "import sys; sys.path.insert(0, '.'); from collector._snapshot import main; main()";

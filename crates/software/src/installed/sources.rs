@@ -11,21 +11,17 @@ use std::{fs, io};
 
 use ignore::WalkBuilder;
 use mutirao_client::files::bundle::SoftwareBundle;
-use mutirao_files::local::{create_symlink, with_path};
+use mutirao_files::local::with_path;
 use mutirao_files::project::is_environment;
 use mutirao_files::scan::{Privacy, Withheld};
 use mutirao_os::FileStamp;
 use mutirao_wire::batch::digest;
-use mutirao_wire::conda::{BUNDLE, PROJECTS};
+use mutirao_wire::conda::PROJECTS;
 use serde::{Deserialize, Serialize};
 
-use super::names_in;
 use crate::SoftwareReporter;
-use crate::cache::{set_fixed_times, trim};
+use crate::cache::variant_of;
 use crate::step::listed;
-
-/// How many versions of the sources are kept beside a bundle.
-const MAX_VERSIONS: usize = 4;
 
 /// A file or directory from which an editable package is imported.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -37,6 +33,9 @@ pub(crate) struct SourceRoot {
     project: PathBuf,
     /// If it may also have data and results, like a project's top directory: the name of the project's import package.
     top_package: Option<String>,
+    /// Whether jobs import it from their copy of the project, so that the bundle's copy serves only setups.
+    #[serde(default)]
+    is_in_job: bool,
 }
 
 /// Finds the files at or below `root`, and for each whether it may leave the lab. `is_wanted` gets each path below
@@ -101,6 +100,13 @@ impl SourceRoot {
     }
 }
 
+/// The note about the files of editable packages that stay in the lab, if there are any.
+pub(crate) fn note_on_omitted(names: &BTreeSet<String>) -> Option<String> {
+    let what = "jobs do not get these private, hidden or ignored files of your packages";
+    let advice = "To send one, add the line !NAME to .mutiraoignore";
+    (!names.is_empty()).then(|| format!("note: {what}: {}. {advice}", listed(names)))
+}
+
 /// Returns a bundle that links to the entries of `base`, and also has copies of the current sources.
 pub(super) fn add_to(
     base: SoftwareBundle,
@@ -112,21 +118,23 @@ pub(super) fn add_to(
     }
     let mut files = BTreeMap::new();
     let mut ignored = BTreeSet::new();
+    let mut project_sources = Vec::new();
     for root in roots {
         root.path.metadata().map_err(with_path(&root.path))?;
         let target =
             |path: &Path| root.target.iter().chain(path.strip_prefix(&root.path).unwrap_or(path)).collect::<PathBuf>();
         let (sent, omitted) = root.files();
-        ignored.extend(omitted.iter().map(|path| target(path).display().to_string()));
+        if root.is_in_job {
+            project_sources.extend_from_slice(&sent);
+        } else {
+            ignored.extend(omitted.iter().map(|path| target(path).display().to_string()));
+        }
         files.extend(sent.into_iter().map(|path| (target(&path), path)));
     }
-    let versions = base.path.with_file_name("edited");
-    fs::create_dir_all(&versions)?;
     let reported = base.path.with_file_name(format!("ignored-{:016x}", digest(&ignored)));
-    if !ignored.is_empty() && fs::File::create_new(reported).is_ok() {
-        let what = "jobs do not get these private, hidden or ignored files of your packages";
-        let advice = "To send one, add the line !NAME to .mutiraoignore";
-        (reporter.line)(&format!("note: {what}: {}. {advice}", listed(&ignored)));
+    let mut failure_note = note_on_omitted(&ignored);
+    if let Some(note) = failure_note.take_if(|_| fs::File::create_new(reported).is_ok()) {
+        (reporter.line)(&note);
     }
 
     let stamps = files.iter().map(|(target, path)| Ok((target, FileStamp::at(path).map_err(with_path(path))?)));
@@ -134,26 +142,17 @@ pub(super) fn add_to(
     // A file that was written just now may be written again without a change of its stamp.
     std::thread::sleep(stamps.iter().map(|(_, stamp)| stamp.settles_in()).max().unwrap_or_default());
     let key = digest(stamps.iter().map(|(target, stamp)| format!("{} {}", target.display(), stamp.digest(true))));
-    let dir = versions.join(format!("{key:016x}"));
-    if !dir.exists() {
-        let staging = tempfile::tempdir_in(&versions)?;
-        let bundle = staging.path().join(BUNDLE);
-        fs::create_dir_all(bundle.join(PROJECTS))?;
-        for (target, path) in &files {
+    let mut bundle = variant_of(base, key, |bundle| {
+        fs::create_dir(bundle.join(PROJECTS))?;
+        files.iter().try_for_each(|(target, path)| {
             let copy = bundle.join(PROJECTS).join(target);
-            fs::create_dir_all(copy.parent().unwrap_or(&bundle))?;
-            fs::copy(path, copy).map_err(with_path(path))?;
-        }
-        set_fixed_times(&bundle)?;
-        for name in names_in(&base.path) {
-            create_symlink(base.path.join(&name).as_os_str().as_encoded_bytes(), &bundle.join(name))?;
-        }
-        // Another command may have been quicker.
-        fs::rename(staging.path(), &dir).or_else(|error| if dir.exists() { Ok(()) } else { Err(error) })?;
-    }
-    drop(tempfile::NamedTempFile::new_in(&dir));
-    trim(&versions, MAX_VERSIONS)?;
-    SoftwareBundle::open(&dir.join(BUNDLE), base.needs)
+            fs::create_dir_all(copy.parent().unwrap_or(bundle))?;
+            fs::copy(path, copy).map(drop).map_err(with_path(path))
+        })
+    })?;
+    bundle.failure_note = failure_note;
+    bundle.project_sources = project_sources;
+    Ok(bundle)
 }
 
 #[cfg(all(test, unix))]
@@ -185,7 +184,8 @@ mod tests {
         let files_of = |path: PathBuf, top_package: Option<&str>| {
             let top_package = top_package.map(str::to_owned);
             let (sent, ignored) =
-                SourceRoot { path, target: "own".into(), project: dir.path().into(), top_package }.files();
+                SourceRoot { path, target: "own".into(), project: dir.path().into(), top_package, is_in_job: false }
+                    .files();
             let name = |path: &PathBuf| path.strip_prefix(dir.path()).unwrap().display().to_string();
             [sent, ignored].map(|paths| Vec::from_iter(paths.iter().map(name)).join(" "))
         };

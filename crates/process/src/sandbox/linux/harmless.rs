@@ -19,7 +19,6 @@ const OPTIONAL_READS: &[&str] = &[
 /// Paths that programs try to change or connect to, but do not need.
 #[rustfmt::skip]
 const OPTIONAL_WRITES: &[&str] = &[
-    "/var/cache/fontconfig",
     // Directory services, and the system log.
     "/run/nscd", "/run/systemd/userdb", "/var/lib/sss/pipes", "/run/nslcd", "/dev/log", "/run/systemd/journal",
 ];
@@ -101,6 +100,8 @@ pub(super) fn is_optional(caller: &SyscallCaller<'_>, path: &Path, writes: bool)
         || ((writes || ACCOUNT_HOME.as_deref() != Some(path)) && is_font_cache(caller, path))
         // After `os-release`, Python's `distro` scans `/etc` for legacy release files. pip does this on every start.
         || (path == Path::new("/etc") && locked(&caller.state.violations).os_release_reader == caller.call.pid && caller.program().starts_with("python"))
+        // fontconfig does without its cache, be it the system's or that of a conda environment.
+        || (writes && path.ancestors().any(|dir| dir.ends_with("var/cache/fontconfig")))
         // Julia touches a compiled module to mark it as used.
         || (writes && path.extension() == Some("ji".as_ref()))
         || PROBES.iter().any(|(library, start, end)| path.starts_with(start) && path.ends_with(end) && has_loaded(caller, library))

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::{env, fs, io};
 
 use mutirao_process::sandbox::SandboxSpec;
+use mutirao_wire::project::ROOT_VARIABLE;
 use mutirao_wire::terminal::ENVIRONMENTS;
 use serde_json::{Map, Value};
 
@@ -24,6 +25,14 @@ const OWNER_PREFIXES: &str = "PYTHON R_ CONDA_ MAMBA_ VIRTUAL_ENV PERL5 PERLLIB 
 /// Variables that hold search paths. For these, the job's value is appended to the conda environment's. For all other
 /// variables, the job's value replaces the environment's.
 const SEARCH_PATHS: [&str; 6] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "R_LIBS", "PERL5LIB", "CLASSPATH"];
+
+/// A copy of `FILES` for the hooks of editable packages. Scripts and Makefiles often use that name for other things.
+const FILES_COPY: &str = "MUTIRAO_FILES";
+
+/// What stands for the root of the job's project in the variables of a bundle.
+fn root_placeholder() -> String {
+    format!("${{{ROOT_VARIABLE}}}")
+}
 
 /// Reads a file written by the installer, rejecting symlinks and oversized files.
 pub(super) fn read_record(path: &Path) -> io::Result<String> {
@@ -55,7 +64,14 @@ pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
         return Err(io::Error::other("a package's activation script exited early"));
     }
     for (name, value) in file_variables {
-        variables.insert(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+        let mut value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        if let Some(rest) = variables.get(&name)
+            && SEARCH_PATHS.contains(&&*name)
+            && value.contains(&root_placeholder())
+        {
+            value = format!("{value}:{rest}");
+        }
+        variables.insert(name, value);
     }
     Ok(variables)
 }
@@ -72,7 +88,11 @@ pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, sandbox: Option
     let install_home = dir.join("home").display().to_string();
     let home = explicit_value(command, "HOME").or_else(|| env::var_os("HOME")).unwrap_or_default();
     let temporary = explicit_value(command, "TMPDIR").unwrap_or_else(|| env::temp_dir().into());
+    let files = explicit_value(command, "FILES");
+    command.envs(files.iter().map(|files| (FILES_COPY, files)));
+    let root = explicit_value(command, ROOT_VARIABLE).or(files).unwrap_or_default();
     for (name, value) in read(&dir)? {
+        let value = value.replace(&root_placeholder(), &root.to_string_lossy());
         let value = value.replace(&format!("{install_home}/.tmpdir"), &temporary.to_string_lossy());
         let value = OsString::from(value.replace(&install_home, &home.to_string_lossy()));
         match explicit_value(command, &name) {
@@ -105,12 +125,19 @@ mod tests {
         let dir = place.path().canonicalize().unwrap();
         let record = dir.join("activation");
         let cache = format!("CACHE={}/home/cache", dir.display());
-        let parts = [r#"{"A":"file","b":2}"#, "CONDA_PREFIX=/env", "b=script", "PATH=/env/bin", &cache];
+        let parts = [
+            r#"{"A":"file","b":2,"PATH":"${JOB_PROJECT}/bin"}"#,
+            "CONDA_PREFIX=/env",
+            "b=script",
+            "PATH=/env/bin",
+            &cache,
+        ];
         fs::write(&record, parts.join("\0")).unwrap();
         let mut command = Command::new("true");
-        apply(&dir, command.envs([("A", "job"), ("PATH", "/job"), ("HOME", "/ana")]), None).unwrap();
+        apply(&dir, command.envs([("A", "job"), ("PATH", "/job"), ("HOME", "/ana"), (ROOT_VARIABLE, "/p")]), None)
+            .unwrap();
         let values = ["A", "b", "PATH", "CACHE"].map(|name| explicit_value(&command, name).unwrap());
-        assert_eq!(values, ["job", "2", "/env/bin:/job", "/ana/cache"]);
+        assert_eq!(values, ["job", "2", "/p/bin:/env/bin:/job", "/ana/cache"]);
 
         fs::rename(&record, dir.join("other")).unwrap();
         std::os::unix::fs::symlink("other", record).unwrap();

@@ -125,6 +125,47 @@ compile() {
     done
 }
 
+# Installs a wheel that was made from an installed package, and so already has its scripts.
+unpack='import csv, glob, os, shutil, sys, sysconfig, zipfile
+site = sysconfig.get_path("platlib")
+places = {"scripts": os.path.join(sys.prefix, "bin"), "data": sys.prefix}
+with zipfile.ZipFile(sys.argv[1]) as wheel:
+    stem = "-".join(os.path.basename(sys.argv[1]).split("-")[:2])
+    record = stem + ".dist-info/RECORD"
+    if record not in wheel.namelist() or wheel.read(record):
+        sys.exit(1)
+    for other in glob.glob(os.path.join(glob.escape(site), stem.split("-")[0] + "-*.dist-info")):
+        shutil.rmtree(other)
+    rows = []
+    for entry in wheel.infolist():
+        kind, name = entry.filename.split("/", 2)[1:] if entry.filename.startswith(stem + ".data/") else ("", entry.filename)
+        path = os.path.join(places.get(kind, site), name)
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        if os.path.lexists(path):
+            os.remove(path)
+        with wheel.open(entry) as source, open(path, "wb") as file:
+            start = source.read(9)
+            file.write(b"#!/usr/bin/env python\n" if kind == "scripts" and start == b"#!python\n" else start)
+            shutil.copyfileobj(source, file)
+        os.chmod(path, entry.external_attr >> 16 & 0o755)
+        rows.append([os.path.relpath(path, site), "", ""])
+with open(os.path.join(site, record), "w", newline="") as file:
+    csv.writer(file).writerows(rows)'
+
+# pip refuses packages that work for the user, for a wrong tag or a flaw in their metadata. It then installs nothing, so
+# halving the list finds them.
+install_or_unpack() {
+    # Without UNIXCONFDIR, pip lists /etc to name the distribution, which a sandbox denies.
+    UNIXCONFDIR=$HOME PIP_CONFIG_FILE=/dev/null PIP_ROOT_USER_ACTION=ignore "$prefix/bin/python" "${pip[@]}" install \
+        --quiet --no-index --no-deps --force-reinstall --no-compile --no-warn-script-location "$@" && return
+    if [ $# = 1 ]; then
+        "$prefix/bin/python" -I -c "$unpack" "$1"
+    else
+        install_or_unpack "${@:1:$#/2}"
+        install_or_unpack "${@:$#/2+1}"
+    fi
+}
+
 install_wheels() {
     if [ $# -gt 0 ]; then
         pip=(-m pip)
@@ -133,9 +174,7 @@ install_wheels() {
 sys.path[0] = sys.argv.pop(1)
 sys.modules["ssl"] = sys.modules["_ssl"] = None
 runpy.run_module("pip", run_name="__main__", alter_sys=True)' "$bundle/pip.zip")
-        # Without UNIXCONFDIR, pip lists /etc to name the distribution, which a sandbox denies.
-        UNIXCONFDIR=$HOME PIP_CONFIG_FILE=/dev/null PIP_ROOT_USER_ACTION=ignore "$prefix/bin/python" "${pip[@]}" install \
-            --quiet --no-index --no-deps --force-reinstall --no-compile --no-warn-script-location "$@"
+        install_or_unpack "$@"
     fi
     compile "$prefix"/lib/python[0-9]* "$top"/python/lib/python[0-9]*
 }
