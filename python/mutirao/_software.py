@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 import zipfile
+from collections.abc import Callable
 from pathlib import Path
 
 from . import _packages
@@ -70,7 +71,7 @@ def spellings_of(file: str | os.PathLike[str]) -> set[str]:
     return {f"conda={path}" for path in (os.path.normpath(file), whole, whole.removeprefix(os.getcwd() + os.sep))}
 
 
-def collect(tool: str, file: str, again: bool, *options: str) -> Fields:
+def collect(tool: str, file: str, again: bool, *options: str, reword: Callable[[str], str] = with_keywords) -> Fields:
     """Makes the bundle with `mutirao tool conda` or `software`, and shows the progress. Raises `SetupError`."""
     command = [program(), "tool", tool, *options, *(["--solve-again"] if again else []), "--", file]
     error: list[str] = []
@@ -93,12 +94,12 @@ def collect(tool: str, file: str, again: bool, *options: str) -> Fields:
                     answer = line
                 elif line.strip():
                     tell = note if line.startswith("warning:") else inform
-                    tell(with_keywords(line.rstrip().removeprefix("note: ")))
+                    tell(reword(line.rstrip().removeprefix("note: ")))
         except BaseException:
             solver.terminate()
             raise
     if solver.returncode != 0:
-        words = with_keywords("".join(error).removeprefix("error: ").strip())
+        words = reword("".join(error).removeprefix("error: ").strip())
         raise SetupError(words or f"collecting {file} failed with exit code {solver.returncode}; nothing was submitted")
     return dict(json.loads(answer))
 

@@ -19,7 +19,7 @@ from snakemake.executors.local import run_wrapper
 
 from . import _run_blocks
 from ._resources import stated_tmpdir
-from ._software import RuleSoftware, prefix_of
+from ._software import RuleSoftware, prefix_of, project_path
 from ._step import Placement, RunsHere, Step, is_inside
 from ._survey import Survey
 
@@ -69,6 +69,13 @@ def survey_of(
     for path in arguments["input"]:
         survey.add_input(path, is_declared=True)
     command = (_run_blocks.command_for if job.is_run else _intercept)(job, arguments, survey)
+    if programs := project_path(os.environ.get("PATH", "")).values():
+        step.directories.update(programs)
+        entries = "".join(f'"$PWD"/{shlex.quote(entry)}:' for entry in programs)
+        command = f'export PATH={entries}"$PATH"; {command}'
+    if step.environment:
+        # Its editable packages are imported from there.
+        command = f'export JOB_PROJECT="$PWD"; {command}'
     (directory / "command").write_bytes(os.fsencode(command))
     if (elsewhere := survey.command_elsewhere(command)) != command:
         (directory / "command-elsewhere").write_bytes(os.fsencode(elsewhere))

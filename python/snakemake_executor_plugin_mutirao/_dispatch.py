@@ -32,13 +32,13 @@ from snakemake.io import is_flagged
 from snakemake_interface_executor_plugins.executors.base import SubmittedJobInfo
 from snakemake_interface_executor_plugins.settings import SharedFSUsage
 
-from . import INITIAL_VARIABLES, ExecutorSettings, _resources
+from . import INITIAL_VARIABLES, ExecutorSettings, _reads, _resources
 from ._commands import survey_of
 from ._lab import Lab, TooManyThreads
 from ._privacy import Privacy
 from ._repairs import Need, NeedsFiles, Repairs, is_specific
 from ._returned import Returned
-from ._software import RuleSoftware, UnusableSoftware
+from ._software import RuleSoftware, UnusableSoftware, has_other_path
 from ._step import Misplaced, Placement, RuleRunsHere, RunsHere, Step
 from ._values import Values
 from ._workspace import write_settings
@@ -287,6 +287,8 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         try:
             survey = survey_of(job, attempts.arguments, directory, software, placement)
             step = survey.step
+            if step.environment:
+                step.inputs.update(map(os.path.relpath, self._lab.software_of(job, step)["SOURCES"]))
             if not self._settings.trust_inputs or step.watched:
                 rule.repairs.apply(job, survey, attempts.needs)
             survey.finish()
@@ -299,6 +301,9 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             raise RunsHere(f"it cannot be prepared for a worker: {error!r}") from error
         # Any program may read these without naming them.
         changed = {name for name, value in os.environ.items() if INITIAL_VARIABLES.get(name) != value}
+        changed -= _reads.library_variables
+        if not has_other_path(INITIAL_VARIABLES.get("PATH", ""), os.environ.get("PATH", "")):
+            changed.discard("PATH")
         step.private_variables.update(self.workflow.envvars, self.workflow.remote_execution_settings.envvars)
         step.private_variables.update(changed.difference(self._lab.bridge.not_inherited or ()))
         if "PATH" in step.private_variables and step.environment:

@@ -26,7 +26,7 @@ from mutirao._platforms import PLATFORM
 from . import ExecutorSettings
 from ._library import library_for
 from ._resources import is_preemptible, stated_gpu_memory, stated_gpus, stated_memory
-from ._software import UnusableSoftware, is_same, without_python
+from ._software import UnusableSoftware, in_words_of_snakemake, is_same, without_python
 from ._step import RuleRunsHere, RunsHere, Step
 
 _DAY_MS = 86_400_000
@@ -134,9 +134,7 @@ class Lab:
         params = request["PARAMS"]
         shared = []
         if step.environment:
-            solved = self._once(step.environment, lambda: self._collect(job, step))
-            if "ERROR" in solved:
-                raise UnusableSoftware(f"its environment cannot be sent: {solved['ERROR']}")
+            solved = self.software_of(job, step)
             shared.append(solved["PATH"])
             params["conda"] = solved["CONDA"]
             request["NEEDS"] = sorted({*request["NEEDS"], *solved["NEEDS"]})
@@ -160,9 +158,16 @@ class Lab:
             (library / entry.name).symlink_to(entry)
         return {"PATH": str(library)}
 
+    def software_of(self, job: Any, step: Step) -> Fields:
+        """The bundle of the step's environment. Its `SOURCES` are the files of the project's editable packages."""
+        solved = self._once(step.environment, lambda: self._collect(job, step))
+        if "ERROR" in solved:
+            raise UnusableSoftware(f"its environment cannot be sent: {solved['ERROR']}")
+        return solved
+
     def _collect(self, job: Any, step: Step) -> Fields:
         """Makes the bundle of the step's environment, as it is installed on this machine."""
-        options = []
+        options = [f"--sources-in={os.getcwd()}"]
         if not step.has_active_environment and job.conda_env.file is not None:
             if job.conda_env.post_deploy_file:
                 return {"ERROR": "it has a post-deploy script"}
@@ -171,7 +176,7 @@ class Lab:
                 path.write_bytes(job.conda_env.content)
                 options.append(f"--variables-from={path}")
         try:
-            return _software.collect("software", str(step.environment), False, *options)
+            return _software.collect("software", str(step.environment), False, *options, reword=in_words_of_snakemake)
         except SetupError as error:
             return {"ERROR": str(error)}
 

@@ -1,4 +1,7 @@
-"""Records the files that a Snakefile's own code opens, such as its configuration and its sample sheet."""
+"""Records the files that a Snakefile's own code opens, such as its configuration and its sample sheet.
+
+It also records the variables that libraries set for themselves.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,13 @@ import sys
 from types import FrameType
 from typing import Any
 
+from mutirao._sources import is_installed
+
 # Absolute paths. They need not exist.
 paths: set[str] = set()
+
+# The variables that were last set by the import of an installed package, as polars does for its allocator.
+library_variables: set[str] = set()
 
 _is_watching = False
 
@@ -28,6 +36,18 @@ def _hear(event: str, arguments: tuple[Any, ...]) -> None:
         with contextlib.suppress(OSError, TypeError, ValueError):
             if _is_for_snakefile(sys._getframe()):
                 paths.add(os.path.abspath(os.fsdecode(arguments[0])))
+    elif event == "os.putenv":
+        record = library_variables.add if _is_for_import(sys._getframe(1)) else library_variables.discard
+        record(os.fsdecode(arguments[0]))
+
+
+def _is_for_import(frame: FrameType | None) -> bool:
+    """Whether an installed module is being imported, and none of the user's code has run since."""
+    while frame and (is_installed(name := frame.f_code.co_filename) or name.startswith("<frozen ")):
+        if frame.f_code.co_name == "<module>":
+            return frame.f_globals.get("__name__") != "__main__"
+        frame = frame.f_back
+    return False
 
 
 def _is_for_snakefile(frame: FrameType | None) -> bool:

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import functools
 import os
+import shutil
 import subprocess
 import sys
 from typing import NamedTuple
 
-from ._step import SYSTEM_DIRECTORIES, RuleRunsHere, RunsHere
+from ._step import SYSTEM_DIRECTORIES, RuleRunsHere, RunsHere, is_hidden, is_inside
 
 
 class StartedProgram(RunsHere):
@@ -59,8 +60,42 @@ def active_environment_of(program: str) -> str | None:
     """The active venv or conda environment in whose `bin` this program is."""
     prefix = os.path.dirname(os.path.dirname(program))
     active = filter(None, (os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"), sys.prefix))
-    is_environment = any(os.path.exists(os.path.join(prefix, marker)) for marker in ("pyvenv.cfg", "conda-meta"))
-    return os.path.realpath(prefix) if is_environment and any(is_same(prefix, other) for other in active) else None
+    return os.path.realpath(prefix) if _is_environment(prefix) and any(is_same(prefix, it) for it in active) else None
+
+
+def _is_environment(prefix: str) -> bool:
+    return any(os.path.exists(os.path.join(prefix, marker)) for marker in ("pyvenv.cfg", "conda-meta"))
+
+
+@functools.cache
+def project_path(search_path: str) -> dict[str, str]:
+    """The entries that have the project's own programs, each with its relative path. Steps get these as files."""
+    found = {}
+    for entry in search_path.split(os.pathsep):
+        relative = os.path.relpath(os.path.realpath(entry))
+        is_ordinary = is_inside(relative) and not is_hidden(relative) and os.path.isdir(relative)
+        if is_ordinary and not _is_environment(os.path.dirname(relative)):
+            found[entry] = relative
+    # On a worker they come first, which must not change what a name means.
+    programs = (shutil.which(name, path=search_path) for it in found.values() for name in os.listdir(it))
+    return found if all(is_in_project_path(program, found) for program in programs if program) else {}
+
+
+def is_in_project_path(program: str, entries: dict[str, str]) -> bool:
+    return any(is_same(os.path.dirname(program), entry) for entry in entries)
+
+
+def has_other_path(before: str, now: str) -> bool:
+    """Whether two values of `PATH` differ in more than the project's own entries."""
+    own = project_path(now)
+    first, second = ([entry for entry in path.split(os.pathsep) if entry not in own] for path in (before, now))
+    return first != second
+
+
+def in_words_of_snakemake(message: str) -> str:
+    """Replaces the options that a message about an environment recommends."""
+    message = message.replace("send them with --input", "declare them as inputs of the rule")
+    return message.replace("with --env", "with `envvars:`")
 
 
 def is_same(one: str, other: str) -> bool:

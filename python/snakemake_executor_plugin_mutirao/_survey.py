@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from ._software import NeedsEnvironment, active_environment_of, is_same
+from ._software import NeedsEnvironment, active_environment_of, is_in_project_path, is_same, project_path
 from ._step import SYSTEM_DIRECTORIES, Misplaced, RunsHere, Step, indexes_of, is_hidden, is_inside, is_within
 
 _ON_EVERY_MACHINE = re.compile(r"/tmp/?$|/dev/(?!shm/)|/proc/|/sys/")
@@ -288,6 +288,8 @@ class Survey:
             raise NeedsEnvironment(f"it calls {path}", prefix)
         elif path.startswith(SYSTEM_DIRECTORIES):
             self.step.programs.add(name)
+        elif is_in_project_path(path, project_path(os.environ.get("PATH", ""))) and _is_in_project(path):
+            self.add_input(os.path.join(os.path.relpath(os.path.realpath(os.path.dirname(path))), name))
         else:
             self.step.in_place.add(os.path.abspath(path))
             self.step.private_variables.update({"PATH", "LD_LIBRARY_PATH"}.intersection(os.environ))
@@ -309,6 +311,11 @@ class Survey:
                 self.add_input(str(file))
             if not files and not self.step.has_program("python"):
                 self.step.modules.add(name)
+
+
+def _is_in_project(path: str) -> bool:
+    """A link may lead to a program that needs the rest of its installation."""
+    return is_inside(os.path.relpath(os.path.realpath(path)))
 
 
 def _imports_in(text: str) -> list[str]:

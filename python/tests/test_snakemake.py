@@ -200,6 +200,39 @@ rule launch:
     assert is_kept_in_the_lab(run(snakefile, "--force", "greeted", "--mutirao-share-environment")) == [False]
 
 
+def test_steps_get_the_projects_own_programs_and_its_editable_package(lab, tmp_path, monkeypatch):
+    subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", ".venv"], check=True)
+    [site] = Path(".venv").glob("lib/*/site-packages")
+    snakefile = """
+import allocator
+rule all:
+    input: "shouted", "found"
+rule shout:
+    output: "shouted"
+    shell: "echo hello | shout > {output}"
+rule find:
+    output: "found"
+    shell: "python -c 'import study; print(study.total())' > {output}"
+"""
+    total = "def total(): return open(__file__.replace('src/study/__init__.py', 'data/' + 'a.txt')).read()"
+    write(
+        {
+            "bin/shout": "#!/bin/sh\ntr a-z A-Z\n",
+            "src/study/__init__.py": total,
+            "data/a.txt": "10",
+            site / "study.pth": f"{tmp_path}/src",
+            ".venv/bin/stray": "",
+            ".other/site-packages/allocator.py": "import os; os.environ['_RJEM_MALLOC_CONF'] = 'narenas:1'",
+        }
+    )
+    Path("bin/shout").chmod(0o755)
+    monkeypatch.setenv("VIRTUAL_ENV", f"{tmp_path}/.venv")
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{tmp_path}/.venv/bin:{os.environ['PATH']}")
+    log = run("import sys; sys.path.append('.other/site-packages')" + snakefile)
+    assert [Path(name).read_text() for name in ("shouted", "found")] == ["HELLO\n", "10\n"]
+    assert not stayed(log) and "_RJEM" not in log and "inputs of the rule" in log
+
+
 def test_resources_become_requirements_and_benchmarks_return(lab):
     log = run("""
 rule train:
