@@ -1,8 +1,9 @@
 """Runs a step's command on a Linux worker, and reports what it looks for among the files that were not sent.
 
-`rule` starts it as `_observer.py own|away PLAN TOP COMMAND...`, with any Python from 3.7 and the step's standard error
-as descriptor 3. With `own`, a private mount namespace shows the step's directory at the project's path. Just before the
-command, it creates `TOP/.observed`. If it ends without that, the worker lacks something, and nothing has run.
+`rule` starts it as `_observer.py shown|own|away PLAN TOP COMMAND...`, with any Python from 3.7 and the step's standard
+error as descriptor 3. With `shown`, the worker's program has mounted the step's directory at the project's path. With
+`own`, which only workers of 0.6 need, this module does. Just before the command, it creates `TOP/.observed`. If it ends
+without that, the worker lacks something, and nothing has run.
 
 A seccomp filter stops the command at each system call that takes a path, and ptrace reads that path. So the cost does
 not depend on the files that the step leaves alone, and neither mount options nor the kind of program matter.
@@ -150,11 +151,14 @@ def _provide(path: str, source: str, stand_in: str) -> None:
         _bind(stand_in, above)
 
 
-def _move_to_own_path(plan: dict[str, list[str]], top: str) -> None:
-    [project] = plan["project"]
+def _check_own_path(project: str, top: str) -> None:
     needed = [top, f"{top}/bin/.venv/bin/python", *filter(None, map(os.environ.get, ("CONDA_PREFIX", "TMPDIR")))]
     if os.path.realpath(project) != project or any(_is_within(os.path.realpath(it), project) for it in needed):
         raise OSError("the project's path has another meaning on this worker")
+
+
+def _move_to_own_path(plan: dict[str, list[str]], top: str) -> None:
+    [project] = plan["project"]
     stand_in = f"{top}/bin/.stand-in-{os.urandom(4).hex()}"
     work = os.getcwd()
     _enter_namespace()
@@ -496,6 +500,8 @@ def main(where: str, plan_file: str, top: str, *command: str) -> int:
             plan.setdefault(word, []).append(detail)
     marker = f"{top}/.observed"
     try:
+        if where != "away":
+            _check_own_path(plan["project"][0], top)
         if where == "own":
             _move_to_own_path(plan, top)
         if "trusted" in plan and "watched" not in plan:

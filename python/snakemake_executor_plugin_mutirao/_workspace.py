@@ -42,6 +42,8 @@ def write_settings(step: Step, repeats: int, is_checked: bool) -> None:
     # Python has already found out whether this machine has the user's locale.
     language = locale.setlocale(locale.LC_CTYPE)
     values = {
+        "project": os.getcwd(),
+        "source_cache": step.source_cache,
         "shell": step.shell,
         "python": f"python3.{sys.version_info.minor}" if step.uses_python else "",
         "locale": language if "_" in language else "",
