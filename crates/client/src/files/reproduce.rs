@@ -11,6 +11,7 @@ use mutirao_wire::JobRecord;
 use mutirao_wire::command::{CommandSpec, SANDBOXED_VARIABLE};
 use mutirao_wire::conda::BUNDLE;
 use mutirao_wire::files::{OUTPUT_FILE, STDIN_FILE};
+use mutirao_wire::project::ROOT_VARIABLE;
 use mutirao_wire::shell::{self, quoted, quoted_line};
 use mutirao_wire::text::one_line;
 use serde_json::{Map, Value};
@@ -19,6 +20,7 @@ use super::outputs::JobOutputs;
 use super::provenance::{OUTDATED, Provenance, name};
 use super::saved::SavedOutputs;
 use crate::connection::Connection;
+use crate::project::Project;
 
 /// The name of the script.
 pub const SCRIPT: &str = "run.sh";
@@ -138,6 +140,10 @@ impl Reproduction<'_> {
         lines.extend(spec.conda.as_ref().map(|_| ACTIVATE.to_owned()));
         lines.extend(self.limitations(spec).iter().map(|gap| format!("printf 'warning: %s\\n' {} >&2", word(gap))));
         lines.push(format!("cd -- {}", shared_dir(spec).map_or("\"$job_top/files\"".into(), word)));
+        if let Some(project) = &spec.project {
+            let dir = quoted(&Project::of_job(project).dir.to_bytes());
+            lines.push(format!("export {ROOT_VARIABLE}=\"$PWD\"\nmkdir -p ./{dir}\ncd ./{dir}"));
+        }
         let slots = options.needs.slots();
         let id = word(view.job_id.as_str());
         lines.push(format!(
@@ -145,7 +151,9 @@ impl Reproduction<'_> {
             view.attempt.max(1)
         ));
         lines.extend(options.needs.memory().map(|bytes| format!("export JOB_MEMORY={bytes}")));
-        let input = main_input.as_ref().map(|input| format!("\"$job_top/files/\"{}", quoted(&input.to_bytes())));
+        // The only file of a project is not the job's input.
+        let main_input = main_input.as_ref().filter(|input| spec.project.is_none() || **input == name(STDIN_FILE));
+        let input = main_input.map(|input| format!("\"$job_top/files/\"{}", quoted(&input.to_bytes())));
         if *has_directory {
             let within = if tree.get(&name(OUTPUT_FILE)).is_some() { "" } else { "files/" };
             lines.push(format!("export FILES=\"$job_top/files\" OUTPUT=\"$job_top/{within}{OUTPUT_FILE}\""));
@@ -181,7 +189,7 @@ impl Reproduction<'_> {
         }
         let command =
             spec.line.as_ref().map_or_else(|| quoted_line(&spec.command), |line| format!("sh -c {}", word(line)));
-        let stdin = match input.zip(main_input.as_ref()) {
+        let stdin = match input.zip(main_input) {
             _ if spec.stdin.is_some() => format!("\"$job_top/{STDIN_FILE}\""),
             Some((path, input)) if !opens_input_itself(spec, &input.to_string()) => path,
             _ => "/dev/null".to_owned(),
