@@ -123,6 +123,12 @@ impl View {
     }
 }
 
+impl Drop for View {
+    fn drop(&mut self) {
+        self.stand_in.take().into_iter().for_each(StandIn::recycle);
+    }
+}
+
 /// Why this process cannot build views, if so. The first call tries a real mount, because Ubuntu allows creating the
 /// namespaces but denies mounting in them.
 pub fn unavailable_reason() -> Option<&'static str> {
@@ -207,5 +213,12 @@ mod tests {
             fs::write(dir.join(name), "").unwrap();
         }
         assert_eq!(view.new_entries(), [(1, dir.join("work/near")), (2, dir.join("far"))]);
+
+        drop(view);
+        fs::remove_file(top.path().join("sibling")).unwrap();
+        fs::create_dir(top.path().join("sibling")).unwrap();
+        let next = View::new(&top.path().join("work/my study"), top.path(), &[], top.path()).unwrap();
+        assert_eq!(next.new_entries(), []);
+        assert!(dir.join("sibling").is_dir() && !dir.join(".cache").exists());
     }
 }
