@@ -380,11 +380,14 @@ pub fn add_capabilities(
         let _: Result<(), _> = resources.named.add(mutirao_wire::conda::NEED);
         let _: Result<(), _> = resources.named.add(mutirao_wire::conda::NEED_PYTHON_PARTS);
     }
-    let _: Result<(), _> = resources.named.add(mutirao_wire::project::NEED);
-    for name in services.iter().flat_map(|service| service.capabilities()) {
+    // The newest names come last, so that a full list keeps what it had in earlier releases.
+    let capabilities = services.iter().flat_map(|service| service.capabilities());
+    let (own_path, older): (Vec<_>, Vec<_>) =
+        capabilities.partition(|name| name == mutirao_wire::project::NEED_OWN_PATH);
+    let newest = [mutirao_wire::checkpoint::NEED_RESIDENT, mutirao_wire::project::NEED].map(str::to_owned);
+    for name in older.into_iter().chain(newest).chain(own_path) {
         let _: Result<(), _> = resources.named.add(&name);
     }
-    let _: Result<(), _> = resources.named.add(mutirao_wire::checkpoint::NEED_RESIDENT);
 }
 
 /// Extracts the storage settings that library users set in [`Security`].

@@ -116,6 +116,21 @@ fn a_setup_and_a_dataset_in_place_are_where_the_terminal_has_them() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn the_projects_environment_leads_to_the_jobs_software_and_is_no_output() {
+    for has_own_path in [true, false] {
+        let lab = ProjectLab::start(has_own_path, &[]);
+        exits(0, Command::new("python3").args(["-m", "venv"]).arg(lab.path("venv")));
+        let line = "../envs/main/bin/python -c 'import os, sys; print(os.path.samefile(sys.prefix, os.getenv(\"VIRTUAL_ENV\")))' > same";
+        let mut submit =
+            lab.submit(&lab.path("my study"), json!({"line": line, "project": {"environment": "envs/main"}}));
+        exits(0, submit.arg("--software").arg(lab.path("venv")));
+        assert_eq!(lab.output("scripts/same"), "True\n");
+        assert!(!lab.path("out/envs").exists());
+    }
+}
+
+#[test]
 fn a_resident_process_sees_each_jobs_copy_at_one_path() {
     // It prints its process id, the project's path, and the data as seen through both.
     let serve = r#"while read -r line; do
@@ -123,8 +138,8 @@ fn a_resident_process_sees_each_jobs_copy_at_one_path() {
         text=$(printf '%-255s' "$$ $JOB_PROJECT $(cat ../data.txt "$JOB_PROJECT/data.txt" | xargs)")
         printf 'O\377\0\0\0\0\0\0\0%sA\0\0\0\0\0\0\0\0' "$text"
     done"#;
-    for has_own_path in [true, false] {
-        let lab = ProjectLab::start(has_own_path, &[]);
+    for (has_own_path, options) in [(true, &[][..]), (false, &[]), (false, &["--confine"])] {
+        let lab = ProjectLab::start(has_own_path, options);
         for (root, has_outputs) in [(lab.path("my study"), false), (lab.path("missing/study"), true)] {
             let resident = json!({"key": "k", "request": "", "has_inputs": true, "has_outputs": has_outputs});
             let params = json!({"line": serve, "setup": {"command": ["true"], "run": "r"}, "resident": resident});
@@ -135,7 +150,8 @@ fn a_resident_process_sees_each_jobs_copy_at_one_path() {
                 assert_eq!(printed.contains(root.to_str().unwrap()), has_own_path, "{printed}");
                 printed.replace(&format!(" {data} {data} "), "")
             });
-            assert_eq!(first, second);
+            // A sandboxed process that may write outputs serves only one job.
+            assert_eq!(first == second, options.is_empty() || !has_outputs, "{first} {second}");
         }
     }
 }
@@ -147,7 +163,7 @@ fn a_job_can_build_views_itself_unless_the_owner_has_turned_them_off() {
         let lab = ProjectLab::start(has_own_path, &[]);
         let mut submit = command([
             "submit",
-            "--follow",
+            "--wait",
             "--input",
             ".",
             "--env",
