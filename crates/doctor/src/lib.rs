@@ -245,7 +245,7 @@ impl Doctor {
         self.spawn(Doctor::check_voters);
         self.spawn(|doctor| {
             let workers = workers_by_own_path(&doctor.connect_with_token()).unwrap_or_default();
-            doctor.report_all(&doctor.target, "projects", findings::own_paths(&workers));
+            doctor.report_all(&doctor.target, "project", findings::own_paths(&workers));
         });
         self.check_disk(at);
         self.check_network(&node, has_remote_peers);
