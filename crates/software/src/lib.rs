@@ -95,15 +95,15 @@ pub fn why_project_has_none(root: &Path, start: &Path) -> Option<String> {
 /// project's directory, a line names the choice.
 pub fn prepare(request: SoftwareRequest<'_>, reporter: SoftwareReporter) -> io::Result<SoftwareBundle> {
     if request.is_conda_file {
-        return collect(&SoftwareSource::conda_file(request.path)?, request, reporter);
+        return Ok(collect(&SoftwareSource::conda_file(request.path)?, request, reporter)?.0);
     }
     let described = SoftwareSource::at(request.path);
     let is_named = !matches!(request.project, Some(ProjectCopy::Project(_)));
     if !request.path.is_dir() || is_named && choice::is_installed(request.path) {
-        return collect(&described?, request, reporter);
+        return Ok(collect(&described?, request, reporter)?.0);
     }
     let dir = &request.path.canonicalize()?;
-    let active = choice::active_environment(request.interpreter);
+    let active = choice::active_environment(request.interpreter).map(|prefix| managers::without_overlays(&prefix));
     let has_manager = match &described {
         Ok(SoftwareSource::UvProject(_)) => managers::tool("uv").is_some(),
         Ok(SoftwareSource::PixiProject(_)) => managers::tool("pixi").is_some(),
@@ -112,24 +112,25 @@ pub fn prepare(request: SoftwareRequest<'_>, reporter: SoftwareReporter) -> io::
     };
     let installed = if has_manager { None } else { choice::installed_for(dir, active.as_deref()) };
     let warn = |text: String| (reporter.line)(&format!("warning: {text}"));
-    let (bundle, source) = match installed.map(SoftwareSource::Installed) {
-        None => described.and_then(|file| Ok((collect(&file, request, reporter)?, file)))?,
-        Some(own) => match (collect(&own, request, reporter), described) {
-            (Ok(bundle), file) => {
-                file.ok().and_then(|file| differences(&file, own.path())).into_iter().for_each(warn);
-                (bundle, own)
+    let (bundle, chosen) = match installed {
+        None => collect(&described?, request, reporter)?,
+        Some(own) => match (collect(&SoftwareSource::Installed(own.clone()), request, reporter), described) {
+            (Ok(collected), file) => {
+                if let Some(warning) = file.ok().and_then(|file| differences(&file, &own)) {
+                    warn(warning);
+                }
+                collected
             }
             (Err(error), Ok(file)) => {
-                warn(format!("jobs cannot get {}, so their packages may differ: {error}", shown(own.path())));
-                (collect(&file, request, reporter)?, file)
+                warn(format!("jobs cannot get {}, so their packages may differ: {error}", shown(&own)));
+                collect(&file, request, reporter)?
             }
-            (Err(error), Err(_)) => return Err(io::Error::other(format!("{}: {error}", shown(own.path())))),
+            (Err(error), Err(_)) => return Err(io::Error::other(format!("{}: {error}", shown(&own)))),
         },
     };
-    let chosen = bundle.environment.as_deref().unwrap_or(source.path());
     let is_chosen = |active: &Path| bundle.environment.as_ref().is_some_and(|own| choice::is_same(own, active));
     let other = active.filter(|active| !is_chosen(active)).map(|it| format!(", not the active {}", shown(&it)));
-    (reporter.line)(&format!("software: using {}{}", shown(chosen), other.unwrap_or_default()));
+    (reporter.line)(&format!("software: using {}{}", shown(&chosen), other.unwrap_or_default()));
     Ok(bundle)
 }
 
@@ -153,21 +154,22 @@ fn shown(path: &Path) -> String {
     printable(&below.filter(|path| !path.as_os_str().is_empty()).unwrap_or(path).to_string_lossy())
 }
 
+/// Returns the bundle, and the environment or file that has decided its packages.
 fn collect(
     source: &SoftwareSource,
     request: SoftwareRequest<'_>,
     reporter: SoftwareReporter,
-) -> io::Result<SoftwareBundle> {
+) -> io::Result<(SoftwareBundle, PathBuf)> {
     let cache = &BundleCache::for_current_user()?;
     let named_root = match request.project {
         Some(ProjectCopy::Project(root)) => Some(root),
         _ => None,
     };
     let mut environment = match source {
-        SoftwareSource::CondaFile(file) => return conda::prepare(file, request, reporter),
+        SoftwareSource::CondaFile(file) => return Ok((conda::prepare(file, request, reporter)?, file.clone())),
         SoftwareSource::Installed(prefix) => match source::pixi_manifest_of(prefix) {
             Some(manifest) => pixi::installed(prefix, &manifest, named_root, reporter)?,
-            None => InstalledEnvironment::at(prefix)?,
+            None => InstalledEnvironment::at(&managers::without_overlays(prefix))?,
         },
         SoftwareSource::UvProject(dir) => managers::uv_project(dir, cache, reporter)?,
         SoftwareSource::PixiProject(manifest) => pixi::locked(manifest, named_root, reporter)?,
@@ -178,9 +180,16 @@ fn collect(
         environment.variables = EnvironmentFile::read(file, None)?.variables;
     }
     environment.project = request.project.map(|project| project.root().to_owned());
-    environment.overlays = environment.origin.as_deref().map(managers::uv_overlays).unwrap_or_default();
+    if let Some((active, own)) = choice::active_environment(request.interpreter).zip(environment.origin.as_ref()) {
+        environment.overlays = managers::uv_overlays(&active, own);
+    }
     request.python.map_or(Ok(()), |wanted| environment.expect_python(wanted))?;
     let mut bundle = environment.bundle(cache, reporter)?;
+    let chosen = match (&environment.origin, source) {
+        (Some(own), _) if choice::is_same(own, &environment.prefix) => own.clone(),
+        (_, SoftwareSource::UvProject(dir)) => source::uv_workspace(dir).unwrap_or(dir).join("uv.lock"),
+        _ => source.path().to_owned(),
+    };
     bundle.environment = environment.origin;
-    Ok(bundle)
+    Ok((bundle, chosen))
 }

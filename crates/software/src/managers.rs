@@ -13,7 +13,7 @@ use mutirao_os::remove_all;
 use mutirao_wire::batch::digest;
 
 use crate::cache::BundleCache;
-use crate::choice::is_same;
+use crate::choice::{is_installed, is_same};
 use crate::conda::environment_file::{package_name, read_text};
 use crate::installed::{InstalledEnvironment, pins_in};
 use crate::requirements::PipRequirements;
@@ -98,17 +98,28 @@ pub(crate) fn uv_project(
     Ok(environment)
 }
 
-/// The site-packages directories that a surrounding `uv run --with` has put before those of the environment at `prefix`.
-pub(crate) fn uv_overlays(prefix: &Path) -> Vec<PathBuf> {
-    let active = env::var_os("VIRTUAL_ENV").and_then(|active| InstalledEnvironment::at(active.as_ref()).ok());
-    let mut sites = active.map(|active| active.sites()).unwrap_or_default();
-    let hook = sites.iter().find_map(|site| read_text(&site.join("_uv_ephemeral_overlay.pth")).ok());
-    let named = hook.iter().flat_map(|text| text.split('"').skip(1).step_by(2));
-    sites.extend(named.filter_map(|site| fs::canonicalize(site).ok()));
-    let Some(own) = sites.iter().position(|site| site.ancestors().any(|dir| is_same(dir, prefix))) else {
+/// The site-packages directories of a temporary environment of `uv run --with`, in the order of the search. Empty for any
+/// other environment.
+fn uv_layers(prefix: &Path) -> Vec<PathBuf> {
+    let sites = InstalledEnvironment::at(prefix).map(|environment| environment.sites()).unwrap_or_default();
+    let Some(hook) = sites.iter().find_map(|site| read_text(&site.join("_uv_ephemeral_overlay.pth")).ok()) else {
         return Vec::new();
     };
-    sites.truncate(own);
+    let named = hook.split('"').filter(|text| text.starts_with('/')).filter_map(|site| fs::canonicalize(site).ok());
+    sites.into_iter().chain(named).collect()
+}
+
+/// The environment to which `uv run --with` has added the one at `prefix`, or else `prefix` itself.
+pub(crate) fn without_overlays(prefix: &Path) -> PathBuf {
+    let layers = uv_layers(prefix);
+    layers.iter().filter_map(|site| site.ancestors().nth(3)).rfind(|it| is_installed(it)).unwrap_or(prefix).to_owned()
+}
+
+/// The site-packages directories that the `active` environment searches before those of the one at `prefix`.
+pub(crate) fn uv_overlays(active: &Path, prefix: &Path) -> Vec<PathBuf> {
+    let mut sites = uv_layers(active);
+    let own = sites.iter().position(|site| site.ancestors().any(|dir| is_same(dir, prefix)));
+    sites.truncate(own.unwrap_or(0));
     sites.retain(|site| pins_in(site).any(|pin| !SENT_WITH_CALLS.contains(&&*package_name(&pin))));
     sites
 }

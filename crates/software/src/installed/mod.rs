@@ -41,7 +41,7 @@ const VENV_PROGRAMS: [&str; 6] = ["activate", "Activate", "deactivate", "pydoc",
 /// A venv or conda environment on this machine.
 #[derive(Default)]
 pub(crate) struct InstalledEnvironment {
-    prefix: PathBuf,
+    pub(crate) prefix: PathBuf,
     /// The user's directory for it, which may be a link. `None` if it exists only to be collected.
     pub(crate) origin: Option<PathBuf>,
     /// Further site-packages directories, whose packages hide its own.
