@@ -12,7 +12,7 @@ from ._keywords import with_keywords
 # The shortest time between two questions, in seconds.
 _PAUSE = 0.1
 
-_SEND = "Send missing packages with packages= or software=, and missing files with input= or dataset="
+_SEND = "Pass project=True to send your files and packages, or name them with input=, dataset= and packages="
 
 # How programs report, in lower case, that a file or package is missing.
 _SIGNS_OF_MISSING = ("not found", "notfound", "no such file", "no module", "importerror", "no package", "status 127")

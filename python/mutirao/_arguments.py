@@ -16,7 +16,7 @@ import pickle
 import secrets
 import weakref
 from collections.abc import Callable, Iterable
-from pathlib import Path
+from pathlib import Path, PurePath
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Union
 
@@ -24,6 +24,7 @@ import cloudpickle
 
 from . import _columns, _memmaps, _strided
 from ._kit import Kit
+from ._root import Mentions
 from ._shared import File, Shared
 
 Pickled = tuple[list[Union[bytes, str]], list[str]]
@@ -88,6 +89,8 @@ class _Buffers(list[Any]):
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     kit: Kit
     shares_disk: bool
+    # With `project=`, this looks for the absolute path of the root.
+    mentions: Mentions | None
     # The contents that get files, as `memoryview`, array or `File`. It is `None` for an ordinary pickle.
     buffers: _Buffers | None
     # Returns the file of a value if that is a column.
@@ -99,7 +102,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, CodeType):
             # Unlike cloudpickle's own way, this keeps the name of the file for tracebacks. It is quicker too.
             sources.add(value.co_filename)
-            return marshal.loads, (marshal.dumps(value),)
+            marshalled = marshal.dumps(value)
+            if self.mentions:
+                self.mentions.see_code(value, marshalled)
+            return marshal.loads, (marshalled,)
         if id(value) in _HELPERS:
             return NotImplemented
         self.kit.notice(value)
@@ -112,7 +118,12 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             reduced = _memmaps.reduce(value, self.shares_disk, self._reduce_array) or self._reduce_array(value)
             if reduced:
                 return reduced
-        return super().reducer_override(value)
+        usual = super().reducer_override(value)
+        if self.mentions and isinstance(value, PurePath):
+            self.mentions.see_path(value)
+        elif self.mentions and isinstance(value, FunctionType) and usual is not NotImplemented:
+            self.mentions.move_script(usual)
+        return usual
 
     def _reduce_shared(self, shared: Shared) -> tuple[Any, ...]:
         for subject in shared._code:
@@ -163,7 +174,8 @@ class _Search(_ColumnPickler):
 class Arguments:
     """Only one thread may use it at a time."""
 
-    def __init__(self, kit: Kit, directory: Path, shares_disk: bool) -> None:
+    def __init__(self, kit: Kit, directory: Path, shares_disk: bool, root: str = "") -> None:
+        self.mentions = Mentions(root) if root else None
         self._kit = kit
         self._shares_disk = shares_disk
         self._directory = directory
@@ -181,6 +193,7 @@ class Arguments:
         """An ordinary pickle."""
         file = io.BytesIO()
         self._pickler(_Pickler, file, None).dump(value)
+        self._search([file.getvalue()], is_shared=True)
         return file.getvalue()
 
     def share(self, value: object) -> Shared:
@@ -192,6 +205,7 @@ class Arguments:
         pickler.code = {}
         pickler.dump(value)
         body = out.getvalue()
+        self._search([body], is_shared=True)
         files = [part if isinstance(part, File) else self._new_file(_strided.pieces_of(part)) for part in buffers]
         # It leaves room in the line for the rest of a call.
         is_short = len(body) <= _MAX_INLINE // 8
@@ -205,6 +219,7 @@ class Arguments:
             bodies, buffers = self._pickle_large(call, list(parts))
         finally:
             self._columns.end_call()
+        self._search(bodies, is_shared=False)
         files: dict[File, None] = {}
 
         def name_of(content: Any) -> str:
@@ -219,6 +234,10 @@ class Arguments:
         if files:
             self._forget_old(len(files))
         return (pickles, names), list(files)
+
+    def _search(self, pickles: list[bytes], is_shared: bool) -> None:
+        if self.mentions:
+            self.mentions.end(pickles, is_shared)
 
     def _pickle_large(self, call: object, parts: list[object]) -> tuple[list[bytes], list[Any]]:
         large = self._large_among(parts, _Pickler)
@@ -246,6 +265,9 @@ class Arguments:
         pickler = kind(out, protocol=5, buffer_callback=None if buffers is None else buffers.is_inline)
         pickler.kit = self._kit
         pickler.shares_disk = self._shares_disk
+        pickler.mentions = self.mentions
+        if self.mentions:
+            self.mentions.begin()
         pickler.buffers = buffers
         pickler.column = self._columns.of
         return pickler
@@ -280,6 +302,9 @@ class Arguments:
         return self._known[-1][1]
 
     def _new_file(self, pieces: Iterable[bytes | memoryview], suffix: str = "") -> File:
+        if suffix and self.mentions:
+            for piece in (pieces := list(pieces)):
+                self.mentions.see_shared(piece)
         # A worker's process knows a column by its name, and may also have served an earlier run of this program.
         name = secrets.token_hex(8) if suffix else next(self._names)
         return File(self._directory / f"argument-{name}{suffix}", pieces)

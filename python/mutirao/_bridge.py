@@ -180,6 +180,8 @@ class Bridge:
                 note(f"waiting for the master; the calls resume when it is back: {fields['DETAIL']}")
             if event == "WAITING":
                 note(f"the master is not accepting calls now, so they wait: {ascii(fields['DETAIL'])}")
+            if event == "NOTE":
+                note(with_keywords(fields["DETAIL"]))
             if event == "MOVED":
                 self.moves += 1
                 note(fields["DETAIL"])

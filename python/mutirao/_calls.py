@@ -21,7 +21,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from . import _files, _home, _packages, _results, _versions
+from . import _checkpoints, _files, _home, _own_path, _packages, _results, _versions
 from ._advice import Advisor
 from ._answers import Answer, unpack
 from ._bridge import Bridge, Fields
@@ -29,6 +29,7 @@ from ._console import note
 from ._errors import ClusterError, JobError, NoWorkerError, SetupError, UntrustedResultError
 from ._exit import Processes
 from ._keywords import with_keywords
+from ._merged import MergedFiles
 from ._nearby import Nearby
 from ._place import Look
 from ._scratch import Scratch
@@ -74,6 +75,11 @@ class Call(Future[Any]):
         self.without_home: Callable[[], None] | None = None
         self.lacks: Look | None = None
         self.has_own_process = False
+        # With `project=`: the upload whose files it gets, and whether its pickles have the absolute path of the root.
+        self.snapshot: Future[Fields] | None = None
+        self.names_root = False
+        # Once its declared files were to be put at their own path: the job that it had before.
+        self.plain_job: Fields | None = None
         self._calls = calls
 
     def cancel(self) -> bool:
@@ -117,6 +123,10 @@ class Calls:
         self.wheels: list[Path] = []
         self.home = _home.Home()
         self.files: _files.Files | None = None
+        # Whether a worker can show a project at its own path. It is `None` while no worker is known.
+        self.has_own_path: bool | None = None
+        # The kinds of calls that need the absolute paths of their files.
+        self._at_own_path: set[Hashable] = set()
         self.variables = Variables(self.bridge)
         self.processes: Processes | None = None
         # The time limit of each call, in seconds.
@@ -149,7 +159,10 @@ class Calls:
             self.bridge.local.provide(limit)
 
     def workers(self) -> list[Fields]:
-        return self.bridge.workers()
+        workers = self.bridge.workers()
+        names = {name for worker in workers for name in worker.get("HAS", {}).get("NAMED", [])}
+        self.has_own_path = _own_path.OWN_PATH in names if "mutirao-setup" in names else None
+        return workers
 
     def own_slots(self) -> int:
         return sum(worker["SLOTS"] for worker in self.workers())
@@ -180,7 +193,43 @@ class Calls:
                 self._sent += 1
                 if call.kind in self.home.kinds:
                     job = _home.bound_for_home(job, "")
+                elif call.kind in self._at_own_path:
+                    self._send_to_own_path(call, job, functools.partial(self._repeat, call, job))
+                    continue
                 self._send(call, {**job, "LOCAL": True} if call.kind in self._kept_home else job)
+
+    def _send_to_own_path(self, call: Call, job: Fields, otherwise: Callable[[], None]) -> None:
+        """Sends a call so that it finds its files by their absolute paths, or calls `otherwise` if that cannot be."""
+
+        def send(relocated: Future[Fields]) -> None:
+            if "ERROR" in relocated.result():
+                return otherwise()
+            with self._lock:
+                if self.files and call.key == key and key in self._open:
+                    self._send(call, _own_path.relocated(job, relocated.result(), self.files.base))
+                    self.bridge.send({"TASK": "RESULT", "KEY": key}, check)
+
+        def check(state: Fields) -> None:
+            if call.key == key and _has_no_worker(state):
+                self.bridge.withdraw(key)
+                otherwise()
+
+        key = call.key
+        if isinstance(self.files, MergedFiles):
+            self._send(call, _own_path.at_own_path(job))
+        elif self.files:
+            call.plain_job = job
+            self.files.relocated(job["FILES"]).add_done_callback(send)
+
+    def _repeat_at_own_path(self, call: Call, otherwise: Callable[[], None]) -> None:
+        """For a call that has used the absolute path of one of its files."""
+        with self._lock:
+            job = call.job
+            is_new = job and _own_path.OWN_PATH not in job["NEEDS"] and call.plain_job is None
+            if is_new and self.has_own_path is not False and job.get("ATTEMPTS") != 1:
+                self._change_key(call)
+                return self._send_to_own_path(call, job, otherwise)
+        otherwise()
 
     def _send(self, call: Call, job: Fields) -> None:
         job["ID"] = job["KEY"] = call.key
@@ -225,7 +274,7 @@ class Calls:
 
         If that is no use, it fails the call, or calls `keep` if the file is optional.
         """
-        job = call.job
+        job = call.job and (call.plain_job or call.job)
         lacks = report["lacks"]
         may_repeat = job.get("ATTEMPTS") != 1
 
@@ -237,7 +286,7 @@ class Calls:
                 call.has_own_process = True
                 self._repeat(call, _home.with_resident(job, key=secrets.token_hex(8), idle_ms=0))
             else:
-                self._finish(call, None, _home.refusal(lacks, error, may_repeat))
+                self._finish(call, None, _home.refusal(lacks, error, may_repeat, self.home.root, "absolute" in report))
 
         def check(state: Fields) -> None:
             if call.key == key and _has_no_worker(state) and state.get("CAUSE") != "FAILS_HERE":
@@ -275,6 +324,7 @@ class Calls:
             self._sent -= call.is_sent
             call.files = ()
             call.job = {}
+            call.snapshot = call.plain_job = None
             call.without_home = None
             return True
 
@@ -296,8 +346,19 @@ class Calls:
         except BaseException as unreadable:
             value, error = None, unreadable
         report = _home.after_error(job.get("report") or _home.report_of_denial(job), error)
+        keep = functools.partial(self._deliver, call, job, report, value, error)
+        go_home = functools.partial(self._go_home, call, report, error, keep)
+        if isinstance(self.files, MergedFiles) and (path := _home.absolute_in(report, self.files.root)):
+            refusal = _own_path.refusal(f"the call has used {path!r}, which has", self.files.root)
+            self._at_own_path.update([call.kind] if self.has_own_path else [])
+            return self._repeat_at_own_path(call, functools.partial(self.fail, call, refusal))
+        if self.files and "absolute" in report:
+            return self._repeat_at_own_path(call, go_home)
         if "lacks" in report:
-            return self._go_home(call, report, error, lambda: self._deliver(call, job, report, value, error))
+            self._at_own_path.discard(call.kind)
+            return go_home()
+        if report.get("is_relocated"):
+            self._at_own_path.add(call.kind)
         if report.get("is_away"):
             self.home.kinds.discard(call.kind)
             if call.without_home:
@@ -318,10 +379,17 @@ class Calls:
         if report:
             self.home.add_left(report.get("left", ()))
             self.home.tell_of_optional(report.get("optional", []))
-        if self.files and self.files.output_dir and "STATUS" in job and call.key in self._open:
-            return self.files.save(job, report.get("appended", ()), functools.partial(self._saved, call, value, error))
-        if self.files:
-            self.home.add_left(self.files.leave(job))
+        saved = functools.partial(self._saved, call, value, error)
+        has_files = "STATUS" in job and call.key in self._open
+        if isinstance(self.files, MergedFiles):
+            if has_files and (snapshot := call.snapshot):
+                return self.files.merge(job, snapshot.result()["SET"], len(self._open) == 1, saved)
+        elif self.files:
+            # Without an answer, only the request tells the layout.
+            report = report or {"is_relocated": "project" in call.job.get("PARAMS", ())}
+            if self.files.output_dir and has_files:
+                return self.files.save(job, report, saved)
+            self.home.add_left(self.files.leave(job, "" if report.get("is_relocated") else _checkpoints.WORK))
         self._finish(call, value, error)
 
     def _saved(self, call: Call, value: Any, error: BaseException | None, problem: JobError | None) -> None:
@@ -350,6 +418,10 @@ class Calls:
             return
         if job.get("STATUS") == "CANCELLED":
             self.cancel([call])
+        elif call.plain_job and "project" in call.job.get("PARAMS", ()) and job.get("CAUSE") == "NO_ENVIRONMENT":
+            # The worker could not show the declared files at their own path, and so has not started the call.
+            self._at_own_path.discard(call.kind)
+            self._repeat(call, call.plain_job)
         elif not _results.has_answer(job):
             self._end(call, job, lambda: (None, _results.failure_of(job, self.timeout)))
         elif job["RESULT"]["ANSWER"] == "" and self.nearby.send_again(call):
@@ -378,7 +450,8 @@ class Calls:
         if answer.variables:
             self.variables.name_missed(json.loads(answer.variables))
         if answer.place:
-            job["report"] = self.home.read(answer.place)
+            declares = self.files.declares if self.files and not self.home.root else None
+            job["report"] = self.home.read(answer.place, declares)
         if differences := _versions.differences(job, answer.versions):
             self._name_worker(job, differences)
         try:
@@ -472,6 +545,8 @@ class Calls:
         previous = told = None
         while not self._is_over.wait(_ASK_LATER if self._ended else _ASK_FIRST):
             self._look_around()
+            if self.files and (self.has_own_path is None or self._ended and not self.has_own_path):
+                self.workers()
             self._advisor.ask(is_last=False)
             oldest = self.open_calls()[:1] if ended == self._ended else []
             ended = self._ended

@@ -14,7 +14,7 @@ from ._console import note
 NEED = "mutirao-resident-checkpoints"
 
 # The directory of a call among the files of its job.
-_WORK = "work/"
+WORK = "work/"
 
 
 def paths_of(checkpoint: list[str]) -> list[str]:
@@ -32,7 +32,7 @@ def paths_of(checkpoint: list[str]) -> list[str]:
 
 def options_for(bridge: Bridge, paths: list[str], stop_within: float | None) -> tuple[Fields, Fields]:
     """The further members of a SUBMIT and of its `PARAMS`. Raises `ClusterError` if the master would ignore them."""
-    first, *others = [_WORK + path for path in paths] or [""]
+    first, *others = [WORK + path for path in paths] or [""]
     members = {"CHECKPOINT": first, "STOP_WITHIN_MS": stop_within and round(stop_within * 1000)}
     options = {name: value for name, value in members.items() if value}
     bridge.require_options(options)

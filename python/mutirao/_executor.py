@@ -50,6 +50,7 @@ from ._exit import Processes
 from ._files import Files
 from ._identity import Digest, Identities
 from ._kit import Kit
+from ._merged import MergedFiles
 from ._nearby import Offer
 from ._resume import ResumedCalls
 from ._shared import Shared
@@ -87,6 +88,9 @@ class Executor(concurrent.futures.Executor):
         max_tasks_per_child: After so many calls a process is replaced.
         idle_worker_timeout: After so many seconds without a call a process ends.
         mp_context: Has no effect, because the workers start the processes. Nor has `context`, which is loky's name.
+        project: Whether calls run in a copy of this program's project, with its environment, as with `--project`. Their
+            changes are merged back before their futures are done. A path names the root. It implies `local`.
+        neighbours: Whether neighbours may get that project and run the calls.
         packages: What the functions need, as pip takes it, such as `"numpy"` or `"./mylib"`.
         requirements: A file that lists more of that.
         conda: The file of a conda environment in which the calls run. It gets this program's version of Python.
@@ -130,6 +134,8 @@ class Executor(concurrent.futures.Executor):
         idle_worker_timeout: float | None = None,
         mp_context: object = None,
         context: object = None,
+        project: bool | str | os.PathLike[str] | None = False,
+        neighbours: bool = False,
         packages: Iterable[str] = (),
         requirements: str | os.PathLike[str] | None = None,
         conda: str | os.PathLike[str] | None = None,
@@ -178,7 +184,12 @@ class Executor(concurrent.futures.Executor):
         if conda is not None and software is not None:
             raise ValueError("pass either conda= or software=, not both")
         environment = software if conda is None else conda
-        if solve_again and environment is None:
+        if neighbours and (not project or local):
+            raise ValueError("neighbours=True shares the project, so it needs project=, and excludes local=True")
+        if project and output_dir is not None:
+            raise ValueError("pass either project= or output_dir=; a project gets files where calls write them")
+        local = local or bool(project) and not neighbours
+        if solve_again and environment is None and not project:
             raise ValueError("solve_again=True needs conda= or software=")
         self._identities: Identities | None = None
         self.batch = batch or new_batch()
@@ -232,9 +243,8 @@ class Executor(concurrent.futures.Executor):
             weakref.finalize(self, self._calls.close)
             return
         self._environment = None
-        if environment is not None:
+        if environment is not None and not project:
             self._environment = _software.Environment(os.fspath(environment), solve_again, conda is not None)
-        self._python = "python" if self._environment else sys.executable
         self._mark_of = functools.cache(_disks.mark_of)
         self._has_directory = False
         self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
@@ -243,13 +253,25 @@ class Executor(concurrent.futures.Executor):
         try:
             self._calls.bridge.require_options(self._job)
             self._calls.set_limit(max_workers)
+            merged = None
+            if project:
+                root = None if project is True else _expanded(project)[0]
+                merged = MergedFiles(self._calls.bridge, root, *paths[:2], checkpoint, update)
+                self._calls.home.root = merged.root
+                if environment := environment or merged.software:
+                    file = os.fspath(environment)
+                    self._environment = _software.Environment(file, solve_again, conda is not None, merged.root)
+            self._python = "python" if self._environment else sys.executable
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
             options, self._more_params = _checkpoints.options_for(self._calls.bridge, checkpoint, stop_within)
             self._job.update(options)
             self._calls.timeout = timeout
-            if any(paths) or checkpoint:
+            if merged:
+                self._use(merged)
+                merged.start(self._environment, self._calls.has_own_path)
+            elif any(paths) or checkpoint:
                 self._use(Files(self._calls.bridge, *paths, checkpoint))
             if self._environment:
                 self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _software.IMPLIED_NEEDS]
@@ -266,7 +288,7 @@ class Executor(concurrent.futures.Executor):
             setup = {"command": [self._python, "lib/prepare.py"], "name": _unpack.digest_of(wheels)}
             bundles = [self._environment.bundle] if self._environment else []
             self._uploads = Uploads(self._calls, self._kit, setup, bundles)
-            self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local)
+            self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local, self._calls.home.root)
             if initializer is not None:
                 self._kit.initializer = self._arguments.whole((initializer, tuple(initargs)))
             if self._calls.shares_directory:
@@ -397,9 +419,14 @@ class Executor(concurrent.futures.Executor):
                 self._kit.follow_reloads()
                 inherited = self._calls.variables.refresh()
                 project = self._calls.files
-                if project and project.refresh(is_first=len(self._calls._open) == 1):
+                if project and project.refresh(self._calls._open):
                     self._uploads.begin_with(project.uploaded)
                 pickled, files = self._arguments.call((fn, args, kwargs), parts)
+                if project and (mentions := self._arguments.mentions):
+                    for text in self._kit.sources() if self._kit.has_changed else ():
+                        mentions.see_shared(text)
+                    call.snapshot = project.uploaded
+                    call.names_root = mentions.is_in_call or mentions.is_in_shared
                 named: object = None
                 if self._identities and isinstance(self._calls, ResumedCalls):
                     identity = self._identities.of((fn, args, kwargs, _directory(), project and project.digest()))
@@ -424,7 +451,8 @@ class Executor(concurrent.futures.Executor):
                 private = self._private.present()
             # A confined worker of 0.4.0 finds the directory only at the start of a tuple with at most three members.
             directory = _directory()
-            terms = None if self._calls.is_local else self._mark_of(directory), self._has_directory, None
+            home = os.path.dirname(self._calls.home.root) or directory
+            terms = None if self._calls.is_local else self._mark_of(home), self._has_directory, None
             request = base64.b64encode(pickle.dumps((directory, place, (pickled, private, named, terms)), 5)).decode()
             call.kind = _kind_of(next(iter(parts), fn))
             params: Fields = {

@@ -116,12 +116,13 @@ class _Submission(NamedTuple):
 class Freshness:
     """The checks of one executor in the current directory. Only one thread may run them."""
 
-    def __init__(self, directory: str, skipped: list[str], withheld: Collection[str] | None) -> None:
+    def __init__(self, directory: str, skipped: list[str], withheld: Collection[str] | None, is_sent: bool) -> None:
         """Takes the snapshot for this run.
 
         Args:
             skipped: Paths that are checked in another way.
             withheld: The variables that only describe the session. `None` if calls do not see this program's variables.
+            is_sent: Whether calls have a copy of the project, whose content is then part of their identities.
         """
         cache = _wheels.cache().parent
         store = cache / "projects" / hash_of(directory)
@@ -134,13 +135,15 @@ class Freshness:
             skipped.append(script := os.path.realpath(script))
             if not _sources.is_installed(script) and not is_within(script, os.path.realpath(sys.prefix)):
                 self._near.append(os.path.dirname(script))
+        if is_sent:
+            self._near = []
         # For the summary: what no check has covered.
         self.unchecked = {"the network": None}
         if withheld is None:
             self.unchecked["the workers' own software and variables"] = None
         self._own = Run(store / os.urandom(8).hex())
         roots = _outermost(list(map(root_of, self._near)))
-        self.project = Project(roots, skipped, str(self._own.directory), directory)
+        self.project = Project(roots, skipped, str(self._own.directory), "" if is_sent else directory)
         self._packages = _dependencies.installed()
         self._variables = _dependencies.Variables(self._own.directory, withheld)
         self._runs = {self._own.directory.name: self._own}

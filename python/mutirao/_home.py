@@ -14,10 +14,10 @@ import os
 import pickle
 import secrets
 import sys
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from importlib.machinery import all_suffixes
 
-from . import _disks, _sources
+from . import _disks, _root, _sources
 from ._bridge import Fields
 from ._console import note
 from ._copies import fingerprint_of
@@ -36,6 +36,8 @@ class Home:
         self.process_key = secrets.token_hex(8)
         # The kinds of calls that have found at home what they had missed.
         self.kinds: set[Hashable] = set()
+        # With `project=`, the root of the project.
+        self.root = ""
         self._harmless: set[str] = set()
         self._last_harmless = b""
         self._left: dict[str, None] = {}
@@ -43,11 +45,12 @@ class Home:
         self._warned: set[str] = set()
         self._has_told_of_lack = False
 
-    def read(self, report: bytes) -> Fields:
+    def read(self, report: bytes, declares: Callable[[str], bool] | None = None) -> Fields:
         """Returns `lacks`, a `Look` that would have succeeded here, with `is_inherited` if an earlier call made it.
 
         `optional` has all such looks if the call may do without them. It also returns the files `left` and `appended`,
-        or only `is_away` if the worker has refused the call.
+        or only `is_away` if the worker has refused the call. `absolute` is the path of one of the call's own files
+        that has not led to its copy; `declares` recognises those. `is_relocated` says that such paths have worked.
         """
         if report == self._last_harmless:
             return {}
@@ -55,6 +58,13 @@ class Home:
         if "is_away" in fields:
             return {"is_away": True}
         known: Fields = {name: list(map(str, fields.get(name, ()))) for name in ("left", "appended")}
+        known.update({name: fields[name] for name in ("absolute", "is_relocated") if name in fields})
+        if declares and "is_relocated" not in fields:
+            used = (Look(*look) for name in ("looks", "written", "earlier") for look in fields.get(name, ()))
+            for look in used:
+                if not look.is_input and declares(os.path.normpath(look.path)) and (found := find(look)):
+                    optional = [found] if _may_be_missing(found) else []
+                    return {**known, "absolute": found.path, "lacks": found, "optional": optional}
         if fields.get("is_substitute"):
             _tell_of_substitute(bool(fields.get("is_copy")))
         looks = [(Look(*look), False) for look in fields.get("looks", ())]
@@ -81,7 +91,7 @@ class Home:
     def tell_of_optional(self, looks: list[Look]) -> None:
         """Call it when the result of a call is kept that has missed these files."""
         for look in looks:
-            how = "" if not _is_data(look.path) else "; if it matters, send it with input="
+            how = "" if not _is_data(look.path) else f"; if it matters, {_how_to_send(look, self.root)}"
             self._warn(look.path, f"a call looked for {some_of([look.path])}, and ran without it{how}")
 
     def _warn(self, subject: str, text: str) -> None:
@@ -98,7 +108,7 @@ class Home:
         """Explains once why the other workers are idle, after a call has found at home what it had missed."""
         if lacks and not self._has_told_of_lack:
             self._has_told_of_lack = True
-            how = "import it in your function" if lacks.is_module else "send it with input= or dataset="
+            how = _how_to_send(lacks, self.root)
             why = f"others {'have another version of' if lacks.fingerprint else 'lack'} {lacks.path!r}"
             note(f"only workers that share your directory run these calls, because {why}; {how}")
 
@@ -110,7 +120,7 @@ class Home:
         if self._left and (is_last or not self._has_told):
             left, self._left = self._left, {}
             self._has_told = True
-            note(f"calls left {some_of(left)} on their workers; pass output_dir= to download what they write")
+            note(f"calls left {some_of(left)} on their workers; pass project=True or output_dir= to get such files")
 
 
 @functools.cache
@@ -118,13 +128,33 @@ def _tell_of_substitute(is_copy: bool) -> None:
     if is_copy:
         note(
             "some calls run in their worker's own copy of your directory, where the files that they write stay; "
-            "see input= and output_dir="
+            "pass project=True to give them your project"
         )
     else:
         note(
             "some calls run in a substitute directory, because their worker cannot see yours; "
-            "see input= and output_dir="
+            "pass project=True to give them your project"
         )
+
+
+def _how_to_send(look: Look, root: str) -> str:
+    """`root`: that of the project, if calls have it."""
+    if not root:
+        other = "import it in your function" if look.is_module else "send it with input= or dataset="
+        return f"pass project=True, or {other}"
+    if _root.name_in(root, look.path) is None:
+        return f"link to it from the project {root!r}, or pass its absolute path as dataset="
+    return (
+        "it was not sent, because it is an environment, is listed in .mutiraoignore, was written after the call was "
+        "submitted, or is an output of an earlier run with update=True"
+    )
+
+
+def absolute_in(report: Fields, root: str) -> str | None:
+    """The absolute path in the project that a call has used on a worker that shows the project elsewhere."""
+    lacks = report.get("lacks")
+    is_denied = report.get("is_denial") and lacks and _root.name_in(root, lacks.path) is not None
+    return str(lacks.path) if lacks and is_denied else report.get("absolute")
 
 
 def _is_data(path: str) -> bool:
@@ -155,7 +185,7 @@ def after_error(report: Fields, error: BaseException | None) -> Fields:
         return report
     lacks = max(reversed(report["optional"]), key=lambda look: _is_data(look.path))
     if isinstance(error, OSError):
-        return {"lacks": lacks}
+        return {**{name: report[name] for name in report.keys() & {"absolute"}}, "lacks": lacks}
     return report if lacks.is_input else {"lacks": lacks, **report}
 
 
@@ -164,7 +194,7 @@ def report_of_denial(job: Fields) -> Fields:
     result = job.get("RESULT")
     path = result.get("DENIED") if isinstance(result, dict) else None
     found = find(Look(path)) if isinstance(path, str) else None
-    return {"lacks": found} if found else {}
+    return {"lacks": found, "is_denial": True} if found else {}
 
 
 def find(look: Look) -> Look | None:
@@ -208,7 +238,9 @@ def bound_for_home(job: Fields, need: str | None) -> Fields:
     """The same job, which only a worker with the caller's directory and this path will run. `None`: any own one."""
     request = base64.b64decode(job["PARAMS"]["resident"]["request"])
     directory, files, (*others, (_, is_own, _)) = pickle.loads(request)
-    request = pickle.dumps((directory, files, (*others, (_disks.mark_of(directory), is_own, need))), 5)
+    root = job["PARAMS"]["env"].get(_root.ROOT)
+    mark = _disks.mark_of(os.path.dirname(root) if root else directory)
+    request = pickle.dumps((directory, files, (*others, (mark, is_own, need))), 5)
     return {**with_resident(job, request=base64.b64encode(request).decode()), "LOCAL": True}
 
 
@@ -216,16 +248,21 @@ def with_resident(job: Fields, **members: object) -> Fields:
     return {**job, "PARAMS": {**job["PARAMS"], "resident": {**job["PARAMS"]["resident"], **members}}}
 
 
-def refusal(lacks: Look, error: BaseException | None, may_repeat: bool) -> BaseException:
+def refusal(
+    lacks: Look, error: BaseException | None, may_repeat: bool, root: str, is_declared: bool
+) -> BaseException:
     """The exception of a call that cannot go home. `except` still catches an `OSError` or `ImportError` of its own."""
     why = "no worker that shares your directory can run it" if may_repeat else "attempts=1 forbids a second run"
     if lacks.is_input:
         why = "with input=, dataset= or output_dir= it runs in a directory that has only its inputs"
-    text = f"the call could not find {lacks.path!r}, and {why}. Send it with input=, and use a relative path"
+    how = _how_to_send(lacks, root)
+    if is_declared:
+        how = "calls have it, but no worker can show it at its absolute path, so use a relative one"
+    text = f"the call could not find {lacks.path!r}, and {why}; {how}"
+    if root and lacks.is_input:
+        text = f"the call could not find {lacks.path!r}; {how}"
     if lacks.fingerprint:
-        text = f"the worker's copy of {lacks.path!r} differs from yours, and {why}. Update it, or send it with input="
-    if lacks.is_module:
-        text += "; a module is sent if your function has an import statement for it"
+        text = f"the worker's copy of {lacks.path!r} differs from yours, and {why}; update it, or {how}"
     if isinstance(error, (OSError, ImportError)):
         name = error.name if isinstance(error, RemoteError) else name_of(type(error))
         refused: BaseException = remote_error(str(name), text)

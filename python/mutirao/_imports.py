@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
 
-from . import _disks, _logs, _sandbox, _script, _sources
+from . import _disks, _logs, _root, _sandbox, _script, _sources
 from ._place import is_within
 
 
@@ -75,7 +75,32 @@ class Caller:
         self.shared: set[str] = set()
         # The directories whose modules come from the caller.
         self.provided: set[str] = set()
+        # The root of the caller's project if calls have a copy of it, and the directories for modules in that copy.
+        self._root = ""
+        self._in_copy: set[str] = set()
         _script.install(Heritage)
+
+    def use_copy(self, root: str, copy: str) -> None:
+        """Call it before `follow`. The modules of the project then have their `__file__` in the call's copy."""
+        if self._root:
+            return
+        self._root = root
+        about = self._about
+        moved = {}
+        for entry, (real, _) in list(about["marks"].items()):
+            whole = os.path.normpath(entry) if is_within(os.path.normpath(entry), root) else real
+            if is_within(whole, root):
+                del about["marks"][entry]
+                there = copy + whole.removeprefix(root)
+                if not _sources.is_installed(whole) and entry != about["prefix"] and os.path.isdir(there):
+                    moved[entry] = there if os.path.isabs(entry) else entry
+        self._in_copy = set(moved.values())
+        about["path"] = [moved.get(entry, entry) for entry in about["path"]]
+        places = ((*os.path.split(place), name) for place, name in about["places"].items())
+        about["places"] = {os.path.join(moved.get(top, top), last): name for top, last, name in places}
+        for name, (inside, real, top) in about["modules"].items():
+            if top in moved:
+                about["modules"][name] = inside, moved[top] + real.removeprefix(top), moved[top]
 
     def _is_of_conda(self, path: str) -> bool:
         return any(is_within(path, prefix) for prefix in self.conda)
@@ -95,6 +120,7 @@ class Caller:
             self._adopt(private)
         if self._private is None:
             self._find_shared()
+            self.shared |= self._in_copy
             self._set_paths()
             sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
         path = os.environ.get("PATH", os.defpath)
@@ -112,7 +138,7 @@ class Caller:
         except OSError:
             return
         self.directory = os.path.dirname(private)
-        shared = _shared_among(marks)
+        shared = {path for path in _shared_among(marks) if not self._root or _root.name_in(self._root, path) is None}
         self._unsent = {name: module for name, module in modules.items() if os.path.dirname(module[0]) in shared}
         if key:
             importlib.import_module("multiprocessing").current_process().authkey = key

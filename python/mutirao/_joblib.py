@@ -71,7 +71,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
         # With one job, joblib would run the calls in this process, outside the environment and all in one directory.
-        fewest = 2 if any(map(self._options.get, ("conda", "software", "checkpoint"))) else 1
+        fewest = 2 if any(map(self._options.get, ("conda", "software", "checkpoint", "project"))) else 1
         if n_jobs > 0:
             return max(n_jobs, fewest)
         if self._all_jobs is None:

@@ -7,7 +7,7 @@ import re
 from ._options import SWITCHES, WITH_VALUE
 
 # The options that are not in the table describe the jobs' files and software, or the cluster.
-_FLAGS = "|".join(["inherit-env|solve-again", *SWITCHES])
+_FLAGS = "|".join(["inherit-env|project|solve-again", *SWITCHES])
 _WITH_VALUE = "|".join(["conda|dataset|env|input|output-dir|setup|software|to", *WITH_VALUE])
 
 # Quoted text is a path or a whole command, and stays as it is.
@@ -29,4 +29,7 @@ def with_keywords(message: str, is_for_client: bool = False) -> str:
         name = name if is_for_client else _OF_EXECUTOR.get(name, name)
         return f"{name.replace('-', '_')}={'True' if flag else value if value.isdigit() or not value else repr(value)}"
 
+    if not is_for_client:
+        message = re.sub(r"add `--exclude [^`]*`, or ", "", message)
+        message = message.replace("--dataset or --exclude", "--dataset, or list it in .mutiraoignore")
     return _OPTION.sub(keyword, message)

@@ -219,6 +219,10 @@ class Kit:
             for path in withheld:
                 del contents[path]
 
+    def sources(self) -> list[bytes]:
+        """The texts of the caller's own modules that travel."""
+        return [self._modules[name.partition(".")[0]][path] for name, (path, *_) in self._origins.items()]
+
     def _caller(self) -> bytes:
         path = _surroundings.search_path()
         places = {str(place): name for name, own in self._places.items() if name not in LIBRARIES for place in own}

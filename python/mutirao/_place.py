@@ -19,6 +19,7 @@ from ._lookups import Lookups
 
 if TYPE_CHECKING:
     from ._copies import Copy
+    from ._root import View
 
 # The mark of the caller's directory (`None` in a private cluster), whether the call has a directory of its own, and
 # the path for which it must run at home. That is empty if it only needs the directory.
@@ -70,15 +71,20 @@ def count_entries(directory: str) -> int:
 
 
 class Place:
-    def __init__(self, setup: str, modules: Collection[str]) -> None:
-        """`modules`: where the caller has those that have travelled."""
+    def __init__(self, setup: str, modules: Collection[str], view: View | None) -> None:
+        """`modules`: where the caller has those that have travelled. `view`: the copy of its project, if any."""
+        self._view = view
+        # Whether that copy has the whole project, so that what it lacks is missing for the caller too.
+        self._is_whole = view is not None and view.declared_in is None
+        # The last absolute path in the project that has not led to the copy. A process may keep what it found there.
+        self._absolute = ""
         self._setup = setup
         self._modules = modules
         self._is_confined = _sandbox.IS_CONFINED
         # With the level between them, `..` is not the home of a confined process.
         self._substitute = os.path.join(os.path.realpath(os.environ["RESIDENT_DIR"]), "calls", "work")
         self._has_inputs = bool(os.environ.pop("MUTIRAO_HAS_INPUTS", ""))
-        if self._has_inputs:
+        if self._has_inputs and not self._is_whole:
             # Modules may be among the inputs.
             sys.path.append("")
         self._checkpoint = os.environ.pop("MUTIRAO_CHECKPOINT", "").splitlines()
@@ -97,6 +103,10 @@ class Place:
         """Call it before each call, with the caller's directory. Raises `NotAtHome`."""
         mark, self._is_own, need = terms
         self._pickles = pickles
+        callers = directory
+        if self._view:
+            # The copy may cover the root, so only the directory above it shows whether this is the caller's disk.
+            directory = os.path.dirname(self._view.root)
         if (directory, mark) != self._wanted:
             self._wanted = directory, mark
             self._choose(directory, mark)
@@ -104,21 +114,30 @@ class Place:
         self._is_away = need is not None and (not self._is_home or bool(is_outside) and not os.path.lexists(need))
         if self._is_away:
             raise NotAtHome(need or directory)
-        if self._is_own:
+        if self._view:
+            self._move_to(self._view.directory_for(callers))
+            self._callers = self._view.root if self._is_whole else self._root
+            self._root = self._view.path if self._is_whole else self._root
+        elif self._is_own:
             self._move_to(os.path.join(files, "work"))
         if self._is_watching and not self._lookups:
             _spies.install(self._observe)
+            if self._is_whole and self._root != self._callers:
+                _spies.install(self._observe_root, with_all_reads=True)
             self._lookups = Lookups()
         if self._copy:
             self._copy.begin_call()
 
     def _choose(self, directory: str, mark: _disks.Mark | None) -> None:
-        own = _disks.mark_of(directory)
+        # A confined process would be blamed for a look above its project.
+        own = () if self._view and self._is_confined else _disks.mark_of(directory)
         self._callers = directory
         self._usual_report = None
         self._is_home = _disks.are_same(own, own if mark is None else mark)
         is_same_machine = self._is_home and (mark is None or own[0] == mark[0])
         self._is_watching = self._is_own or self._is_confined or not is_same_machine
+        if self._view:
+            return
         if not self._is_home and not self._copy:
             from ._copies import copy_at
 
@@ -133,14 +152,20 @@ class Place:
         os.chdir(directory)
         self._root = os.environ["PWD"] = os.getcwd()
 
-    def _observe(self, action: _spies.Action, path: str, has_worked: bool) -> None:
+    def _observe(self, action: _spies.Action, path: str, has_worked: bool, is_fatal: bool = False) -> None:
         if self._is_watching and "__pycache__" not in path:
             whole = path if action == "import" else os.path.abspath(path)
+            if self._is_whole and is_within(whole, self._root) and not is_fatal:
+                return
             is_relative = not os.path.isabs(path) and is_within(os.getcwd(), self._root)
             self._seen[action, whole, has_worked] = is_relative
             if action == "append" and has_worked and not os.path.getsize(path):
                 # The caller's file may have content.
                 self._seen["read", whole, False] = is_relative
+
+    def _observe_root(self, action: _spies.Action, path: str, has_worked: bool) -> None:
+        if action != "mention" and is_within(path, self._callers) and not _sources.is_installed(path):
+            self._absolute = path
 
     def notice(self, error: BaseException) -> None:
         """Compiled libraries open files unseen, but name them in their errors."""
@@ -151,10 +176,12 @@ class Place:
                 in_text = re.findall(r"'([^']+)'", str(error)) or [str(error)]
                 named = [error.filename, error.filename2] if error.filename else in_text
                 for path in map(os.fsdecode, filter(None, named)):
+                    if self._is_whole and self._root != self._callers:
+                        self._observe_root("read", path, False)
                     if not os.path.lexists(path):
-                        self._observe("read", path, False)
+                        self._observe("read", path, False, is_fatal=True)
                     if error.errno == errno.EROFS or not os.path.isdir(os.path.dirname(path) or "."):
-                        self._observe("write", path, False)
+                        self._observe("write", path, False, is_fatal=True)
 
     def flush_open_outputs(self) -> bool:
         """Returns whether there are any, such as a log. Later calls of this process would write to them in vain."""
@@ -170,7 +197,8 @@ class Place:
         return has_some
 
     def remembers_too_much(self) -> bool:
-        return len(self._remembered) > _MAX_REMEMBERED and "L" in os.environ.get("RESIDENT_FRAMES", "")
+        is_spent = len(self._remembered) > _MAX_REMEMBERED or self._absolute
+        return bool(is_spent) and "L" in os.environ.get("RESIDENT_FRAMES", "")
 
     def leave(self) -> bytes:
         """Call it after each call. Returns the report for its answer."""
@@ -187,16 +215,22 @@ class Place:
             with contextlib.suppress(OSError):
                 self._find_new_files()
         in_copy = self._copy.end_call() if self._copy else []
-        if not self._seen and not in_copy and self._usual_report is not None:
+        if not self._seen and not in_copy and not self._view and self._usual_report is not None:
             return self._usual_report
         seen, self._seen = self._seen, {}
         report: dict[str, Any] = {"is_substitute": not self._is_home and not self._is_own}
         report["is_copy"] = report["is_substitute"] and self._root != self._substitute
-        report.update(looks=in_copy, left=[], appended=[], earlier=list(self._remembered))
+        report.update(looks=in_copy, left=[], appended=[], written=[], earlier=list(self._remembered))
+        if self._view and not self._is_whole:
+            report["is_relocated"] = True
+        if self._absolute:
+            report["absolute"] = self._absolute
         for (action, path, has_worked), is_relative in list(seen.items()):
             with contextlib.suppress(OSError, ValueError):
                 self._add(report, action, path, has_worked, is_relative)
-        self._remembered.update(dict.fromkeys(report["looks"]))
+        # The next call may get a newer copy of the project.
+        self._remembered.update({look: None for look in report["looks"] if not (self._is_whole and look.is_input)})
+        report["written"] = list(set(report["written"]))
         self._usual_report = encode({"earlier": list(self._remembered)}) if self._remembered else b""
         return encode(report)
 
@@ -240,6 +274,8 @@ class Place:
                     report["appended"].append(os.path.relpath(path, self._root).replace(os.sep, "/"))
             elif looks and (is_inside or looks[0].path != path) and looks[0].path[0] != "~" and os.path.lexists(path):
                 report["left"].append(looks[0].path)
+            elif self._is_own and not self._is_home:
+                report["written"] += self._looks_at(os.path.dirname(path), False)
             return
         is_chosen = self._is_own and is_inside and (path != self._root or self._has_inputs)
         if is_chosen and action in ("test", "list", "name") and os.path.lexists(path):
@@ -256,7 +292,9 @@ class Place:
             # The caller's file of that name is no state of this call.
             return []
         is_elsewhere = self._is_own or self._root == self._substitute
-        if is_elsewhere and (is_relative or is_within(path, os.path.dirname(self._root))):
+        # At the caller's own path, an absolute one means what it says.
+        is_near = is_within(path, self._root if self._is_whole else os.path.dirname(self._root))
+        if is_elsewhere and (is_relative or is_near and (self._is_whole or not self._view)):
             return [Look(_moved(path, self._root, self._callers), is_input=self._is_own)]
         if any(is_within(path, os.path.join(self._setup, name)) for name in ("lib", "site")):
             return []

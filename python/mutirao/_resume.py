@@ -117,7 +117,7 @@ class ResumedCalls(Calls):
             skipped = [*self.files.datasets, self.files.output_dir or ""] if self.files else []
             skipped = [path for path in skipped if path != directory]
             withheld = (self.bridge.not_inherited or ()) if self.is_local else None
-            self._freshness[directory] = Freshness(directory, skipped, withheld)
+            self._freshness[directory] = Freshness(directory, skipped, withheld, bool(self.home.root))
         project, check = self._freshness[directory].prepare(identity)
         self._claim(call, identity, options, check)
         return project

@@ -22,7 +22,7 @@ import time
 import traceback
 from typing import IO, Any
 
-from . import _answers, _columns, _data, _exit, _getenv, _imports, _initializer, _sandbox, _versions
+from . import _answers, _columns, _data, _exit, _getenv, _imports, _initializer, _root, _sandbox, _versions
 from ._errors import name_of
 from ._lifetime import Lifetime
 from ._nearby import Offer
@@ -43,6 +43,9 @@ _MAX_MAPPED = 128
 
 # These may be the fault of the machine, so the master may try another one.
 _OF_THE_MACHINE = (ImportError, MemoryError, OSError)
+
+_SEND = "To send it, pass project=True, packages= or software= to the executor"
+_INSTALL = "Install it in your environment, or pass packages= to the executor"
 
 _GROUP = getattr(builtins, "BaseExceptionGroup", ())
 
@@ -249,7 +252,7 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
         _skip_script_lines(error)
     trace = "".join(traceback.format_exception(kind, error, frames))
     if isinstance(error, ModuleNotFoundError):
-        trace += "This module is missing on the worker. To send it, pass packages= or software= to the executor\n"
+        trace += f"This module is missing on the worker. {_INSTALL if 'JOB_PROJECT' in os.environ else _SEND}\n"
     try:
         pickled = _data.dump(error)
     except Exception:
@@ -264,6 +267,9 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
 def main() -> None:
     channel = _Channel()
     channel.watch()
+    view = _root.View(root) if (root := os.environ.pop(_root.ROOT, "")) else None
+    if view:
+        os.environ["SETUP_DIR"] = os.path.join(os.environ["SETUP_DIR"], _root.KIT)
     setup = os.environ["SETUP_DIR"]
     caller = _imports.Caller(setup)
     used = _versions.Used()
@@ -272,7 +278,7 @@ def main() -> None:
     has_checkpoint = "RESIDENT_DEADLINE_MS" in os.environ
     time_limit = TimeLimit(channel.last_words, channel.flush)
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
-    place = Place(setup, caller.places)
+    place = Place(setup, caller.places, view)
     lifetime = Lifetime()
     # Workers up to release 0.4.0 do not set this, but they usually confine their guests.
     is_guest = os.environ.get("RESIDENT_GUEST", "1" if _sandbox.IS_CONFINED else "0") == "1"
@@ -299,6 +305,8 @@ def main() -> None:
                 channel.answer(b"", b"")
                 continue
             place.enter(wanted, terms, request["FILES"], pickled[0])
+            if view and view.declared_in is None:
+                caller.use_copy(view.root, view.path)
             caller.follow(private)
             requests.register(caller.directory)
             if reads:
@@ -307,7 +315,7 @@ def main() -> None:
             if not is_initialized:
                 _initialize(initializer)
                 is_initialized = True
-            result, is_described = _call(pickled, files or request["FILES"], is_guest)
+            result, is_described = _call(pickled, files or (view.kit if view else request["FILES"]), is_guest)
             failure = b""
         except BaseException as error:
             place.notice(error)

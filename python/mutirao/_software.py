@@ -23,14 +23,20 @@ IMPLIED_NEEDS = ("mutirao-setup", "mutirao-datasets")
 
 
 class Environment:
-    def __init__(self, file: str, solve_again: bool, is_conda_file: bool = True) -> None:
-        """Collects the software for this version of Python, or takes the cached bundle. Raises `SetupError`."""
+    def __init__(self, file: str, solve_again: bool, is_conda_file: bool = True, root: str = "") -> None:
+        """Collects the software for this version of Python, or takes the cached bundle. Raises `SetupError`.
+
+        `root`: that of the project, if calls have it.
+        """
         options = [f"--python={_packages.VERSION}", *([] if is_conda_file else [f"--interpreter={sys.executable}"])]
+        options += [f"--project={root}"] if root else []
         solved = collect("conda" if is_conda_file else "software", file, solve_again, *options)
         self._file = file
         self.bundle = Path(solved["PATH"])
         self.id: str = solved["CONDA"]["id"]
         self.needs: list[str] = solved["NEEDS"]
+        # The installed environment that it reproduces, if any.
+        self.directory: str | None = solved.get("ENVIRONMENT")
 
     def own_variables(self) -> set[str]:
         """The names of those that the caller's must not replace."""

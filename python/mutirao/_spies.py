@@ -247,9 +247,16 @@ class _CommandSpy(_Spy):
         with contextlib.suppress(TypeError, ValueError, OSError, IndexError):
             command = list(map(os.fsdecode, args if name == "system" else words[0]))
             directory = os.fsdecode(args[4] or "") if name == "fork_exec" else ""
-            for word in {*command, *re.split(r"""[\s<>|;&()='"]+""", " ".join(command))}:
+            line = " ".join(command)
+            quoted = [path for _, path in re.findall(r"""(["'])(/.*?)\1""", line)]
+            for word in {*command, *quoted, *re.split(r"""[\s<>|;&()='"]+""", line)}:
                 if re.fullmatch(r"(?!/).{1,200}[./]\w.{0,50}", word):
                     _announce("name", os.path.join(directory, word))
+                elif re.fullmatch(r"/\w.{0,300}", word) and not _sandbox.IS_CONFINED and not os.path.lexists(word):
+                    _announce("name", word)
+                    if not os.path.lexists(os.path.dirname(word)):
+                        # The word may be an output, which the caller does not have either.
+                        _announce("name", os.path.dirname(word))
                 elif re.fullmatch(r"[\w/][\w/. -]*|(/|\.\./|~/).*", word):
                     for observer in _observers_of_all_reads:
                         observer("name", os.path.join(directory, word), True)

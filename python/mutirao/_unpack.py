@@ -83,6 +83,8 @@ def _compile(directory: Path) -> None:
 
 
 def main() -> None:
+    # With a project, the kit is in a directory of its own.
+    os.chdir(Path(__file__).absolute().parents[2])
     try:
         install(sorted(Path("wheels").glob("*.whl")), Path("site"), Path("wheels", "pip.zip"))
     except SetupError as error:

@@ -7,10 +7,11 @@ import itertools
 from concurrent.futures import Future
 from pathlib import Path
 
-from . import _results, _variables
+from . import _own_path, _results, _variables
 from ._bridge import Fields
 from ._calls import Call, Calls
 from ._kit import Kit
+from ._merged import MergedFiles
 from ._shared import File
 
 # How many sets of large arguments are remembered, so that they are not uploaded again.
@@ -98,6 +99,10 @@ def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fie
         params = job["PARAMS"]
         for name, datasets in answer.get("PARAMS", {}).items():
             params[name] = params[name] + datasets if name in params else datasets
+        if isinstance(project := calls.files, MergedFiles):
+            job = _own_path.in_project(job, project.base, call.names_root)
+            if call.names_root and calls.has_own_path is False:
+                return calls.fail(call, _own_path.refusal("the call's code or arguments have", project.root))
         (calls.nearby if call.is_offered else calls).submit(call, job)
 
 

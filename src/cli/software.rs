@@ -42,6 +42,10 @@ pub(crate) struct CondaArgs {
     /// Solve the conda environment again, even if its file is unchanged
     #[arg(long)]
     solve_again: bool,
+
+    /// Prepare it for jobs of the project with this root
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
+    project: Option<PathBuf>,
 }
 
 /// Options of `node tool software`.
@@ -70,10 +74,18 @@ pub(crate) struct SoftwareArgs {
     /// Choose the versions again, unless they are locked or installed
     #[arg(long)]
     solve_again: bool,
+
+    /// Prepare it for jobs of the project with this root
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
+    project: Option<PathBuf>,
 }
 
 pub(crate) fn run_conda(args: &CondaArgs) -> CliResult {
-    print_bundle(SoftwareRequest { python: args.python.as_deref(), ..request(&args.file, true, args.solve_again) })
+    print_bundle(SoftwareRequest {
+        python: args.python.as_deref(),
+        project: args.project.as_deref().map(ProjectCopy::Project),
+        ..request(&args.file, true, args.solve_again)
+    })
 }
 
 pub(crate) fn run(args: &SoftwareArgs) -> CliResult {
@@ -81,7 +93,11 @@ pub(crate) fn run(args: &SoftwareArgs) -> CliResult {
         python: args.python.as_deref(),
         interpreter: args.interpreter.as_deref(),
         variables_from: args.variables_from.as_deref(),
-        project: args.sources_in.as_deref().map(ProjectCopy::Input),
+        project: args
+            .project
+            .as_deref()
+            .map(ProjectCopy::Project)
+            .or(args.sources_in.as_deref().map(ProjectCopy::Input)),
         ..request(&args.path, false, args.solve_again)
     })
 }
@@ -104,7 +120,8 @@ fn print_bundle(request: SoftwareRequest<'_>) -> CliResult {
     let bundle = prepare(request).map_err(|error| format!("{}: {error}", request.path.display()))?;
     let sources = Vec::from_iter(bundle.project_sources.iter().map(|path| path.to_string_lossy()));
     let line = json!({"PATH": bundle.path.to_string_lossy(), "CONDA": {"id": bundle.id},
-        "NEEDS": bundle.needs, "PACKAGES": bundle.packages(), "SOURCES": sources});
+        "NEEDS": bundle.needs, "PACKAGES": bundle.packages(), "SOURCES": sources,
+        "ENVIRONMENT": bundle.environment.as_deref().and_then(Path::to_str)});
     Ok(CommandOutput::line(line.to_string(), exit::OK).print())
 }
 

@@ -66,7 +66,8 @@ pub(crate) fn run(args: &BridgeArgs) -> CliResult {
     let (output, unwritten) = bounded::<Vec<u8>>(MAX_UNREAD);
     let print = move || unwritten.iter().try_for_each(|bytes| io::stdout().write_all(&bytes));
     thread::Builder::new().spawn(print)?;
-    let relay = JobRelay::start(master, args.batch.as_ref(), mutirao_service::locale::local_zone(), output)?;
+    let zone = mutirao_service::locale::local_zone();
+    let relay = JobRelay::start(master, args.batch.as_ref(), zone, mutirao_software::of_project, output)?;
     let mut input = io::BufReader::with_capacity(64 << 10, io::stdin());
     let mut line = Vec::new();
     while input.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") && !line.trim_ascii().is_empty() {

@@ -121,11 +121,12 @@ impl CheckpointInheritance {
 pub(crate) struct OwnInputs {
     root: Object,
     names: Vec<String>,
+    pub(crate) tree: mutirao_files::Tree,
 }
 
 impl OwnInputs {
     pub(crate) fn of(inputs: &mut InputFiles) -> OwnInputs {
-        OwnInputs { root: inputs.root(), names: top_names(inputs) }
+        OwnInputs { root: inputs.root(), names: top_names(inputs), tree: inputs.tree().clone() }
     }
 }
 

@@ -121,12 +121,20 @@ impl InputFiles {
             .map_err(|error| format!("{option} {error}").into())
     }
 
-    /// Moves all inputs into the directory `dir`, for an upload.
+    /// Inputs whose contents the master already has.
+    pub(crate) fn at_master(tree: mutirao_files::Tree) -> InputFiles {
+        InputFiles { scan: InputScan { tree, ..InputScan::default() }, ..InputFiles::default() }
+    }
+
+    /// Moves all inputs except a software bundle into the directory `dir`, for an upload.
     pub(crate) fn moved_into(mut self, dir: &TreePath) -> io::Result<InputFiles> {
         self.warn_about_unexpected_files();
         let former = std::mem::take(&mut self.scan.tree);
         self.scan.tree.insert(dir.clone(), TreeNode::Directory)?;
-        former.iter().try_for_each(|(name, node)| self.scan.tree.insert(dir.join(name), node.clone()))?;
+        for (name, node) in former.iter() {
+            let is_bundle = name.first().top_level_name() == Some(mutirao_wire::conda::BUNDLE);
+            self.scan.tree.insert(if is_bundle { name.clone() } else { dir.join(name) }, node.clone())?;
+        }
         Ok(InputFiles { scan: self.scan, ..InputFiles::default() })
     }
 
@@ -299,7 +307,7 @@ impl InputFiles {
 }
 
 /// The path under which a job finds an input. It is empty for `.`, whose content is then the job's directory.
-pub(super) fn name_of(typed: &Path, path: &Path, naming: InputNaming) -> io::Result<TreePath> {
+pub(crate) fn name_of(typed: &Path, path: &Path, naming: InputNaming) -> io::Result<TreePath> {
     if is_dash(path) {
         return Ok(name(STDIN_FILE));
     }

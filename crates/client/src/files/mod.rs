@@ -57,6 +57,9 @@ const MAX_NAMED: usize = 5;
 /// logged.
 pub static TRANSFER_OBSERVER: OnceLock<TransferObserver> = OnceLock::new();
 
+/// Takes the notes and warnings in place of [`TRANSFER_OBSERVER`], once a relayed program has asked for its project.
+pub(crate) static RELAYED_NOTES: OnceLock<crossbeam_channel::Sender<Vec<u8>>> = OnceLock::new();
+
 /// A callback that receives the position in a transfer, in bytes.
 pub type TransferProgressFn = Arc<dyn Fn(u64) + Send + Sync>;
 
@@ -104,10 +107,18 @@ fn list(mut names: impl Iterator<Item = String>, max_named: usize) -> String {
 }
 
 pub(crate) fn note(text: &str) {
+    if let Some(output) = RELAYED_NOTES.get() {
+        let event = serde_json::json!({"EVENT": "NOTE", "DETAIL": text});
+        let _: Result<(), _> = output.send(format!("{event}\n").into_bytes());
+        return;
+    }
     TRANSFER_OBSERVER.get().map_or_else(|| log::warn!("{text}"), |observer| (observer.note)(text));
 }
 
 fn warn(text: &str) {
+    if RELAYED_NOTES.get().is_some() {
+        return note(text);
+    }
     TRANSFER_OBSERVER.get().map_or_else(|| log::warn!("{text}"), |observer| (observer.warning)(text));
 }
 

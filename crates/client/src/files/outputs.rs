@@ -339,9 +339,23 @@ impl JobOutputs {
     /// Saves the contents of the output directory `name` in `dir`. Symlinks become copies, because they may point
     /// outside it.
     pub fn save_below(&self, name: &TreePath, dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
+        self.save_part(&self.tree()?.without_links()?, name, dir, saved)
+    }
+
+    /// The outputs that the worker itself has made, such as long streams, or the long answer of a resident command.
+    pub(crate) fn made_by_worker(&self) -> io::Result<Vec<TreePath>> {
+        let tree = self.tree()?;
+        let mut names = attached::internal_outputs(tree, &self.result);
+        if self.result.value().get(mutirao_wire::setup::ANSWER).is_some_and(serde_json::Value::is_null) {
+            names.extend(attached::internal_output(tree, &self.result, mutirao_wire::files::OUTPUT_FILE));
+        }
+        Ok(names)
+    }
+
+    /// Like [`JobOutputs::save_below`], for a `tree` of the job's files that has no links.
+    pub(crate) fn save_part(&self, tree: &Tree, name: &TreePath, dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
         saved.clear_path(dir, fs::Metadata::is_dir)?;
         saved.make_dir(dir).map_err(with_path(dir))?;
-        let tree = self.tree()?.without_links()?;
         let dir = &links::follow(dir)?;
         let entries = || tree.descendants(name).map(|(below, node)| (below.relative_to(name), node));
         self.record_if_guest(dir, saved, entries());

@@ -428,6 +428,7 @@ impl ResidentProcess {
         let work_dir = prepared.sandbox().map_or(scratch.path(), |sandbox| &sandbox.home).to_owned();
         prepared.command.env("RESIDENT_DIR", work_dir).env_remove("JOB_ID").env_remove("ATTEMPT");
         prepared.command.env("RESIDENT_FRAMES", FRAME_TYPES);
+        prepared.command.envs(job.layout.map(|_| ("RESIDENT_KIT", inputs::kit_in(scratch.path()))));
         let is_guest = context.0.workspace.as_ref().is_some_and(|workspace| workspace.is_guest);
         prepared.command.env("RESIDENT_GUEST", if is_guest { "1" } else { "0" });
         let checkpoint = checkpoint_of(context).cloned();

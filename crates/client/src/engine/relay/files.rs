@@ -1,5 +1,5 @@
-//! Serves the file requests of a program that uses the relay, such as the Python package: `UPLOAD`, `INHERIT`,
-//! `RESUME`, `DOWNLOAD`, `COLLECT` and `INSTALL`. Each gets one answer, with `ERROR` if it has failed.
+//! Serves the file requests of a program that uses the relay, such as the Python package. Each
+//! [`RelayFileRequest`] gets one answer, with `ERROR` if it has failed.
 //!
 //! A *set* is a file set. A *hold* keeps it on its master while no job uses it.
 
@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{mem, thread};
 
 use crossbeam_channel::Receiver;
@@ -16,12 +16,14 @@ use mutirao_wire::{JobId, JobOptions, Json, ServiceName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::project::{ProjectCollector, ProjectFiles};
+use super::declared::{DeclaredCollector, DeclaredFiles, work_dir};
+use super::project::{ProjectRequest, RelayedProject, SnapshotRequest, kit_dir};
 use super::sessions::RelaySession;
 use super::variables::{InheritRequest, VariableSets};
 use super::{RETRY_INTERVAL, SharedRelay, locked};
 use crate::connection::Connection;
 use crate::engine::saving::FileLinkPools;
+use crate::files::RELAYED_NOTES;
 use crate::files::amend::{CheckpointInheritance, OwnInputs, has_checkpoint};
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::files::outputs::JobOutputs;
@@ -34,7 +36,13 @@ const MAX_ATTEMPTS: usize = 3;
 #[derive(Deserialize)]
 #[serde(tag = "TASK", rename_all = "UPPERCASE", rename_all_fields = "SCREAMING_SNAKE_CASE")]
 enum RelayFileRequest {
+    Project(ProjectRequest),
     Upload(RelayUpload),
+    /// Creates a set in which the declared files of `set` are laid out as a project.
+    Relocate {
+        set: String,
+        project: DeclaredFiles,
+    },
     Inherit(InheritRequest),
     /// Creates a set with the files of `set` and the checkpoint of a job that has ended.
     Resume {
@@ -50,11 +58,20 @@ enum RelayFileRequest {
         result: Option<Value>,
         path: PathBuf,
     },
-    /// Saves the files that a job wrote in its copy of the [`ProjectFiles`]. Tiny files are inlined in its `result`.
+    /// Saves the files that a job wrote in its copy of the [`DeclaredFiles`]. Tiny files are inlined in its `result`.
     Collect {
         job_id: String,
         result: Value,
         path: PathBuf,
+        /// The declared files, if the job had them relocated.
+        relocated: Option<DeclaredFiles>,
+    },
+    /// Applies the changes that a job has made in the snapshot `set` to the project.
+    Merge {
+        job_id: String,
+        result: Value,
+        set: String,
+        is_ok: bool,
     },
     /// Moves files that the program has downloaded and checked into the user's directory.
     Install {
@@ -70,8 +87,10 @@ enum RelayFileRequest {
 struct RelayUpload {
     paths: Vec<PathBuf>,
     with: Option<String>,
-    /// The user's project files, uploaded instead of `paths`.
-    project: Option<ProjectFiles>,
+    /// The user's declared files, uploaded instead of `paths`.
+    project: Option<DeclaredFiles>,
+    /// Uploads the whole project instead.
+    snapshot: Option<SnapshotRequest>,
     /// A random id that gives this upload its own file set. If two uploads of the same files shared a set, one could
     /// release it for deletion while the other still needs it.
     #[serde(skip, default = "mutirao_auth::nonce")]
@@ -82,7 +101,10 @@ struct RelayUpload {
 #[derive(Default)]
 pub(super) struct RelayUploads {
     held: HashMap<String, (SharedInputs, FileSetHold)>,
-    done: Vec<RelayUpload>,
+    /// The uploads so far, each with its set.
+    done: Vec<(String, RelayUpload)>,
+    /// For a set of declared files, the relocated one and the members of its jobs' `PARAMS`.
+    relocated: HashMap<String, (String, Value)>,
     /// For each set that extends another one, what it adds.
     additions: HashMap<String, OwnInputs>,
     /// For each set that a job with an inherited checkpoint has used, what keeps the sets of such jobs on the master.
@@ -92,26 +114,84 @@ pub(super) struct RelayUploads {
 
 impl RelayUploads {
     /// Uploads all sets whose files still exist to another master. Unchanged sets keep their names.
-    pub(super) fn reupload_to(&mut self, master: &mut Connection) -> Vec<String> {
+    pub(super) fn reupload_to(&mut self, master: &mut Connection, shared: &SharedRelay) -> Vec<String> {
         // The old file sets are on the unavailable master, so releasing them blocks. Do it on another thread.
         let former = (mem::take(&mut self.held), mem::take(&mut self.inheritances));
         let _: io::Result<_> = thread::Builder::new().spawn(move || drop(former));
+        self.relocated.clear();
         mem::take(&mut self.done)
             .iter()
-            .filter_map(|upload| self.send(upload, master).ok())
+            .filter_map(|(_, upload)| self.send(upload, master, shared).ok())
             .map(|(set, _)| set)
             .collect()
     }
 
     /// Uploads a set. Returns its name, and the other fields of the answer.
-    fn send(&mut self, upload: &RelayUpload, master: &mut Connection) -> io::Result<(String, Value)> {
+    fn send(
+        &mut self,
+        upload: &RelayUpload,
+        master: &mut Connection,
+        shared: &SharedRelay,
+    ) -> io::Result<(String, Value)> {
+        if let Some(snapshot) = &upload.snapshot {
+            let mut project = locked(&shared.project);
+            let project = project.as_mut().ok_or_else(no_project)?;
+            let (inputs, merge, answer) = project.snapshot(snapshot)?;
+            let set = self.store(inputs, None, &upload.run, master)?;
+            project.merges.insert(set.clone(), merge);
+            project.merges.retain(|set, _| !snapshot.unused.contains(set));
+            self.release(&snapshot.unused);
+            self.done.push((set.clone(), upload.clone()));
+            return Ok((set, answer));
+        }
         let (mut inputs, answer) = match &upload.project {
-            Some(project) => project.find()?,
+            Some(declared) => declared.find()?,
             None => (InputFiles::find(&upload.paths, InputNaming::LastPart, &Exclusions::default())?, json!({})),
         };
+        if upload.with.is_some() && locked(&shared.project).is_some() {
+            inputs = inputs.moved_into(&kit_dir())?;
+        }
+        let set = self.store(inputs, upload.with.as_deref(), &upload.run, master)?;
+        self.done.push((set.clone(), upload.clone()));
+        Ok((set, answer))
+    }
+
+    /// Forgets these sets, and those that extend them.
+    fn release(&mut self, sets: &[String]) {
+        let is_kept = |set: &str| !sets.iter().any(|unused| unused == shared_set_of(set));
+        self.held.retain(|set, _| is_kept(set));
+        self.additions.retain(|set, _| is_kept(set));
+        self.inheritances.retain(|set, _| is_kept(set));
+        self.done.retain(|(set, _)| is_kept(set));
+    }
+
+    /// Answers `RELOCATE`. No file is read again, so the job gets them as they were when it was submitted.
+    fn relocate(&mut self, set: &str, files: &DeclaredFiles, master: &mut Connection) -> io::Result<(String, Value)> {
+        let base = shared_set_of(set);
+        let (Some((declared, _)), Some(own)) = (self.held.get(base), self.additions.get(set)) else {
+            return Err(io::Error::other("`SET` names no upload of this program"));
+        };
+        let own = InputFiles::at_master(own.tree.clone()).moved_into(&kit_dir())?;
+        if !self.relocated.contains_key(base) {
+            let (tree, params) = files.relocate(declared.shared.tree())?;
+            let moved = self.store(InputFiles::at_master(tree), None, &mutirao_auth::nonce(), master)?;
+            self.relocated.insert(base.to_owned(), (moved, params));
+        }
+        let (moved, params) = self.relocated[base].clone();
+        Ok((self.store(own, Some(&moved), "", master)?, json!({"PARAMS": params})))
+    }
+
+    /// Creates a set, and returns its name. It extends the set `with`, or else is a new one of this `run`.
+    fn store(
+        &mut self,
+        mut inputs: InputFiles,
+        with: Option<&str>,
+        run: &str,
+        master: &mut Connection,
+    ) -> io::Result<String> {
         let mut options = JobOptions::default();
         let name = |options: &JobOptions| options.files.as_ref().map(ToString::to_string).unwrap_or_default();
-        match upload.with.as_ref().map(|set| self.held.get_mut(set)) {
+        match with.map(|set| self.held.get_mut(set)) {
             Some(None) => return Err(io::Error::other("an earlier upload (`WITH`) is unknown; run the program again")),
             Some(Some((sharing, _))) => {
                 let added = OwnInputs::of(&mut inputs);
@@ -119,12 +199,11 @@ impl RelayUploads {
                 self.additions.insert(name(&options), added);
             }
             None => {
-                let shared = SharedInputs::begin(inputs, &upload.run, master, &mut options)?;
+                let shared = SharedInputs::begin(inputs, run, master, &mut options)?;
                 self.held.insert(name(&options), shared);
             }
         }
-        self.done.push(upload.clone());
-        Ok((name(&options), answer))
+        Ok(name(&options))
     }
 
     /// Creates a set with the files of `set` and the checkpoint of `job`. `None` if there is no usable checkpoint.
@@ -144,7 +223,7 @@ impl RelayUploads {
 /// Serves requests one at a time until the channel is closed.
 pub(super) fn serve(shared: &SharedRelay, requests: &Receiver<Vec<u8>>, files: UserFiles) {
     let mut links = FileLinkPools::default();
-    let mut collector = ProjectCollector::new(files);
+    let mut collector = DeclaredCollector::new(files);
     for line in requests {
         let fields: Value = serde_json::from_slice(&line).unwrap_or_default();
         let request = RelayFileRequest::deserialize(&fields).map_err(io::Error::other);
@@ -159,12 +238,26 @@ fn serve_with_retries(
     shared: &SharedRelay,
     request: &RelayFileRequest,
     links: &mut FileLinkPools,
-    collector: &mut ProjectCollector,
+    collector: &mut DeclaredCollector,
 ) -> io::Result<Value> {
     let mut attempt = 1;
     loop {
         let outcome = match request {
-            RelayFileRequest::Upload(request) => upload(shared, request),
+            RelayFileRequest::Project(request) => {
+                let opened = RelayedProject::open(request, shared.batch.as_ref())?;
+                let software = (shared.find_software)(&opened.project.root, &opened.project.directory());
+                let answer =
+                    json!({"ROOT": opened.project.root, "SOFTWARE": software.as_deref().and_then(Path::to_str)});
+                *locked(&shared.project) = Some(opened);
+                RELAYED_NOTES.get_or_init(|| shared.output.clone());
+                return Ok(answer);
+            }
+            RelayFileRequest::Upload(request) => {
+                upload(shared, |uploads, master| uploads.send(request, master, shared))
+            }
+            RelayFileRequest::Relocate { set, project } => {
+                upload(shared, |uploads, master| uploads.relocate(set, project, master))
+            }
             RelayFileRequest::Inherit(request) => request.serve(shared),
             RelayFileRequest::Resume { job_id, set } => resume(shared, &job_id_of(job_id)?, set),
             RelayFileRequest::Download { job_id, name, result, path } => {
@@ -175,10 +268,17 @@ fn serve_with_retries(
                         .map(|()| json!({}))
                 })
             }
-            RelayFileRequest::Collect { job_id, result, path } => {
+            RelayFileRequest::Collect { job_id, result, path, relocated } => {
+                let job = &job_id_of(job_id)?;
+                let tops = relocated.as_ref().map_or(Ok(vec![work_dir()]), DeclaredFiles::relocated_outputs)?;
+                download(shared, job_id, Some(&Json::of(result)), links, &mut |outputs| {
+                    collector.save(job, outputs, &tops, path)
+                })
+            }
+            RelayFileRequest::Merge { job_id, result, set, is_ok } => {
                 let job = &job_id_of(job_id)?;
                 download(shared, job_id, Some(&Json::of(result)), links, &mut |outputs| {
-                    collector.save(job, outputs, path)
+                    locked(&shared.project).as_ref().ok_or_else(no_project)?.merge(set, job, *is_ok, outputs)
                 })
             }
             RelayFileRequest::Install { job_id, from, path } => {
@@ -196,12 +296,15 @@ fn serve_with_retries(
 }
 
 /// Uploads a file set. Returns `None` while the master for new jobs is unavailable.
-fn upload(shared: &SharedRelay, request: &RelayUpload) -> io::Result<Option<Value>> {
+fn upload(
+    shared: &SharedRelay,
+    send: impl FnOnce(&mut RelayUploads, &mut Connection) -> io::Result<(String, Value)>,
+) -> io::Result<Option<Value>> {
     // Failover also takes the `uploads` lock, so keeping it locked stops the master from changing during the upload.
     let mut uploads = locked(&shared.uploads);
     let primary = locked(&shared.sessions).primary;
     let Some(mut master) = locked(&shared.sessions).all[primary].connected_master() else { return Ok(None) };
-    let (set, mut answer) = match uploads.send(request, &mut master) {
+    let (set, mut answer) = match send(&mut uploads, &mut master) {
         Err(_) if master.connect().is_err_and(|error| error.is_unreachable()) => return Ok(None),
         sent => sent?,
     };
@@ -220,6 +323,10 @@ fn resume(shared: &SharedRelay, job: &JobId, set: &str) -> io::Result<Option<Val
     let Some(resumed) = resumed else { return Ok(Some(json!({}))) };
     locked(&shared.sessions).sets.insert(resumed.to_string(), primary);
     Ok(Some(json!({"SET": resumed.as_str()})))
+}
+
+fn no_project() -> io::Error {
+    io::Error::other("expected the request `PROJECT` first")
 }
 
 fn job_id_of(text: &str) -> io::Result<JobId> {

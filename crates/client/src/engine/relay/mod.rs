@@ -7,6 +7,7 @@
 //!             └─────> a thread for uploads, and one for downloads (files) ────────────────────────> output
 //! ```
 
+mod declared;
 mod files;
 mod project;
 mod requests;
@@ -27,6 +28,7 @@ use super::terminal::exported;
 use crate::batches::OpenBatches;
 use crate::connection::Connection;
 use crate::user_files::UserFiles;
+pub use project::SoftwareFinder;
 use requests::RelayHead;
 use sessions::RelaySessions;
 
@@ -36,15 +38,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the masters may take to confirm the last cancellations.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state that the relay's threads share. A thread that needs both locks takes `uploads` first.
+/// The state that the relay's threads share. A thread that needs several locks takes them in this order.
 struct SharedRelay {
     uploads: Mutex<files::RelayUploads>,
+    /// It is locked during an upload and during a merge, so that no snapshot has half of a job's changes.
+    project: Mutex<Option<project::RelayedProject>>,
     sessions: Mutex<RelaySessions>,
     /// Carries complete lines to the program. Send errors can be ignored: if the program has exited, its requests end
     /// too.
     output: Sender<Vec<u8>>,
     /// The name of this machine's time zone. Jobs that inherit the program's environment variables get it as `TZ`.
     zone: Option<&'static str>,
+    batch: Option<BatchName>,
+    find_software: SoftwareFinder,
 }
 
 impl SharedRelay {
@@ -75,12 +81,21 @@ impl JobRelay {
         master: Connection,
         batch: Option<&BatchName>,
         zone: Option<&'static str>,
+        find_software: SoftwareFinder,
         output: Sender<Vec<u8>>,
     ) -> Result<JobRelay, Error> {
         let marks = OpenBatches::begin(&master, batch, &mutirao_auth::nonce(), None)?;
         // Discover the other masters now, while this one is still reachable.
         master.refresh_masters();
-        let shared = Arc::new(SharedRelay { uploads: Mutex::default(), sessions: Mutex::default(), output, zone });
+        let shared = Arc::new(SharedRelay {
+            uploads: Mutex::default(),
+            project: Mutex::default(),
+            sessions: Mutex::default(),
+            output,
+            zone,
+            batch: batch.cloned(),
+            find_software,
+        });
         let omitted = Vec::from_iter(exported().0.into_keys().filter(|name| !is_inherited(name)));
         shared.emit(&json!({"EVENT": "READY", "ADDRESS": master.address().to_string(), "NOT_INHERITED": omitted}));
         shared.session_to(master)?;
@@ -99,8 +114,12 @@ impl JobRelay {
     pub fn add(&self, line: Vec<u8>) {
         match RelayHead::parse(&line) {
             Err(error) => self.shared.emit_event("FAILED", error),
-            Ok(head) if ["UPLOAD", "INHERIT", "RESUME"].contains(&&*head.task) => _ = self.transfers[0].0.send(line),
-            Ok(head) if ["DOWNLOAD", "COLLECT", "INSTALL"].contains(&&*head.task) => _ = self.transfers[1].0.send(line),
+            Ok(head) if ["PROJECT", "UPLOAD", "RELOCATE", "INHERIT", "RESUME"].contains(&&*head.task) => {
+                _ = self.transfers[0].0.send(line)
+            }
+            Ok(head) if ["DOWNLOAD", "COLLECT", "MERGE", "INSTALL"].contains(&&*head.task) => {
+                _ = self.transfers[1].0.send(line)
+            }
             Ok(head) => locked(&self.shared.sessions).add(head, line),
         }
     }
@@ -127,6 +146,7 @@ impl JobRelay {
                 drop(queue);
                 let _: thread::Result<()> = thread.join();
             }
+            locked(&shared.project).take().into_iter().for_each(project::RelayedProject::close);
             let is_closed = self.marks.close().is_ok();
             // Stop keeping the uploaded file sets alive, so that the masters can delete each one once no job uses it.
             *locked(&shared.uploads) = files::RelayUploads::default();

@@ -1,124 +1,165 @@
-//! Transfers the user's project files for a relayed program. In a job they are in the directory `work`, separate from
-//! the program's own files.
+//! Sends the whole project of a relayed program, and merges the changes of its jobs back.
+//!
+//! The program may change its files between two jobs, so each upload is a *snapshot*, and a job's changes are compared
+//! with the snapshot that it got. The job's directory is the root, and the program's own files are in [`KIT`].
 
 use std::collections::HashMap;
-use std::fs;
-use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::{env, io, iter};
 
-use mutirao_files::local::with_path;
-use mutirao_files::{Object, TreeNode, TreePath};
-use mutirao_os::FileStamp;
-use mutirao_wire::JobId;
+use mutirao_files::TreePath;
+use mutirao_files::attached::WHOLE_DIRECTORY;
+use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::{BatchName, JobId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::files::datasets::JobDatasets;
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
+use crate::files::merge::{JobToMerge, OutputMerge};
+use crate::files::note;
 use crate::files::outputs::JobOutputs;
 use crate::files::saved::SavedOutputs;
-use crate::user_files::links::{self, LinkBounds};
-use crate::user_files::{FileVersion, OldVersionPolicy, UserFiles, canonical, canonical_parent, narrowed};
+use crate::project::Project;
+use crate::project_run::OwnPathCheck;
+use crate::user_files::UserFiles;
 
-fn work_dir() -> TreePath {
-    TreePath::default().child("work".as_ref())
+/// The directory of a job with a project that has the files of the program, such as its large arguments.
+const KIT: &str = ".mutirao-kit";
+
+pub(super) fn kit_dir() -> TreePath {
+    TreePath::default().child(KIT.as_ref())
 }
 
-/// The user's project files, given as the `node each` options of the same names. Paths are relative to `base`.
-#[derive(Clone, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(super) struct ProjectFiles {
+/// The request `PROJECT`. Paths are relative to `base`, the program's directory.
+#[derive(Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(super) struct ProjectRequest {
     base: PathBuf,
+    root: Option<PathBuf>,
+    /// Paths that are sent even if they are ignored.
     input: Vec<PathBuf>,
     dataset: Vec<PathBuf>,
-    output_dir: Option<PathBuf>,
+    /// Paths that are neither sent nor merged, such as the checkpoint that each job has for itself.
+    excluded: Vec<PathBuf>,
+    update: bool,
 }
 
-impl ProjectFiles {
-    /// Finds the project's input files. Also returns a JSON object with `DIGEST`, a digest of the inputs and datasets,
-    /// and `PARAMS`, the job parameters that declare the datasets.
-    pub(super) fn find(&self) -> io::Result<(InputFiles, Value)> {
-        let datasets = JobDatasets::default().with_paths_in(&self.base, &work_dir(), &self.dataset)?;
-        let exclusions = Exclusions::new(&[], self.output_dir.as_deref())?;
-        let inputs = InputFiles::find_in(&self.base, &self.input, &self.dataset, InputNaming::AsTyped, &exclusions)?;
-        let mut spec = CommandSpec::default();
-        datasets.add_to_spec(&mut spec);
-        let about = json!({"DIGEST": inputs.digest() + &datasets.fingerprint(), "PARAMS": spec.to_value()});
-        Ok((inputs.moved_into(&work_dir())?, about))
-    }
+/// The member `SNAPSHOT` of an `UPLOAD`.
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub(super) struct SnapshotRequest {
+    has_software: bool,
+    /// Whether a worker can show the project at its own path, if that is known.
+    has_own_path: Option<bool>,
+    /// The local directory that the jobs' software reproduces.
+    environment: Option<PathBuf>,
+    /// The sets of earlier snapshots that no job needs any more.
+    pub(super) unused: Vec<String>,
 }
 
-/// Saves the outputs of many jobs into the same project directories.
-pub(super) struct ProjectCollector {
+pub(super) struct RelayedProject {
+    pub(super) project: Project,
+    inputs: Vec<PathBuf>,
+    datasets: Vec<PathBuf>,
+    /// The patterns of what is neither sent nor merged.
+    discards: Vec<String>,
+    batch: String,
     saved: SavedOutputs,
-    written: HashMap<PathBuf, Object>,
+    /// For the set of each snapshot, the merge of its jobs.
+    pub(super) merges: HashMap<String, OutputMerge>,
 }
 
-impl ProjectCollector {
-    /// Creates a collector. `files` writes to the user's directories, and knows the name of the program's batch, if
-    /// any.
-    pub(super) fn new(files: UserFiles) -> ProjectCollector {
-        let mut saved = SavedOutputs::default();
-        saved.files = files;
-        ProjectCollector { saved, written: HashMap::new() }
+impl RelayedProject {
+    /// Finds the root, and makes it the current directory, which is where a merge works.
+    pub(super) fn open(request: &ProjectRequest, batch: Option<&BatchName>) -> io::Result<RelayedProject> {
+        let project = Project::find(&request.base, request.root.as_deref()).map_err(io::Error::other)?;
+        let at_root = |paths: &[PathBuf]| Vec::from_iter(paths.iter().map(|path| project.at_root(path)));
+        let inputs = [vec![PathBuf::from(".")], at_root(&request.input)].concat();
+        if let Some(outside) = inputs.iter().find(|path| path.is_absolute()) {
+            return Err(io::Error::other(format!(
+                "the input {outside:?} is outside the project {:?}; link to it from there, or pass it as --dataset",
+                project.root
+            )));
+        }
+        let locate = |path: &PathBuf| if path.is_absolute() { path.clone() } else { project.at_root(path) };
+        let datasets = request.dataset.iter().map(locate).collect();
+        let own = request.excluded.iter().filter_map(|path| project.name_of(path)).chain([kit_dir()]);
+        let discards = own.map(|name| pattern_of(&name)).collect();
+        env::set_current_dir(&project.root)?;
+        let mut saved = SavedOutputs::new(batch, [PathBuf::from(".")], request.update);
+        saved.files = UserFiles::for_new_run(batch);
+        saved.files.set_project();
+        saved.sends_current_outputs = true;
+        let batch = batch.map(ToString::to_string).unwrap_or_default();
+        saved.merging_command = Some(digest([&batch]));
+        Ok(RelayedProject { project, inputs, datasets, discards, batch, saved, merges: HashMap::new() })
     }
 
-    /// Moves the contents of `from` to the same relative paths below `dir`. Replaced files go to the trash.
-    pub(super) fn install(&self, job: &JobId, from: &Path, dir: &Path) -> io::Result<()> {
-        let files = self.saved.files.for_job(job);
-        files.create_dirs(dir).map_err(with_path(dir))?;
-        for entry in fs::read_dir(canonical(from))? {
-            let entry = entry?;
-            let path = &links::follow(&dir.join(entry.file_name()))?;
-            if entry.file_type()?.is_dir() {
-                self.install(job, &entry.path(), path)?;
-                continue;
-            }
-            if let Ok(text) = fs::read_link(entry.path()) {
-                // The caller has accepted the link's present target.
-                let bounds = LinkBounds::within(&canonical(Path::new("."))).and_target_of(&path.with_file_name(&text));
-                files.record_link(text.as_os_str().as_encoded_bytes(), path, &bounds);
-            }
-            files.rename(&entry.path(), path, OldVersionPolicy::Trash).map_err(with_path(path))?;
+    /// Scans the project. Returns its files, the merge for the jobs that get them, and the fields of the answer.
+    pub(super) fn snapshot(&self, request: &SnapshotRequest) -> io::Result<(InputFiles, OutputMerge, Value)> {
+        let mut exclusions = Exclusions::new(&self.discards, None)?;
+        exclusions.project = Some(self.project.root.clone());
+        self.datasets.iter().filter(|path| path.is_absolute()).for_each(|path| exclusions.leave_out(path));
+        let datasets = JobDatasets::default().with(&self.datasets)?;
+        let mut inputs = InputFiles::with_datasets(&self.inputs, &self.datasets, InputNaming::AsTyped, &exclusions)?;
+        let names = Vec::from_iter(inputs.tree().iter().map(|(name, _)| listed(name)));
+        inputs.exclude_saved_outputs(&self.saved);
+        let is_offered = request.has_own_path;
+        let mut own_path = OwnPathCheck::new(&self.project, &inputs, move || is_offered);
+        if self.merges.is_empty() {
+            let environments = self.project.environments_note(&inputs, request.has_software);
+            [self.project.upload_note(&inputs), environments, own_path.warning()]
+                .iter()
+                .flatten()
+                .for_each(|it| note(it));
         }
-        Ok(())
+        let needs_own_path = own_path.is_needed(iter::empty()).map_err(io::Error::other)?;
+        let mut spec = CommandSpec::default();
+        spec.project = Some(self.project.spec(request.environment.as_deref(), needs_own_path));
+        spec.outputs = vec![WHOLE_DIRECTORY.to_owned()];
+        datasets.add_to_spec(&mut spec);
+        let about = json!({
+            "DIGEST": inputs.digest() + &datasets.fingerprint(),
+            "PARAMS": spec.to_value(),
+            "NAMES": names,
+        });
+        let merge = OutputMerge::of_calls(&inputs, &self.discards);
+        Ok((inputs, merge, about))
     }
 
-    /// Saves a job's outputs in `dir`. Returns a JSON object in which `REPEATED` lists the files that an earlier job
-    /// also wrote, and `SET_ASIDE` the existing files that were moved out of the way. `WARNING` names a guest's
-    /// unexpected changes.
-    pub(super) fn save(&mut self, job: &JobId, outputs: &JobOutputs, dir: &Path) -> io::Result<Value> {
-        let saved = self.saved.for_job(job);
-        let tree = match outputs.tree() {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(json!({})),
-            tree => tree?.without_links()?,
-        };
-        let work = work_dir();
-        let mut repeated = Vec::new();
-        let mut files = Vec::new();
-        let mut limits = Vec::new();
-        for (name, node) in tree.descendants(&work) {
-            let name = name.relative_to(&work);
-            let (TreeNode::File(file), Ok(relative)) = (node, name.to_path()) else { continue };
-            let path = dir.join(relative);
-            if let Some(earlier) = self.written.get(&path) {
-                repeated.push(name.to_string());
-                if *earlier != file.content && path.is_file() {
-                    let aside = saved.set_aside(&path, "earlier")?;
-                    limits.push((path.clone(), FileStamp::at(aside)?.mode));
-                }
-            }
-            files.push((path, file.content));
-        }
-        outputs.save_below(&work, dir, &saved)?;
-        // A file that follows one that was set aside is no more readable than that one.
-        for (path, limit) in limits {
-            let path = &canonical_parent(&path);
-            let found = FileVersion::at(path);
-            saved.files.set_attributes(path, found, found.mode().map(|mode| narrowed(mode, limit)), None)?;
-        }
-        self.written.extend(files);
-        Ok(json!({"REPEATED": repeated, "SET_ASIDE": saved.take_set_aside(), "WARNING": saved.take_guest_warning()}))
+    /// Merges a job that got the snapshot `set`. The answer has `NOTES`, and a `DETAIL` if nothing was merged.
+    pub(super) fn merge(&self, set: &str, id: &JobId, is_ok: bool, outputs: &JobOutputs) -> io::Result<Value> {
+        let merge = self.merges.get(set).ok_or_else(|| io::Error::other("`SET` names no snapshot of the project"))?;
+        let saved = &self.saved.for_job(id);
+        let outcome = merge.apply(&JobToMerge { id, is_ok, line: "", outputs }, saved);
+        let report = merge.take_report(&self.batch);
+        outcome?;
+        let notes = Vec::from_iter(report.warnings.into_iter().chain(report.notes).chain(saved.take_guest_warning()));
+        Ok(json!({"NOTES": notes, "DETAIL": report.errors.join(". ")}))
+    }
+
+    /// Call this after the last merge.
+    pub(super) fn close(self) {
+        self.saved.report();
     }
 }
+
+/// A name with one character for each of its bytes, because it need not be UTF-8.
+fn listed(name: &TreePath) -> String {
+    name.to_bytes().into_iter().map(char::from).collect()
+}
+
+/// The pattern, as in `.gitignore`, that matches only this path.
+fn pattern_of(name: &TreePath) -> String {
+    let mut pattern = "/".to_owned();
+    for letter in String::from_utf8_lossy(&name.to_bytes()).chars() {
+        pattern.extend(r"\*?[]{} ".contains(letter).then_some('\\'));
+        pattern.push(letter);
+    }
+    pattern
+}
+
+/// Given the root of a project and a directory in it, finds the path that describes its software.
+pub type SoftwareFinder = fn(&Path, &Path) -> Option<PathBuf>;

@@ -72,7 +72,9 @@ impl RelayHead {
         match serde_json::from_slice::<RelayHead>(line)? {
             head if head.id.is_empty() || RequestId::new(head.id.clone()).is_none() => Err(BadRequest::NoId),
             head if head.task == "SUBMIT" && head.key.as_ref() != Some(&head.id) => Err(BadRequest::KeyMismatch),
-            head if line.len() > MAX_LINE_BYTES && !matches!(&*head.task, "INHERIT" | "UPLOAD" | "COLLECT") => {
+            head if line.len() > MAX_LINE_BYTES
+                && !matches!(&*head.task, "INHERIT" | "UPLOAD" | "COLLECT" | "MERGE") =>
+            {
                 Err(BadRequest::TooLong)
             }
             head => Ok(head),

@@ -180,7 +180,7 @@ impl SharedRelay {
         };
         let Ok(primary) = self.session_to(other.duplicate()) else { return };
         let mut uploads = locked(&self.uploads);
-        let sets = uploads.reupload_to(&mut other);
+        let sets = uploads.reupload_to(&mut other, self);
         let mut sessions = locked(&self.sessions);
         sessions.primary = primary;
         sessions.sets.extend(sets.into_iter().map(|set| (set, primary)));

@@ -25,7 +25,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
-use mutirao_files::attached::{DELETED_FILE, OutputsSummary, hidden_name, internal_outputs};
+use mutirao_files::attached::{DELETED_FILE, OutputsSummary, hidden_name};
 use mutirao_files::listing::unescape;
 use mutirao_files::project::CONFLICTS_DIR;
 use mutirao_files::{Tree, TreeNode, TreePath};
@@ -72,6 +72,15 @@ impl OutputMerge {
     /// The merges of the interrupted and failed runs in this canonical directory.
     pub(super) fn load_unfinished(directory: &Path) -> impl Iterator<Item = OutputMerge> + use<> {
         MergeLog::of(directory).map(|log| OutputMerge { log: Mutex::new(log), ..OutputMerge::default() })
+    }
+
+    /// A merge without a stored log, for the calls of a program that have got these `inputs`. For `discards`, see
+    /// [`OutputMerge::start`].
+    pub(crate) fn of_calls(inputs: &InputFiles, discards: &[String]) -> OutputMerge {
+        let mut log = MergeLog::default();
+        log.record_discards(discards);
+        log.record_sent(inputs, String::new());
+        OutputMerge { log: Mutex::new(log), ..OutputMerge::default() }
     }
 
     /// Looks for interrupted runs of this `command` whose own jobs made the only changes to `inputs`, and returns the
@@ -173,7 +182,7 @@ impl OutputMerge {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_ok => return Ok(None),
             tree => tree?.clone(),
         };
-        for name in internal_outputs(&tree, &outputs.result) {
+        for name in outputs.made_by_worker()? {
             tree.remove(&name);
         }
         let attached = OutputsSummary::from_result(&outputs.result).unwrap_or_default();
@@ -285,6 +294,11 @@ impl OutputMerge {
     /// run's batch.
     pub fn report(&self, batch: &str) -> SaveReport {
         locked(&self.differences).report(batch)
+    }
+
+    /// Like [`OutputMerge::report`], for the call that was applied last.
+    pub(crate) fn take_report(&self, batch: &str) -> SaveReport {
+        std::mem::take(&mut *locked(&self.differences)).report_of_call(batch)
     }
 }
 

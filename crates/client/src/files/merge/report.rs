@@ -156,6 +156,31 @@ impl MergeDifferences {
         [MergeDifference::Cumulative, MergeDifference::Conflict].iter().any(|it| self.paths.contains_key(it))
     }
 
+    /// Like [`MergeDifferences::report`], for one call of a program, which has neither placeholders nor `--discard`.
+    pub(super) fn report_of_call(mut self, batch: &str) -> SaveReport {
+        self.rejected = 0;
+        let mut take = |difference| self.paths.remove(&difference).unwrap_or_default();
+        let repeated = take(MergeDifference::MaybeCumulative);
+        let common = &take(MergeDifference::Cumulative) | &take(MergeDifference::Conflict);
+        let advice = "Give each call its own file, or return the data";
+        let mut report = self.report(batch);
+        if !common.is_empty() {
+            let names = format_paths(common);
+            report.errors.push(format!(
+                "several calls made conflicting changes to {names}, each in its own copy. Only the first change is \
+                 applied. {advice}"
+            ));
+        }
+        if !repeated.is_empty() {
+            let names = format_paths(repeated);
+            report.warnings.push(format!(
+                "several calls wrote the same contents to {names}. If each appends or increments a counter, only one \
+                 call's change was kept. {advice}"
+            ));
+        }
+        report
+    }
+
     /// Builds the messages for the user. `batch` is the name of the run's batch.
     pub(super) fn report(&self, batch: &str) -> SaveReport {
         let mut report = SaveReport::default();

@@ -8,6 +8,14 @@ use std::{fs, io};
 
 use super::{ResidentJob, ResidentProcess, checkpoint_of};
 
+/// The directory of a job with a project that is only for its resident process. It is moved out of the project.
+const KIT: &str = ".mutirao-kit";
+
+/// Where a process with this scratch directory finds its job's [`KIT`].
+pub(super) fn kit_in(scratch: &Path) -> PathBuf {
+    scratch.join("kit")
+}
+
 /// A job's directory while it has another name. Dropping this moves it back.
 pub(super) struct MovedInputs {
     original: PathBuf,
@@ -87,7 +95,10 @@ impl ResidentProcess {
         if let Some(layout) = job.layout {
             self.show(&layout.dir, &layout.kept)?;
         }
+        let dir = moved.as_ref().and_then(|it| it.moved.as_ref()).zip(job.layout).map(|(dir, _)| dir);
+        let kit = dir.or(job.layout.map(|layout| &layout.dir)).map(|dir| self.move_kit(dir)).transpose()?;
         let outcome = work(self, visible.as_deref());
+        drop(kit);
         if let Some(mut moved) = moved {
             moved.move_back()?;
             if let Some((layout, visible)) = job.layout.zip(visible) {
@@ -107,6 +118,16 @@ impl ResidentProcess {
             }
         }
         outcome
+    }
+
+    fn move_kit(&self, dir: &Path) -> io::Result<MovedInputs> {
+        let original = dir.join(KIT);
+        let moved = original.symlink_metadata().is_ok().then(|| kit_in(self.scratch.path()));
+        if let Some(moved) = &moved {
+            // The last one is still there if its job has taken that name.
+            mutirao_os::remove_all(moved).and_then(|()| fs::rename(&original, moved))?;
+        }
+        Ok(MovedInputs { original, moved })
     }
 
     /// Changes what the process sees at its project's own path, if it has a view.
