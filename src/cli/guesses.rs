@@ -9,6 +9,8 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use mutirao_os::PROGRAM;
 
+use super::submit::project::{DIRECTORY_TIP, is_directory};
+
 const ALIASES: &[(&str, &[&str])] = &[
     ("job logs|log|output|cat", &["job", "show", "--follow"]),
     ("job status|info|describe|inspect|get|result", &["job", "show"]),
@@ -86,6 +88,9 @@ pub(super) fn rewrite(arguments: &mut Vec<OsString>) {
 
 /// The tip to show if these arguments turn out to be invalid.
 pub(super) fn tip(arguments: &[OsString]) -> Option<&'static str> {
+    if arguments.windows(2).any(|pair| pair[0] == "--project" && is_directory(&pair[1])) {
+        return Some(DIRECTORY_TIP);
+    }
     TIPS.iter().find(|(guess, _)| begins_with(arguments, guess)).map(|(_, tip)| *tip)
 }
 

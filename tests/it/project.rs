@@ -49,6 +49,7 @@ fn later_commands_and_options_take_paths_as_the_user_types_them() {
     assert_eq!(sh(0, &format!("({once} && {once}) >/dev/null 2>&1; cat c")), "3 more");
 
     assert_contains(&sh(2, "HOME=$(dirname $PWD); cd; $P true ::: 1"), "too broad");
+    assert_contains(&sh(2, "$P .. true ::: 1"), "--project=DIR");
     assert_contains(&sh(2, "$0 submit --project sleep"), "needs a command");
     assert_contains(&sh(0, "head -c 11000000 /dev/zero > ../big; $P true ::: 1"), "/project (");
 }

@@ -70,6 +70,16 @@ pub fn unsent_note(
                  project; or begin the command with `mkdir -p {dir};`"
             ));
         }
+        // A script that starts from its own location looks for the rest of the project around the job's directory.
+        let root = around.map(|project| project.root).unwrap_or_default();
+        let in_project =
+            |path: &Path| path.iter().count() > 1 && path.parent().is_some_and(|dir| root.join(dir).is_dir());
+        if let Some(path) = missing_file(&error_text, in_project) {
+            return Some(format!(
+                "note: a job could not find {}; --project sends the rest of your project",
+                show(&path)
+            ));
+        }
         return error_text.contains(DENIED).then(|| DENIED_NOTE.to_owned());
     };
     let missed = TreePath::from_path(Path::new(&file))?;

@@ -12,6 +12,10 @@ use mutirao_batch::inputs::is_separator;
 use mutirao_os::PROGRAM;
 
 use super::parallel;
+use crate::cli::submit::project::{DIRECTORY_TIP, is_directory};
+
+/// The options that earlier releases passed on if they came after the command, as in `julia --project`.
+const NEWER_OPTIONS: [&str; 3] = ["project", "neighbours", "discard"];
 
 /// The arguments after `each`.
 #[derive(Default)]
@@ -29,9 +33,15 @@ impl EachArgv {
     /// other errors are left to clap.
     pub(crate) fn split(mut rest: &[OsString], each: &Command) -> Result<EachArgv, String> {
         let all = Vec::from_iter(each.get_arguments());
-        let own = Vec::from_iter(each.get_arguments().filter(|arg| arg.get_help_heading() != Some(parallel::HEADING)));
+        let is_older = |arg: &&Arg| {
+            arg.get_help_heading() != Some(parallel::HEADING) && !NEWER_OPTIONS.contains(&arg.get_id().as_str())
+        };
+        let own = Vec::from_iter(each.get_arguments().filter(is_older));
         let mut words = EachArgv::default();
         rest = words.take_options(rest, &all)?;
+        if words.options.last().is_some_and(|it| it == "--project") && rest.first().is_some_and(is_directory) {
+            return Err(DIRECTORY_TIP.to_owned());
+        }
         let end = rest.iter().position(|word| is_separator(word.as_encoded_bytes())).unwrap_or(rest.len());
         let (command, lists) = rest.split_at(end);
         match command {
@@ -175,6 +185,7 @@ mod tests {
             ("-P2 --batch=b sort -k 2", "-P2 --batch=b -- sort_-k_2", 0),
             ("ls -a :::: list", "-- ls_-a :::: list", 0),
             ("head_{} -n 3", "-- head_{}_-n_3", 0),
+            ("--project julia --project=. ::: a", "--project -- julia_--project=. ::: a", 0),
             ("du -h", "-- du_-h", 0),
             ("make -j ::: a", "-- make_-j ::: a", 0),
             ("rm -- {}", "-- rm_--_{}", 0),

@@ -305,6 +305,8 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
         merge: merge.as_ref().map(|merge| (merge, line.as_str())),
         ..args.files.saver(saved)
     };
+    let has_ended = |reply: &NodeReply| matches!(&reply.message.body, Body::JobAnswer(it) if it.job.status.is_ended());
+    let is_unfinished = outcome.as_ref().is_ok_and(|reply| !has_ended(reply));
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
     let shown = match args.time_limit() {
         Some(_) => saving.finish(&master, outcome, args.json, printed.has_output(), rest),
@@ -314,6 +316,9 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     if let (Some(merge), Some(batch)) = (&merge, &draft.options.batch) {
         let merged = print_report(merge.report(batch.as_str()));
         code = if code == exit::OK { merged } else { code };
+        if is_unfinished {
+            eprintln!("to merge the job's changes later: {PROGRAM} batch results {batch} --wait");
+        }
     }
     if let Some(signal) = signal {
         make::die_of(signal);

@@ -4,6 +4,7 @@
 //! trash and the records of saved files work there as they do for `--input . --output .`. Every path that the user
 //! typed must then go through [`ProjectArgs::locate`]. Later commands about the batch [do the same](InProject).
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{env, io};
 
@@ -19,6 +20,14 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::project::ProjectSpec;
 
 use crate::cli::node_args::ToArgs;
+
+pub(crate) const DIRECTORY_TIP: &str = "to name the project's root, write --project=DIR, with the `=`";
+
+/// Whether the argument after `--project` was probably meant as its value. `make` may also be the name of a directory.
+pub(crate) fn is_directory(word: &OsString) -> bool {
+    let is_path = word.as_encoded_bytes().iter().any(|byte| b"./".contains(byte));
+    is_path && Path::new(word).is_dir()
+}
 
 /// The options for running in the user's project.
 #[derive(Args, Debug, Default)]
