@@ -42,12 +42,12 @@ const CASES: [(&str, &str, &str); 25] = [
     ("export PYTHONPATH=lib", "python3 -Bc 'import names; print(names.NAME)' {}", "$PYTHONPATH"),
     ("export TZ=JST-9", "date -d @0 +%H; : {}", "$TZ"),
     ("first() { head -n 1 \"$1\"; }; export -f first", "first {} | rev", "`first`"),
-    (". ~/venv/bin/activate", "python3 -c 'import sys; print(sys.prefix)' {}", "venv"),
+    (". ~/venv/bin/activate", "python3 -c 'import sys; print(sys.prefix == sys.base_prefix)' {}", "venv"),
     (". ~/venv/bin/activate", "cut -d, -f1 {}", ""),
     ("export PATH=~/tools:$PATH LOADEDMODULES=tools/2", "tac {}", "module"),
 ];
 
-const FIXES: [&str; 3] = ["--inherit-env", "--input . --output .", "--shell bash"];
+const FIXES: [&str; 3] = ["--inherit-env", "--project", "--shell bash"];
 
 /// Compares all cases with a bash loop. `mount` changes what the worker sees of `~/work/project`.
 fn compare(mount: &str, is_shared: bool) {
@@ -76,7 +76,8 @@ fn compare(mount: &str, is_shared: bool) {
         let mut messages = String::new();
         loop {
             let (found, output) = run(format!("{before}\nnode each -k {options} \"$(cat ~/line)\" ::: *.csv"));
-            let fix = FIXES.iter().find(|fix| output.contains(*fix) && !options.contains(*fix));
+            let is_advised = |fix: &str| output.contains(fix) && (fix != "--project" || output.contains("directory"));
+            let fix = FIXES.iter().find(|fix| is_advised(fix) && !options.contains(*fix));
             // A stale copy on the worker may cause a warning even if the result happens to be the same.
             if found == expected && (is_shared || fix.is_none()) {
                 assert!(!output.contains("warning"), "{options} {line}: {output}");
@@ -87,8 +88,8 @@ fn compare(mount: &str, is_shared: bool) {
             messages += &output;
         }
         assert!(messages.contains(cause), "{line}: {messages}");
-        assert_eq!(messages.contains("directory"), options.contains("--input"), "{line}: {messages}");
-        assert!(!is_shared || !options.contains("--input"), "{line}: {messages}");
+        assert_eq!(messages.contains("directory"), options.contains("--project"), "{line}: {messages}");
+        assert!(!is_shared || !options.contains("--project"), "{line}: {messages}");
         if mount.contains("stale") && line.contains("fit.py") {
             let named = Vec::from_iter(messages.lines().filter(|it| it.contains("your version of"))).concat();
             assert!(named.contains("model.py") && named.contains("b c.csv") && !named.contains("fit.py"), "{messages}");

@@ -121,7 +121,7 @@ impl Project {
     /// environment.
     pub fn environments_note(&self, inputs: &InputFiles, has_software: bool) -> Option<String> {
         let all = inputs.skipped_environments().iter().map(|path| path.strip_prefix(".").unwrap_or(path));
-        let is_for_tests = |path: &Path| path.ends_with(".tox") || path.ends_with(".nox");
+        let is_for_tests = |path: &Path| [".tox", ".nox"].iter().any(|name| path.ends_with(name));
         let (node, python): (Vec<_>, Vec<_>) =
             all.filter(|path| !is_for_tests(path)).partition(|path| path.ends_with("node_modules"));
         if !python.is_empty() && !has_software {

@@ -47,7 +47,8 @@ pub const ENVIRONMENTS: [(&str, &str); 2] = [("VIRTUAL_ENV", "venv"), ("CONDA_PR
 pub const MODULES: &str = "LOADEDMODULES";
 
 /// Advice on running commands in a directory that the workers do not share.
-pub const SEND_DIRECTORY: &str = "`mutirao each --input . --output .` sends the directory and brings the changes back";
+pub const SEND_DIRECTORY: &str =
+    "--project sends the directory with the rest of your project, and brings the changes back";
 
 /// The warning for [`TerminalDifferences::shares_slurm_id`]. It continues a sentence that begins with the worker.
 pub const SHARED_SLURM_ID: &str = "gives all its jobs the same $SLURM_JOB_ID, because this command needs the real one for \
