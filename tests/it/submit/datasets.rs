@@ -93,7 +93,7 @@ fn a_forgotten_file_is_named_once() {
         ("each --output {} LINE ::: data/a", "touch {} > data/b", None),
     ] {
         let (_, output) = project.run(0, words, line);
-        let named = output.lines().filter_map(|line| Some(line.split_once("--input or --dataset: ")?.1));
+        let named = output.lines().filter_map(|line| Some(line.split_once("--input or --dataset includes them: ")?.1));
         assert_eq!(Vec::from_iter(named), Vec::from_iter(forgotten), "{words}");
     }
 }

@@ -89,8 +89,8 @@ impl MergeDifference {
             ),
             MergeDifference::InGit => format!("changes to .git are never merged: {names}; {fetch}"),
             MergeDifference::InParent => format!(
-                "jobs wrote {names}, outside their directory. Those files are in {CONFLICTS_DIR}/JOB_ID/{PARENT}. Run the \
-                 command from the parent directory, as in 'cd code && ...'"
+                "jobs wrote {names}, outside their directory. Those files are in {CONFLICTS_DIR}/JOB_ID/{PARENT}. To merge \
+                 them, name a directory that contains them with --project=DIR"
             ),
             MergeDifference::LinkOutside => format!(
                 "jobs created the symbolic links {names} behind another link, where their `..` would lead somewhere else \
