@@ -13,11 +13,15 @@ fn in_subdirectory(project: &MergeProject, code: i32, script: &str) -> String {
 fn jobs_start_in_the_subdirectory_and_are_merged_and_undone_from_there() {
     let project = MergeProject::new();
     let sh = |code, script: &str| in_subdirectory(&project, code, script);
-    sh(0, "mkdir -p ../env/lib; touch ../env/conda-meta; ln -s $PWD/../a absolute; ln -s /none broken; mkfifo pipe");
-    let output = sh(0, "$P --exclude ../env --batch x 'cat c absolute {} > {}.out; test ! -e ../env' ::: ../a ../b");
+    sh(
+        0,
+        "mkdir -p ../tools/lib; touch ../tools/conda-meta; ln -s $PWD/../a absolute; ln -s /none broken; mkfifo pipe",
+    );
+    let output =
+        sh(0, "$P --exclude ../tools --batch x 'cat c absolute {} > {}.out; test ! -e ../tools' ::: ../a ../b");
     assert!(!output.contains("note: these files"), "{output}");
     assert_eq!(sh(0, "cat ../a.out ../b.out"), "3 1 1 3 1 2");
-    sh(0, "rm -r ../env");
+    sh(0, "rm -r ../tools");
     assert!(sh(3, "$0 submit --project -- sh -c 'cat c; exit 3'").ends_with(" 3"));
     sh(0, "$0 submit --project -- sh -c 'echo more >> absolute; mv c e'");
     assert_eq!(sh(0, "cat ../a e; test -L absolute"), "1 more 3");

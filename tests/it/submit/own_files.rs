@@ -181,9 +181,9 @@ fn saved_outputs_and_caches_are_no_inputs_unless_they_are_named() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_retry_that_waits_saves_the_outputs_of_the_failed_jobs() {
     let fixture = UserFilesFixture::new();
-    fixture.assert_stderr("node each --batch b --output {} \"cp $PWD/late {}\" ::: a", 1, "--failed --wait");
+    fixture.assert_stderr("node each --batch b --output {} \"cp $PWD/late {}\" ::: a", 1, "batch retry b");
     fixture.assert_stderr("node submit --batch b --output b -- cat $PWD/late", 1, "late");
-    fixture.assert_stderr("echo 1 > late; node batch retry b", 0, "--output files are not updated");
+    fixture.assert_stderr("echo 1 > late; node batch retry b", 0, "batch results b --wait");
     fixture.ok("node batch retry b --wait");
     assert_eq!(fixture.ok("cat a b"), "1\n1\n");
 }

@@ -19,7 +19,7 @@ fn an_update_says_what_changes_and_a_dry_run_only_says_it() {
     fixture.exits(1, line, "1\n2\n3\n");
     let (plan, output) = fixture.exits(0, &format!("{line} --update --dry-run"), "4\n2\n1\n");
     assert_eq!(plan, "b: 1 kept, 2 to run (1 failed before, 1 new), 1 to remove\n");
-    assert_contains(&output, "cannot see changes of files outside --input");
+    assert_contains(&output, "cannot see changes of files that are not sent");
     fixture.exits(2, &format!("{line} --update"), "");
     assert_contains(
         &fixture.exits(0, &format!("{line} --update"), "4\n3\n1\n").1,
