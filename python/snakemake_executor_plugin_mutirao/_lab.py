@@ -79,7 +79,13 @@ class Lab:
         params: Fields = {
             "command": ["bash", "rule", job.rule.name, *(f"{name}={value}" for name, value in job.wildcards.items())],
             # A worker from 0.7 on fills in MUTIRAO_VIEW.
-            "env": {"LANG": "C", **variables, **step.variables, "MUTIRAO_STEP": str(step.directory), "MUTIRAO_VIEW": ""},
+            "env": {
+                "LANG": "C",
+                **variables,
+                **step.variables,
+                "MUTIRAO_STEP": str(step.directory),
+                "MUTIRAO_VIEW": "",
+            },
             "outputs": ["."],
             "terminal": {"required_programs": sorted(step.programs)},
             "may_exceed_memory": True,

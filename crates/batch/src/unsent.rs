@@ -96,7 +96,7 @@ pub fn unsent_note(
 /// The name in the last error about a missing module or package.
 fn missing_module(error_text: &str) -> Option<&str> {
     let (_, name) = error_text.lines().rev().find_map(|line| NO_MODULE.iter().find_map(|it| line.split_once(it)))?;
-    Some(name.split(';').next()?.trim_matches(|letter| QUOTES.contains(letter)))
+    name.split(|letter: char| QUOTES.contains(letter) || letter == ';').find(|word| !word.is_empty())
 }
 
 /// Explains where a job finds an input that was sent without its parent directories, and how to keep its path.

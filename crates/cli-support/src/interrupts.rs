@@ -43,7 +43,13 @@ pub fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
         for signal in wanted {
             signal_hook::flag::register_usize(signal, Arc::clone(&SIGNAL), signal as usize)?;
         }
-        let forward = move || signals.forever().all(|_| sender.send(()).is_ok());
+        let forward = move || {
+            signals.forever().all(|signal| {
+                // The handler wakes this thread before it sets the flag.
+                SIGNAL.store(signal as usize, Ordering::SeqCst);
+                sender.send(()).is_ok()
+            })
+        };
         std::thread::Builder::new().name("signals".to_owned()).spawn(forward)?;
     }
     #[cfg(not(unix))]

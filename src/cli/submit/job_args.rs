@@ -168,9 +168,8 @@ impl JobSettings {
         let Some(path) = self.software.as_ref().or(self.conda.as_ref()) else { return Ok(()) };
         let option = if self.conda.is_some() { "--conda" } else { "--software" };
         let words = shell::words(command.iter().map(String::as_str));
-        if let Some(tool) =
-            ["uv", "pixi"].into_iter().find(|it| shell::words_after(&words, it).any(|next| next == "run"))
-        {
+        let launchers = ["uv", "pixi", "poetry", "pdm", "hatch", "pipenv"];
+        if let Some(tool) = launchers.into_iter().find(|it| shell::words_after(&words, it).any(|next| next == "run")) {
             eprintln!(
                 "warning: leave out `{tool} run`: {} activates the environment, and workers may lack {tool}",
                 if self.project.get().is_some() { "--project" } else { option }
