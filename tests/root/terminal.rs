@@ -87,7 +87,8 @@ fn compare(mount: &str, is_shared: bool) {
             options += &format!(" {fix}");
             messages += &output;
         }
-        assert!(messages.contains(cause), "{line}: {messages}");
+        // --project brings the active environment along.
+        assert!(messages.contains(cause) || cause == "venv" && options == " --project", "{line}: {messages}");
         assert_eq!(messages.contains("directory"), options.contains("--project"), "{line}: {messages}");
         assert!(!is_shared || !options.contains("--project"), "{line}: {messages}");
         if mount.contains("stale") && line.contains("fit.py") {
