@@ -179,7 +179,7 @@ def test_a_call_that_misses_a_file_of_the_caller_has_no_result_without_a_home(co
     Path("beside.py").write_text("import pathlib\nHAS_DATA = pathlib.Path(__file__).with_name('data').exists()")
     out, notes = printed_by(tmp_path, LOOKS)
     *errors, last = out.splitlines()
-    assert len(errors) == 12 and all(str(tmp_path) in error and "input=" in error for error in errors), out
+    assert len(errors) == 12 and all(str(tmp_path) in error and "project=True" in error for error in errors), out
     assert last == "1" and notes.count("substitute directory") == notes.count("left 'left.bin'") == 1
 
 

@@ -36,6 +36,8 @@ def expected(project):
 def run(project, *arguments, program="uses.py"):
     # The number of threads changes the order of sums, and loky derives it from the number of cores.
     env = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    # So does the choice of kernels. This variable describes one machine's CPU, so workers do not get it.
+    env.pop("OPENBLAS_CORETYPE", None)
     printed = subprocess.check_output([sys.executable, program, *arguments], cwd=project / "notebooks", env=env)
     return dict(map(json.loads, printed.splitlines()))
 

@@ -87,8 +87,8 @@ def test_one_note_names_the_workers_that_lack_a_package(nodes, tmp_path, caplog)
     with mutirao.Executor(to=master.address) as pool:
         calls = [pool.submit(eval, "__import__('rare') and __import__('time').sleep(0.1)", {}) for _ in range(10)]
         assert [call.result() for call in calls] == [None] * 10
-        until("the note arrives", lambda: "software=" in caplog.text)
-    [note] = (message for message in caplog.messages if "software=" in message)
+        until("the note arrives", lambda: "project=True" in caplog.text)
+    [note] = (message for message in caplog.messages if "project=True" in message)
     assert "worker bare" in note and "'rare'" in note
 
 
