@@ -69,7 +69,7 @@ step all bench-lending "a short run of benches/lending" bench_lending
 step all bench-owner "a short run of benches/owner.py" bench_owner
 step all bench-circle "a short run of benches/circle.py" bench_circle
 step all bench-files "a short run of benches/files" bench_files
-step all bench-python "a short run of benches/python and benches/links.py" python_package --bench
+step all bench-python "a short run of benches/python, links.py and latency.py" python_package --bench
 step all bench-workflow "a short run of benches/workflow.py" snakemake_plugin --bench
 step all fuzz "a short run of each fuzz target" fuzz
 

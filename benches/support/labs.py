@@ -50,11 +50,13 @@ class Lab:
         tls = f"ca={certs}/ca.pem,cert={certs}/client.pem,key={certs}/client.key"
         return f"--neighbour=127.0.0.1:{port},token-file={token},method=shell.*,{tls}"
 
-    def start(self, workers: int, slots: int, *options: str) -> "Lab":
+    def start(self, workers: int, slots: int, *options: str, round_trip: float = 0) -> "Lab":
+        """`round_trip`: the seconds between the master and its workers."""
         self.master = ["master", f"--port={self.port}", *self.credentials("localhost"), *options]
         self.processes.append(spawn(self.node, self.name, *self.master))
         until(f"{self.name} answers", lambda: self.has_workers(0))
-        worker = ["worker", f"--master=127.0.0.1:{self.port}", "--port=0", f"--slots={slots}", "--allow-exec"]
+        port = Relay(self.port, round_trip).port if round_trip else self.port
+        worker = ["worker", f"--master=127.0.0.1:{port}", "--port=0", f"--slots={slots}", "--allow-exec"]
         for number in range(workers):
             self.processes.append(spawn(self.node, f"{self.name}-w{number}", *worker, *self.credentials("worker")))
         until(f"{self.name} has its workers", lambda: self.has_workers(workers))

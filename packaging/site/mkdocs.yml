@@ -150,6 +150,7 @@ nav:
           - protocol/batches.md
           - protocol/files.md
           - protocol/output.md
+          - protocol/series.md
           - protocol/setup.md
           - protocol/terminal.md
           - protocol/copies.md

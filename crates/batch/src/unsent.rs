@@ -153,6 +153,17 @@ mod tests {
     }
 
     #[test]
+    fn a_missing_module_is_named_without_the_text_around_it() {
+        for text in [
+            "ModuleNotFoundError: No module named 'fit.x'; 'fit' is not a package",
+            "python: Error while finding module specification (ModuleNotFoundError: No module named 'fit.x')",
+            "Error in library(fit.x) : there is no package called ‘fit.x’",
+        ] {
+            assert_eq!(missing_module(text), Some("fit.x"), "{text}");
+        }
+    }
+
+    #[test]
     fn only_the_file_in_the_error_message_is_named() {
         let missed = |text| missing_file(text, |path| ["runs/a.csv", "./run.sh"].map(Path::new).contains(&path));
         for text in [

@@ -105,6 +105,7 @@ impl Scheduler {
             // work.
             if stats.health.is_batch && !job.has_checkpoint() {
                 stats.durations.add(job.run_time(now));
+                stats.latest_durations.add(job.run_time(now));
             }
         }
         if job.is_run_by(attempt.attempt, worker) {

@@ -119,6 +119,7 @@ impl Scheduler {
             order.output = watch(job);
             self.on_placed(class, || Site::of(offer.worker()), true);
             queue.on_assigned_to_lender(job);
+            self.offer_to_series(job, class);
             if offer.is_isolated() && queue.job(job).is_some_and(|job| may_duplicate(job, &order)) {
                 queue.allow_speculation(job);
             }

@@ -129,6 +129,7 @@ impl Scheduler {
         self.locality.record_start(queue, job, worker.id());
         let site = || Site::of_attempt(queue.job(job), order.attempt.attempt, worker.id());
         self.on_placed(class, site, worker.is_borrowed());
+        self.offer_to_series(job, class);
         let gate = queue.start_gate(job);
         let needs = queue.classes().needs(class);
         if !gate.is_open() || needs.is_large() || worker.is_desktop() {

@@ -154,6 +154,29 @@ impl FairShare {
         }
     }
 
+    /// Whether the waiting job `one` would certainly come before `other` for a slot that a job like `one` has just freed.
+    pub(crate) fn keeps_slot(jobs: &Queue, one: JobNumber, other: JobNumber) -> bool {
+        let [(user, queue), (other_user, other_queue)] = [one, other].map(|number| share_key(jobs, number));
+        let has_less = |own: u64, others: u64| own * weight_of(jobs, other_queue) < others * weight_of(jobs, queue);
+        let shares = jobs.shares();
+        match rank_of(jobs, one).zip(rank_of(jobs, other)) {
+            _ if user != other_user => {
+                let freed = jobs.options_of(one).map_or(1, |options| options.needs.slots());
+                has_less(shares.slots_of(user).saturating_sub(freed.into()), shares.slots_of(other_user))
+            }
+            Some(((owner, rank), (other_owner, other_rank))) if owner == other_owner && rank != other_rank => {
+                rank > other_rank
+            }
+            _ if queue != other_queue => {
+                has_less(shares.running_in(user, queue).saturating_sub(1), shares.running_in(user, other_queue))
+            }
+            _ => {
+                let urgency = |number| jobs.job(number).map(|job| (job.urgency(), number));
+                urgency(one) < urgency(other)
+            }
+        }
+    }
+
     /// Selects the next job. `ready` yields the jobs that could start now, with their scheduling keys and workers.
     pub(crate) fn pick<W: Copy>(
         &self,

@@ -6,7 +6,7 @@
 //!
 //! | question | module | policies |
 //! |---|---|---|
-//! | What happens next? | `decision`, carried out by `dispatch` and `borrowed_slots` | `starvation`, `fair_share`, `reservations`, `locality`, `prefetch`, `installations`, `takeovers`, `speculation`, `preemption`, `gpus` |
+//! | What happens next? | `decision`, carried out by `dispatch` and `borrowed_slots` | `starvation`, `fair_share`, `reservations`, `locality`, `prefetch`, `installations`, `successors`, `takeovers`, `speculation`, `preemption`, `gpus` |
 //! | Where may a job run? | `matching` | `memory`, `time_left`, `worker_health`, `slow_links`, `software`, `gpus` |
 //! | Why does a job wait? | `wait_reason`, worded by `wait_text` | those of `matching` |
 //! | Is a failure the job's fault? | `attribution`, `lost_guests`, `reviews` | `worker_health`, `datasets`, `gpus` |
@@ -31,6 +31,7 @@ mod slow_links;
 mod software;
 mod speculation;
 mod starvation;
+mod successors;
 mod takeovers;
 #[cfg(test)]
 mod tests;
@@ -64,6 +65,7 @@ pub struct Scheduler {
     pub locality: Locality,
     prefetches: prefetch::PrefetchPromises,
     installations: installations::Installations,
+    series: successors::AllSeries,
     slow_links: slow_links::SlowLinks,
     reviews: reviews::ReviewSchedule,
     preemption: preemption::Preemption,
@@ -110,11 +112,12 @@ impl StateMachine for Scheduler {
     type Notice = ();
 
     fn deadline(&self) -> Option<Time> {
-        earlier(earlier(self.reviews.due, self.next_speculation), self.preemption.next_search)
+        earlier(earlier(self.reviews.due, self.next_speculation), earlier(self.preemption.next_search, self.series.due))
     }
 
     fn tick(&mut self, now: Time) {
         self.reviews.tick(now);
+        self.series.due.take_if(|due| *due <= now);
         self.preemption.next_search.take_if(|due| *due <= now);
         self.next_speculation.take_if(|due| *due <= now);
     }

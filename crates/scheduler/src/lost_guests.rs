@@ -36,7 +36,10 @@ impl Scheduler {
         now: Time,
     ) {
         self.sync(queue);
-        let Some((number, job, _)) = queue.job_running(attempt) else { return };
+        let Some((number, job, _)) = queue.job_running(attempt) else {
+            queue.on_successor_lost(attempt, now);
+            return;
+        };
         let can_run_locally = self.can_run_locally(job.class(), others);
         // An attempt that is still fetching its inputs has lost no work, and cannot have crashed a machine.
         let has_started = queue.fetch_of(number).is_none();

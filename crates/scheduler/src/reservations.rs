@@ -52,7 +52,7 @@ impl Reservations {
         self.all.is_empty()
     }
 
-    fn on(&self, worker: WorkerKey) -> impl Iterator<Item = &Reservation> {
+    pub(crate) fn on(&self, worker: WorkerKey) -> impl Iterator<Item = &Reservation> {
         self.all.iter().filter(move |it| it.worker == worker)
     }
 
@@ -152,7 +152,7 @@ impl Matcher<'_> {
         };
         let needs = required.needs;
         let frees_memory = worker.needs_of(guest).memory().is_some();
-        if !frees_memory && !self.has_memory_for(worker, required, &[]) {
+        if worker.is_uploading(guest) || !frees_memory && !self.has_memory_for(worker, required, &[]) {
             return false;
         }
         if !needs.is_large() {

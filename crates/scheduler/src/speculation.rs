@@ -60,7 +60,7 @@ impl Scheduler {
 }
 
 impl Matcher<'_> {
-    fn has_waiting_job_for(&self, worker: &ServerId) -> bool {
+    pub(crate) fn has_waiting_job_for(&self, worker: &ServerId) -> bool {
         self.queue.shares().startable().any(|(class, ..)| self.could_take(Some(worker), &self.requirements(class)))
     }
 

@@ -11,6 +11,7 @@ mod preemption;
 mod properties;
 mod reservations;
 mod speculation;
+mod successors;
 mod time_left;
 
 use std::sync::Arc;

@@ -21,6 +21,7 @@ pub(crate) struct WorkloadStats {
     pub(crate) missing_datasets: MissingDatasets,
     pub(crate) footprint: ResourceFootprint,
     pub(crate) durations: RecentDurations,
+    pub(crate) latest_durations: crate::successors::LatestDurations,
     pub(crate) software: SoftwareInfo,
     /// How many jobs have succeeded as sandboxed guests since the workload was last idle.
     pub(crate) done_by_guests: u64,

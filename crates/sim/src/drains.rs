@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::LinkId;
+use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ControlAction, ControlAnswer};
 use serde_json::{Value, json};
@@ -56,6 +56,8 @@ pub(super) struct DrainOracle {
     is_written: Option<bool>,
     /// The attempts that have been assigned. A master may resend an assignment when its worker reconnects.
     sent: SortedSet<Attempt>,
+    /// The jobs that each master has written. It writes a job again when its options change.
+    stored: SortedSet<(HostId, JobNumber)>,
 }
 
 impl DrainOracle {
@@ -84,7 +86,7 @@ impl DrainOracle {
                 }
                 self.sent.insert(order.attempt.clone());
             }
-            NodeObservation::NewJob if is_drained(host) => {
+            NodeObservation::JobStored(number) if self.stored.insert((host, *number)) && is_drained(host) => {
                 return Err(format!("the drained master {host} accepts a job"));
             }
             NodeObservation::Received { link, body: Body::Control(control), .. } => {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use mutirao_core::{Core, CoreInput, CoreOutput};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::outbound_session;
-use mutirao_state_machine::{Input, JobWrite, LinkId, Output};
+use mutirao_state_machine::{Input, JobNumber, JobWrite, LinkId, Output};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
@@ -56,7 +56,7 @@ pub(super) enum NodeObservation {
     /// A link was closed. Later answers on it do not count.
     LinkClosed { link: LinkId },
     /// The core has begun to store a new job that is not a replica.
-    NewJob,
+    JobStored(JobNumber),
     /// The disk has completed a write of shared values. The core's reaction follows in later observations.
     ValuesStored { is_ok: bool },
     /// The core reported an event.
@@ -77,11 +77,11 @@ impl NodeObservation {
     }
 }
 
-fn is_new_job(output: &Output) -> bool {
-    let Output::Write { write, .. } = output else { return false };
-    let JobWrite::Put { spec, .. } = &**write else { return false };
+fn stored_job(output: &Output) -> Option<JobNumber> {
+    let Output::Write { write, .. } = output else { return None };
+    let JobWrite::Put { number, spec } = &**write else { return None };
     let (_, options) = StoredOptions::split(spec.key.as_deref());
-    options.is_none_or(|options| options.original.is_none())
+    options.is_none_or(|options| options.original.is_none()).then_some(*number)
 }
 
 /// An open connection.
@@ -402,9 +402,7 @@ impl NativeHost {
             }
             Output::Stopped => self.stopped = true,
             request => {
-                if is_new_job(&request) {
-                    self.observations.push(NodeObservation::NewJob);
-                }
+                self.observations.extend(stored_job(&request).map(NodeObservation::JobStored));
                 self.requests.push(CoreOutput::Basic(request));
             }
         }

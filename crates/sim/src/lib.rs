@@ -25,7 +25,8 @@
 //! Gossip, shared values and drains have no kind of their own. They run alongside the other scenarios, and their
 //! invariants are in `membership`, `values` and `drains`. The same goes for slot lending (`slots`), although some loan
 //! worlds are dedicated to it. Others add jobs with resource requirements (`needs`), or shared GPUs and preemption
-//! (`gpus`). The module `gossip` runs the gossip state machine without a node, to measure large clusters. `scale`
+//! (`gpus`), or are batches of short jobs (`series`).
+//! The module `gossip` runs the gossip state machine without a node, to measure large clusters. `scale`
 //! measures lending with whole nodes, and `faulty_lenders` compares a batch that borrows from broken lenders with the
 //! same batch run alone.
 //!
@@ -65,6 +66,7 @@ mod replication;
 mod rng;
 pub mod scale;
 pub mod scenario;
+mod series;
 mod slots;
 #[cfg(test)]
 mod tests;

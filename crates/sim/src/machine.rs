@@ -261,6 +261,9 @@ impl SimMachine {
         if let Some(amount) = plan.resources.get(&host) {
             startup.resources(amount.to_worker_resources());
         }
+        if plan.takes_successors.contains(&host) {
+            startup.resources(mutirao_wire::needs::WorkerResources { series: true, ..Default::default() });
+        }
         if let Some(slots) = plan.slots.config(host) {
             startup.slots(slots);
         }

@@ -160,6 +160,9 @@ impl Oracles {
                 others.push(Box::new(UsageOracle::default()));
             }
         }
+        if !plan.takes_successors.is_empty() {
+            others.push(Box::new(super::series::SeriesOracle::default()));
+        }
         if plan.is_course {
             others.push(Box::new(course::CourseLoanOracle::default()));
         }

@@ -110,6 +110,8 @@ pub struct Plan {
     pub(super) slots: SlotPlan,
     /// The resources of each worker that supports resource requirements. If empty, no job has such requirements.
     pub(super) resources: SortedMap<HostId, SimResources>,
+    /// The workers that keep jobs which are sent ahead. Unless it is empty, all jobs are in batches.
+    pub(super) takes_successors: Vec<HostId>,
     /// The workers' cards and their users. `None` if GPUs are only counted.
     pub(super) gpus: Option<GpuPlan>,
     /// Whether this world is only for measurements. Such worlds are too large for checking the job and loan invariants.
@@ -170,6 +172,7 @@ impl Plan {
             loans: None,
             slots: SlotPlan::default(),
             resources: SortedMap::new(),
+            takes_successors: Vec::new(),
             gpus: None,
             is_benchmark: false,
             is_course: false,
@@ -198,6 +201,11 @@ impl Plan {
         plan.has_gossip = injected == Planted::Nothing;
         if injected == Planted::Nothing && matches!(kind, Kind::Farm | Kind::Cuts | Kind::Copies | Kind::Loans) {
             slots::add_to(&mut plan);
+        }
+        let is_slots_world = !plan.slots.services.is_empty() && plan.resources.is_empty() && !plan.slots.isolates;
+        let is_sweep = kind == Kind::Farm && seed % 4 == 3 || kind == Kind::Loans && is_slots_world && seed % 16 == 1;
+        if injected == Planted::Nothing && is_sweep {
+            super::series::add_to(&mut plan);
         }
         if plan.has_gossip && matches!(plan.faults, FaultPlan::Everything) {
             plan.programs.push(SimProgram::ValueClient);

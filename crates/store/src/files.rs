@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
@@ -26,6 +26,7 @@ use uuid::Uuid;
 
 use super::disk::if_found;
 use super::encryption::content::ContentFile;
+use super::shared_sync::SharedSync;
 use super::state_dir::{io_error, unreadable};
 use super::{Cipher, DataDir, StateError};
 
@@ -65,6 +66,8 @@ pub struct FileStore {
     uploads: Mutex<SortedMap<PathBuf, u64>>,
     /// For each large set's directory, the on-disk `FOLDER.NAME` stems of all files that may exist.
     indexes: Mutex<SortedMap<PathBuf, BTreeSet<String>>>,
+    /// The directory of the set that got the latest file, and its syncs.
+    latest_dir: Mutex<(PathBuf, Arc<SharedSync>)>,
 }
 
 /// The metadata of a file in a set.
@@ -80,6 +83,7 @@ pub struct SetFileInfo {
 /// An upload in progress. Dropping it keeps the data received so far.
 pub struct FileUpload<'a> {
     store: &'a FileStore,
+    syncs: Arc<SharedSync>,
     path: PathBuf,
     file: ContentFile,
     bytes: u64,
@@ -89,7 +93,15 @@ pub struct FileUpload<'a> {
 impl FileStore {
     /// Creates a store. `dir` is created with the first file. If `syncs`, complete files survive a power failure.
     pub fn new(dir: PathBuf, cipher: Cipher, max_bytes: u64, syncs: bool) -> FileStore {
-        FileStore { dir, cipher, max_bytes, syncs, uploads: Mutex::default(), indexes: Mutex::default() }
+        FileStore {
+            dir,
+            cipher,
+            max_bytes,
+            syncs,
+            uploads: Mutex::default(),
+            indexes: Mutex::default(),
+            latest_dir: Mutex::default(),
+        }
     }
 
     fn uploads(&self) -> MutexGuard<'_, SortedMap<PathBuf, u64>> {
@@ -98,6 +110,15 @@ impl FileStore {
 
     fn indexes(&self) -> MutexGuard<'_, SortedMap<PathBuf, BTreeSet<String>>> {
         self.indexes.lock().expect("no holder of this lock panics")
+    }
+
+    /// The syncs of a set's directory. They start afresh if it `is_new`.
+    fn syncs_of(&self, dir: &Path, is_new: bool) -> Arc<SharedSync> {
+        let mut latest = self.latest_dir.lock().expect("no holder of this lock panics");
+        if is_new || latest.0 != dir {
+            *latest = (dir.to_owned(), Arc::default());
+        }
+        Arc::clone(&latest.1)
     }
 
     /// The on-disk names of a folder's files, as `FOLDER.NAME` without the extension. Some of the files may no longer
@@ -289,11 +310,12 @@ impl FileStore {
         // `FileUpload::end` syncs these directories.
         create_scratch_dir(&self.dir)?;
         check_space(&self.dir, missing, uploads.values().sum())?;
+        let syncs = self.syncs_of(&dir, !dir.exists());
         create_scratch_dir(&dir)?;
         let file = ContentFile::write(&path, &self.cipher, &format!("{set}/{folder}/{name}"), from)?;
         uploads.insert(path.clone(), missing);
         self.indexes().entry(dir).and_modify(|index| _ = index.insert(stem));
-        Ok(FileUpload { store: self, path, file, bytes: from, total })
+        Ok(FileUpload { store: self, syncs, path, file, bytes: from, total })
     }
 
     fn check_size(&self, bytes: u64) -> io::Result<()> {
@@ -381,8 +403,9 @@ impl FileUpload<'_> {
         }
         fs::rename(&self.path, self.path.with_extension("file"))?;
         if self.store.syncs {
-            // Sync the ancestors too, because the directories of the set and the store may be new.
-            self.path.ancestors().skip(1).take(3).try_for_each(sync_dir)?;
+            // The first time, sync the ancestors too, because the directories of the set and the store may be new.
+            let dirs = |is_first| self.path.ancestors().skip(1).take(if is_first { 3 } else { 1 });
+            self.syncs.run(|is_first| dirs(is_first).try_for_each(sync_dir))?;
         }
         Ok((self.bytes, true))
     }

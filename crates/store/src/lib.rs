@@ -59,6 +59,7 @@ pub mod peers;
 mod reserve;
 pub mod revocations;
 pub mod sessions;
+mod shared_sync;
 mod state_dir;
 pub mod transfer_key;
 pub mod usage;

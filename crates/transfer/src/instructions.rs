@@ -61,8 +61,13 @@ impl Transfers<'_> {
         let (set, mut job) = view.files_of(&order.attempt.job_id, self.now)?;
         // If the job is stored here but is not running, this master only holds its replica, and the assignment is for a
         // guest job on a lent slot. Its files must still come from the borrower.
-        if job.status != JobStatus::Running {
+        let successor_on = view.successor_on(&order.attempt);
+        if job.status != JobStatus::Running && successor_on.is_none() {
             return None;
+        }
+        if let Some(worker) = successor_on {
+            job.attempt = order.attempt.attempt;
+            job.worker = Some(worker.clone());
         }
         let options = view.job_options(&job.job_id)?;
         let mut time_after_term = options.stop_grace_period();
@@ -79,7 +84,7 @@ impl Transfers<'_> {
             service: order.service.to_string(),
             max_bytes: self.files.shared.sets.max_bytes,
             after: view.after_of(&job.job_id).is_some(),
-            next: view.has_own_inputs(&job.job_id),
+            next: successor_on.is_none() && view.has_own_inputs(&job.job_id),
             preparing: [mutirao_wire::setup::NEED, mutirao_wire::conda::NEED]
                 .iter()
                 .any(|name| options.needs.has_name(name)),
@@ -95,7 +100,9 @@ impl Transfers<'_> {
             self.files.savers.on_assigned(&order.attempt);
         } else if has_directory && !files.after {
             let roots = self.files.shared.store.try_roots(&files.set, INPUTS);
-            if to_lender.is_some() && order.params.as_str().len() < mutirao_wire::MAX_JSON_BYTES / 2 {
+            if (to_lender.is_some() || successor_on.is_some())
+                && order.params.as_str().len() < mutirao_wire::MAX_JSON_BYTES / 2
+            {
                 files.listing = roots.as_ref().and_then(|all| self.files.shared.store.cached_listing(*all.last()?));
             }
             files.roots = roots.map(|roots| roots.iter().map(ToString::to_string).collect());

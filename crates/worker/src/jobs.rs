@@ -625,15 +625,8 @@ mod tests {
         jobs.reservations.resources.get_or_insert_default().named.add("gpu=2").unwrap();
         jobs.reservations.update_gpus();
         let take = |jobs: &mut WorkerJobs, job| {
-            let needs = mutirao_wire::needs::AttemptNeeds {
-                attempt: attempt(job, 1),
-                is_guest: false,
-                circle: None,
-                user: None,
-                timeout: None,
-                needs: named("gpu"),
-                gpus: Vec::new(),
-            };
+            let plain = mutirao_wire::needs::AttemptNeeds::plain(attempt(job, 1));
+            let needs = mutirao_wire::needs::AttemptNeeds { needs: named("gpu"), ..plain };
             jobs.reservations.announced = Some(Box::new(needs));
             jobs.accept(order(attempt(job, 1), false), LINK, None)
         };

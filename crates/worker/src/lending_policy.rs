@@ -18,6 +18,7 @@ use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::FileInstructions;
 use mutirao_wire::needs::{AttemptNeeds, ResourceGrant};
+use mutirao_wire::series::SeriesStep;
 use mutirao_wire::slots::{CIRCLE_METHOD, GUEST_METHOD, is_open_to_circles};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, ServiceName};
@@ -121,6 +122,9 @@ impl WorkerMachine {
 
     /// Handles the master's announcement of the needs of the next job, or an update for a running one.
     pub(super) fn on_job_needs(&mut self, needs: Box<AttemptNeeds>) {
+        if matches!(needs.step, Some(SeriesStep::Join | SeriesStep::Recall)) {
+            return self.on_series_step(*needs);
+        }
         if let Some(timeout) = needs.timeout {
             if let Some(run) = self.jobs.run_of(&needs.attempt) {
                 self.jobs.reservations.raise(run, timeout, needs.needs.memory());

@@ -39,6 +39,7 @@ mod reservations;
 mod search;
 mod session;
 mod small_dialects;
+mod successors;
 mod task_cycle;
 #[cfg(test)]
 mod tests;
@@ -62,6 +63,8 @@ pub enum WorkerNotice {
     /// Start this run if the master is permitted to assign it, and call `finished` when it ends. Run ids allocated by
     /// the worker are always even.
     Start(Box<Run>),
+    /// Fetch the inputs of this job into the cache, because it will probably start soon.
+    Prefetch(Box<mutirao_wire::JobOrder>),
     /// Send heartbeats to this master, and report whether it answers by calling `master_alive` or `master_timeout`.
     Watch(Address),
     /// The third-party master at this address has accepted the worker.

@@ -93,6 +93,7 @@ pub struct WorkerMachine {
     pub(super) master_timeout: Duration,
     pub(super) services: Vec<ServiceOffer>,
     pub(super) jobs: WorkerJobs,
+    pub(super) successors: crate::successors::Successors,
     pub(super) job_owner: Option<AssigningMaster>,
     /// The master that the worker belongs to. This need not be the one that it works for.
     pub(super) ownership: WorkerOwnership,
@@ -149,6 +150,7 @@ impl WorkerMachine {
             timeout,
             master_timeout: timeout,
             services: Vec::new(),
+            successors: Default::default(),
             job_owner: None,
             ownership: WorkerOwnership::default(),
             course: Box::new(CourseClient::new(seed.rotate_left(24))),
@@ -312,7 +314,9 @@ impl WorkerMachine {
         if let Some(usage) = self.ownership.usage() {
             usage.task_ended(now);
         }
-        match self.jobs.finished(run, outcome) {
+        let action = self.jobs.finished(run, outcome);
+        self.pass_slot_on(run, matches!(&action, RunEndAction::Job(report) if report.status.ok), now);
+        match action {
             RunEndAction::Job(status) => {
                 if let Some(link) = self.native_link() {
                     self.send(link, status.body());
@@ -727,6 +731,9 @@ impl StateMachine for WorkerMachine {
 
     fn tick(&mut self, now: Time) {
         self.report_waiting_runs(now);
+        if self.refuses_jobs() {
+            self.return_successors(|_| true);
+        }
         for _ in 0..MAX_STEPS {
             self.tick_lifetime(now);
             if let Some(until) = self.drain_deadline().filter(|_| self.attachment != AttachState::Gone) {

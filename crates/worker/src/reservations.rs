@@ -19,9 +19,10 @@ use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::gpus::{GPU, Gpu};
 use mutirao_wire::needs::{AttemptNeeds, ResourceGrant, WorkerResources};
+use mutirao_wire::series::SlotReport;
 use mutirao_wire::time::Time;
-use mutirao_wire::traffic::{SLOTS_RELEASED, TransferProgress, TransferTotals};
-use mutirao_wire::{Attempt, AttemptProgress, Json, Needs, ServiceName};
+use mutirao_wire::traffic::{TransferProgress, TransferTotals};
+use mutirao_wire::{Attempt, Needs, ServiceName};
 
 use super::gpus::gpus_of;
 use super::phases::WorkerMachine;
@@ -314,9 +315,10 @@ impl WorkerMachine {
 
     /// Frees the slots of a run whose command has ended but whose outputs are still being delivered, and tells the
     /// master. Does nothing if there is already one such run per slot.
-    pub fn release_slots(&mut self, run: RunId) {
+    pub fn release_slots(&mut self, run: RunId, now: Time) {
         if let Some(attempt) = self.jobs.release_slots(run) {
-            self.progress(Box::new(AttemptProgress { attempt, result: Json::trusted(SLOTS_RELEASED) }));
+            self.pass_slot_on(run, true, now);
+            self.report_slot(attempt, SlotReport::Released);
             self.start_waiting_runs();
         }
     }

@@ -132,6 +132,7 @@ impl WorkerMachine {
             Body::JobNeeds(needs) => self.on_job_needs(needs),
             Body::JobStop(stop) => {
                 self.record_activity(now);
+                self.successors.forget(&stop.attempt);
                 if native && let Some(run) = self.jobs.stop(&stop.attempt, link) {
                     let Attempt { job_id, attempt } = stop.attempt;
                     let reason = quote(&stop.reason, MAX_QUOTE);
@@ -419,6 +420,8 @@ impl WorkerMachine {
             self.refresh(now);
         }
         if !known {
+            // The master has taken back the successors of the previous link.
+            self.successors = Default::default();
             // Resend the output and results that may have been lost on earlier links.
             for output in self.jobs.unacked_output.all() {
                 self.send(link, Body::JobOutput(Box::new(output)));
@@ -432,12 +435,21 @@ impl WorkerMachine {
         }
     }
 
-    fn on_job(&mut self, link: LinkId, mut order: JobOrder, now: Time) {
+    fn on_job(&mut self, link: LinkId, order: JobOrder, now: Time) {
         let Attempt { job_id, attempt } = order.attempt.clone();
         if self.native_link().is_none() {
             let text = format!("{job_id}, attempt {attempt}, arrived before this worker was registered and is ignored");
             return self.out.log(LogLevel::Warn, text);
         }
+        if let Some(order) = self.keep_successor(order) {
+            let accepted = self.accept_job(link, order, now);
+            self.on_job_accepted(link, &Attempt { job_id, attempt }, accepted, now);
+        }
+    }
+
+    /// Gives a job a slot and its other resources, unless it must be refused.
+    pub(super) fn accept_job(&mut self, link: LinkId, mut order: JobOrder, now: Time) -> AcceptResult {
+        let attempt = order.attempt.clone();
         let is_admitted = self.admit_circle(&mut order) && !self.is_denied_gpus(&order);
         let guest = self.as_guest(&order);
         let user = self.user_of(&order);
@@ -455,17 +467,22 @@ impl WorkerMachine {
         };
         let taken = self.jobs.accept(order, link, closed);
         if let Some((lifetime, timing)) = self.lifetime.as_mut().zip(timing)
-            && let Some(run) = self.jobs.run_of(&Attempt { job_id: job_id.clone(), attempt })
+            && let Some(run) = self.jobs.run_of(&attempt)
         {
             lifetime.runs.entry(run).or_insert(timing);
         }
         if guest.is_some() || user.is_some() {
-            self.record_origin(&Attempt { job_id: job_id.clone(), attempt }, guest, user);
+            self.record_origin(&attempt, guest, user);
         }
         if self.jobs.grace_policy == GracePolicy::Growing {
-            self.jobs.record_start(Attempt { job_id: job_id.clone(), attempt }, now);
+            self.jobs.record_start(attempt, now);
         }
-        match taken {
+        taken
+    }
+
+    pub(super) fn on_job_accepted(&mut self, link: LinkId, attempt: &Attempt, accepted: AcceptResult, now: Time) {
+        let Attempt { job_id, attempt } = attempt;
+        match accepted {
             AcceptResult::Start(run) => self.out.notice(WorkerNotice::Start(run)),
             AcceptResult::Reply(status) => {
                 // The master may have chosen a GPU by an outdated report, and must not choose it again.

@@ -51,6 +51,8 @@ pub enum FileEvent {
 pub(super) struct FileState {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
+    /// On a worker: the jobs whose inputs should be fetched in advance.
+    pub(super) prefetches: Vec<mutirao_wire::JobOrder>,
     pub(super) inspected: Option<(u64, bool)>,
     /// This master's disk is reported as full until this time.
     full_until: Time,

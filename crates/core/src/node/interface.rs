@@ -146,6 +146,8 @@ pub enum CoreOutput {
     ReleaseFiles(ServiceName),
     /// Find the large inputs of these jobs, then pass [`CoreInput::InputsFound`]. Only used after [`CoreInput::Cached`].
     LookUpInputs(Vec<mutirao_wire::JobId>),
+    /// Fetch the inputs of this job into the worker's cache, because it will probably start soon.
+    Prefetch(Box<mutirao_wire::JobOrder>),
     /// Raise the time limit of this run, and its memory limit in bytes.
     RaiseLimits(mutirao_state_machine::RunId, Duration, Option<u64>),
 }
@@ -264,6 +266,7 @@ impl Core {
         while let Some((run, timeout, memory)) = self.node.worker.as_mut().and_then(|worker| worker.poll_raised()) {
             self.extra_outputs.push_back(CoreOutput::RaiseLimits(run, timeout, memory));
         }
+        self.extra_outputs.extend(self.node.files.prefetches.drain(..).map(|it| CoreOutput::Prefetch(Box::new(it))));
         for set in self.node.files.take_released_files() {
             self.extra_outputs.push_back(CoreOutput::ReleaseFiles(set));
         }
@@ -305,16 +308,8 @@ impl Core {
             CoreInput::NeighbourRevoked(name) => {
                 self.node.slots.iter_mut().for_each(|slots| slots.revoke_neighbour(&name, now))
             }
-            CoreInput::Progress(progress) => {
-                if let Some(worker) = &mut self.node.worker {
-                    worker.progress(progress.clone());
-                }
-                self.node.settle(now);
-            }
-            CoreInput::ReleaseSlots(run) => {
-                self.node.worker.iter_mut().for_each(|worker| worker.release_slots(run));
-                self.node.settle(now);
-            }
+            CoreInput::Progress(progress) => self.node.with_worker(now, |worker, _| worker.progress(progress)),
+            CoreInput::ReleaseSlots(run) => self.node.with_worker(now, |worker, now| worker.release_slots(run, now)),
             CoreInput::FailureCause(run, cause) => {
                 self.node.worker.iter_mut().for_each(|worker| worker.set_failure_cause(run, cause))
             }

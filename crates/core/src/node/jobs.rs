@@ -56,6 +56,9 @@ impl JobHandler<'_> {
         let Some(number) = self.find_or_refuse(&reply, task.as_str(), job) else { return };
         let changed = match task {
             JobTask::Cancel => self.queue.cancel(number, now),
+            JobTask::Bury if !self.own.stopped && self.queue.request_recall(number) => {
+                return self.assignments.deferred_buries.push((number, reply));
+            }
             JobTask::Bury => self.queue.bury(number, now),
             JobTask::Kick => self.queue.kick(number, now),
             JobTask::Submit | JobTask::Result => Ok(()),

@@ -115,6 +115,9 @@ impl Node {
                     self.farm.set_attempt_user(worker, &attempt, self.queue.classes().owner(class));
                 }
             }
+            FarmNotice::SlotReport { worker, attempt, report } => {
+                self.jobs().on_slot_report(&worker, &attempt, report, now)
+            }
             FarmNotice::AssignmentSent { attempt } => self.queue.on_assignment_sent(&attempt, now),
             FarmNotice::Reconnected { worker, process } => self.on_worker_returned(&worker, process, now),
             // A third-party worker cannot report whether it was restarted, so assume that it only reconnected. An
@@ -177,6 +180,7 @@ impl Node {
         use mutirao_worker::WorkerNotice;
         match notice {
             WorkerNotice::Start(run) => self.worker_side().run_for_master(run, now),
+            WorkerNotice::Prefetch(order) => self.files.prefetches.push(*order),
             WorkerNotice::Watch(address) => self.registry.watch(&address, now),
             WorkerNotice::Unwatch(address) => self.registry.unwatch(&address),
             WorkerNotice::AcceptedBy(address) => self.registry.record_activity(&address, "serves this worker"),

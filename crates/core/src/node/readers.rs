@@ -228,8 +228,9 @@ impl JobHandler<'_> {
 
     /// Handles a progress report from one of this master's workers, such as a job's output so far or its core usage.
     pub(super) fn on_progress(&mut self, link: LinkId, progress: AttemptProgress, now: Time) {
-        if progress.result.as_str() == mutirao_wire::traffic::SLOTS_RELEASED {
-            return self.farm.release_slots(link, progress.attempt, now);
+        if let Some(report) = mutirao_wire::series::SlotReport::of(&progress) {
+            let worker = self.farm.on_slot_report(link, &progress.attempt, report, now);
+            return worker.map_or((), |worker| self.on_slot_report(&worker, &progress.attempt, report, now));
         }
         let Some(worker) = self.farm.worker_on(link) else { return };
         if let Some(cores) = mutirao_wire::usage::busy_cores(&progress) {

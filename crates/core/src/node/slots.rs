@@ -21,6 +21,9 @@ use mutirao_wire::{
 use super::subjects::{JobHandler, SlotSharing};
 use super::worker_side::not_a_master;
 
+use mutirao_farm::farm::SuccessorOrigin;
+use mutirao_wire::series::{SeriesStep, SlotReport};
+
 const TASK: &str = "SLOTS";
 
 impl JobHandler<'_> {
@@ -39,6 +42,23 @@ impl JobHandler<'_> {
                         now,
                     );
                 }
+            }
+            SlotNotice::Successor { worker, order, needs, series, sender } => {
+                let attempt = order.attempt.clone();
+                let is_allowed = self.scheduler.matcher(self.queue, self.farm).may_lend_again(&worker);
+                if !(is_allowed
+                    && self.farm.send_successor(&worker, (order, &needs), series, SuccessorOrigin::Guest(sender)))
+                {
+                    slots.on_guest_report(&worker, &attempt, SlotReport::Returned, now);
+                }
+            }
+            SlotNotice::SeriesStep { worker, attempt, step, series } => {
+                if step == SeriesStep::Recall || self.scheduler.matcher(self.queue, self.farm).may_lend_again(&worker) {
+                    self.farm.send_series_step(&worker, &attempt, step, series);
+                }
+            }
+            SlotNotice::SlotReport { worker, attempt, report } => {
+                self.scheduler.on_slot_report(self.queue, &worker, &attempt, report, now)
             }
             SlotNotice::Stop { worker, attempt, reason } => self.farm.stop_guest(&worker, &attempt, reason, now),
             SlotNotice::RaiseLimits { worker, limits } => {

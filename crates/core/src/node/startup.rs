@@ -367,6 +367,7 @@ impl Node {
             is_quiet: false,
             accepts_starved: true,
             accepts_raise: true,
+            accepts_series: true,
             accepts_needs: true,
             // The event loop fills this in, because the core generates no secrets.
             files: None,

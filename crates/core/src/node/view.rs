@@ -461,6 +461,12 @@ impl<'a> CoreView<'a> {
         Some((attempt, farm.link_of(worker).is_some() && farm.slots_of(worker).is_none()))
     }
 
+    /// The worker on which an attempt waits, if it was sent ahead.
+    pub fn successor_on(self, attempt: &mutirao_wire::Attempt) -> Option<&'a ServerId> {
+        let queue = &self.node().queue;
+        queue.successor_on(queue.successor_of(attempt)?)
+    }
+
     /// The worker running an attempt, if it is an active speculative attempt.
     pub fn speculating_worker(self, attempt: &mutirao_wire::Attempt) -> Option<&'a ServerId> {
         self.node().queue.speculative(attempt).map(|(_, worker)| worker)

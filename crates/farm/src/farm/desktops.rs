@@ -4,32 +4,32 @@
 //! The worker enforces the policy itself, and the scheduler also avoids assigning it jobs that it would refuse.
 
 use mutirao_wire::needs::AttemptNeeds;
-use mutirao_wire::{Attempt, Body, Message};
+use mutirao_wire::{Attempt, Body, Message, Needs};
 
 use super::state_machine::Farm;
-use super::worker::FarmWorker;
+use super::worker::{AssignedAttempt, FarmWorker};
 use super::{FarmNotice, WorkerKey};
 
 impl FarmWorker {
     /// Builds the message that precedes an assignment, with the attempt's needs, user and guest status. `None` if the
     /// worker does not need this information.
     pub(super) fn needs_message(&self, attempt: &Attempt) -> Option<Message> {
-        let needs = self.needs_of(attempt);
-        let is_guest = self.needs_guest_flag(attempt);
-        let running = self.running.get(attempt)?;
-        let user = running.user.as_deref().map(str::to_owned);
-        let circle = running.circle.as_deref().map(str::to_owned);
-        (is_guest || needs.is_large() || user.is_some() && self.is_desktop()).then(|| {
-            Message::plain(Body::JobNeeds(Box::new(AttemptNeeds {
-                attempt: attempt.clone(),
-                is_guest,
-                circle,
-                user,
-                timeout: None,
-                needs,
-                gpus: running.gpus.units().collect(),
-            })))
-        })
+        let announced = self.announcement(attempt, self.running.get(attempt)?, self.needs_of(attempt));
+        let is_needed =
+            announced.is_guest || announced.needs.is_large() || announced.user.is_some() && self.is_desktop();
+        is_needed.then(|| Message::plain(Body::JobNeeds(Box::new(announced))))
+    }
+
+    pub(super) fn announcement(&self, attempt: &Attempt, assigned: &AssignedAttempt, needs: Needs) -> AttemptNeeds {
+        AttemptNeeds {
+            // A worker asks to be told about guests.
+            is_guest: assigned.is_guest && self.resources().is_some_and(|resources| resources.terms),
+            circle: assigned.circle.as_deref().map(str::to_owned),
+            user: assigned.user.as_deref().map(str::to_owned),
+            needs,
+            gpus: assigned.gpus.units().collect(),
+            ..AttemptNeeds::plain(attempt.clone())
+        }
     }
 
     pub fn is_desktop(&self) -> bool {

@@ -43,10 +43,24 @@ impl FarmWorker {
         })
     }
 
-    /// Whether this attempt is a guest, and the worker has asked to be told about guests.
-    pub(super) fn needs_guest_flag(&self, attempt: &Attempt) -> bool {
-        self.resources().is_some_and(|resources| resources.terms)
-            && self.running.get(attempt).is_some_and(|it| it.is_guest)
+    /// Whether the machine would lend a slot again that a guest has just freed. A worker that ends is left out, because
+    /// only an offer tells a borrower how much time it has.
+    pub fn may_lend_again(&self) -> bool {
+        let guests = self.running.iter().filter(|(attempt, it)| it.is_guest && !self.is_uploading(attempt));
+        let lent = || guests.map(|(attempt, _)| self.needs_of(attempt).slots()).sum::<u32>();
+        let Some(resources) = self.resources().filter(|it| it.not_lent.is_none() && it.time.is_none()) else {
+            return false;
+        };
+        self.owner.is_none()
+            && resources.free_cores.is_none_or(|free| self.busy_slots() <= free)
+            && resources.lend_slots.is_none_or(|limit| lent() <= limit)
+    }
+
+    /// Whether the worker may run a guest, given where it comes from.
+    pub(super) fn admits(&self, origin: &GuestOrigin, order: &JobOrder) -> bool {
+        let admits =
+            |spare: SpareWorker<'_>| spare.admits(origin.circle.as_deref(), &FileInstructions::service_of(order));
+        origin.circle.is_none() || self.as_spare(self.total_resources()).is_some_and(admits)
     }
 
     fn as_spare<'a>(&'a self, mut free: FreeResources<'a>) -> Option<SpareWorker<'a>> {
@@ -170,7 +184,7 @@ impl Farm {
         order: JobOrder,
         needs: &Needs,
         must_run_alone: bool,
-        GuestOrigin { user, circle }: GuestOrigin,
+        origin: GuestOrigin,
         now: Time,
     ) -> bool {
         let can_take = |it: &&FarmWorker| {
@@ -179,19 +193,13 @@ impl Farm {
                 && it.free_resources().fits(needs)
                 && it.free_resources().gpus.for_guests().fits(needs)
                 && it.running.get(&order.attempt).is_none()
+                // The borrower may send a different job from the one for which it requested the slot.
+                && it.admits(&origin, &order)
         };
         let Some(key) = self.get(worker).filter(can_take).filter(|it| it.why_not_lendable().is_none()).map(|it| it.key)
         else {
             return false;
         };
-        // Check again, because the borrower may send a different job from the one for which it requested the slot.
-        if circle.is_some()
-            && !self
-                .spare_worker(key)
-                .is_some_and(|spare| spare.admits(circle.as_deref(), &FileInstructions::service_of(&order)))
-        {
-            return false;
-        }
         let order = Arc::new(order);
         // Set `is_unstored` to hold the assignment back until the attempt has been marked as a guest. `on_start_stored`
         // below releases it.
@@ -199,9 +207,7 @@ impl Farm {
         let gpus = self.workers.get(&key).map(|worker| worker.free_resources().gpus.for_guests().first_fit(needs));
         self.assign_for_user("", key, &order, (&needs.with_whole_gpus(), gpus.unwrap_or_default()), gate, now);
         if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(&order.attempt)) {
-            running.is_guest = true;
-            running.user = user.map(Into::into);
-            running.circle = circle.map(Into::into);
+            running.mark_as_guest(origin);
         }
         self.on_start_stored(worker, &order.attempt, now);
         self.reindex(key);
@@ -218,11 +224,12 @@ impl Farm {
         }
     }
 
-    /// Stops a guest attempt. Unlike [`Farm::stop_attempt`], this does not count as a failure of the worker.
+    /// Stops a guest attempt or a successor. Unlike [`Farm::stop_attempt`], this does not count as a failure of the worker.
     pub fn stop_guest(&mut self, worker: &ServerId, attempt: &Attempt, reason: String, now: Time) {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return };
-        if self.workers.get_mut(&key).and_then(|worker| worker.running.remove(attempt)).is_some() {
+        let remove = |it: &mut FarmWorker| it.running.remove(attempt).is_some() || it.take_successor(attempt).is_some();
+        if self.workers.get_mut(&key).is_some_and(remove) {
             self.send_stop(key, attempt.clone(), reason);
             self.reindex(key);
         }

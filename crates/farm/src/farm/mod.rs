@@ -30,6 +30,7 @@ mod ownership;
 mod quarantine;
 mod scheduling;
 mod state_machine;
+mod successors;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,7 @@ use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
 pub use state_machine::{Farm, FinishedAttempt};
+pub use successors::SuccessorOrigin;
 pub use worker::FarmWorker;
 
 /// Maximum number of dormant third-party workers (with neither a connection nor a job) that are tracked per host.
@@ -135,6 +137,8 @@ pub enum FarmNotice {
     /// An assignment has been sent, so the attempt's time limit starts now. Only raised if the queue cannot predict
     /// that moment, such as for a job that waited to have the worker to itself.
     AssignmentSent { attempt: Attempt },
+    /// A worker has reconnected, and its list of attempts shows what became of this successor.
+    SlotReport { worker: ServerId, attempt: Attempt, report: mutirao_wire::series::SlotReport },
     /// A desktop worker is running this attempt, and may not know which user submitted it. The node calls
     /// [`Farm::set_attempt_user`].
     UserNeeded { worker: WorkerKey, attempt: Attempt },

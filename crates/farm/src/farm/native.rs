@@ -111,6 +111,15 @@ impl Farm {
             worker.pending_move.take_if(|ordered| ordered.command.kind == MoveKind::Return);
         }
         let jobs: SortedSet<Attempt> = jobs.into_iter().collect();
+        let process = match reply.id.as_ref().map(|id| id.as_str()) {
+            Some(id) if id == self.server_id.as_str() || id == LEGACY_RESUME_ID => WorkerProcessHistory::Same,
+            Some(_) => WorkerProcessHistory::Moved,
+            None => WorkerProcessHistory::New,
+        };
+        if resumes {
+            self.settle_successors(key, &jobs, process);
+        }
+        let Some(worker) = self.workers.get_mut(&key) else { return };
         let unknown = |attempt: &&Attempt| {
             // Do not treat a finished attempt as unknown. The worker must keep its result until it is persisted and
             // acknowledged, or a crash could lose it.
@@ -153,11 +162,6 @@ impl Farm {
         let resources_changed = native.resources.is_some() && native.resources != resources;
         native.resources = resources;
         let before = native.welcome.take();
-        let process = match reply.id.as_ref().map(|id| id.as_str()) {
-            Some(id) if id == self.server_id.as_str() || id == LEGACY_RESUME_ID => WorkerProcessHistory::Same,
-            Some(_) => WorkerProcessHistory::Moved,
-            None => WorkerProcessHistory::New,
-        };
         native.sends_heartbeats |= is_repeated || process == WorkerProcessHistory::Same || native.resources.is_some();
         let resumed = before.as_ref().and_then(|before| before.resumed).or(resumes.then_some(process));
         let is_repeated = native.resumed_at.is_some_and(|at| self.now.since(at) < RESUME_LOG_WINDOW);
@@ -199,16 +203,7 @@ impl Farm {
             return;
         }
         if kept {
-            let running = || AssignedAttempt {
-                assignment: None,
-                started: self.now,
-                unwanted: false,
-                gate: None,
-                is_guest: false,
-                user: None,
-                circle: None,
-                gpus: Default::default(),
-            };
+            let running = || AssignedAttempt::new(None, self.now);
             claimant.running.get_or_insert_with(attempt.clone(), running);
         } else {
             welcome.drop.push(attempt.clone());

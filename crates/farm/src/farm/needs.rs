@@ -112,16 +112,8 @@ impl Farm {
             self.allocate(key, &limits.attempt, &needs);
         }
         let has_memory = needs.memory().unwrap_or(u64::MAX) >= limits.memory.unwrap_or(u64::MAX);
-        let attempt = limits.attempt.clone();
-        let raised = AttemptNeeds {
-            attempt,
-            is_guest: false,
-            circle: None,
-            user: None,
-            timeout: Some(limits.timeout),
-            needs,
-            gpus: Vec::new(),
-        };
+        let raised =
+            AttemptNeeds { timeout: Some(limits.timeout), needs, ..AttemptNeeds::plain(limits.attempt.clone()) };
         self.out.send(link, Message::plain(Body::JobNeeds(Box::new(raised))));
         has_memory
     }

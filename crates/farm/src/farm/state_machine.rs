@@ -313,16 +313,7 @@ impl Farm {
         };
         let had = picked.running.len();
         if picked.can_take_job(now) {
-            let running = || AssignedAttempt {
-                assignment: Some(order.clone()),
-                started: now,
-                unwanted: false,
-                gate: None,
-                is_guest: false,
-                user: None,
-                circle: None,
-                gpus: Default::default(),
-            };
+            let running = || AssignedAttempt::new(Some(order.clone()), now);
             picked.running.get_or_insert_with(order.attempt.clone(), running);
         }
         if picked.running.len() == had {

@@ -191,6 +191,9 @@ impl Farm {
             let worker = worker.id.clone();
             self.out.notice(FarmNotice::Lost { attempt: attempt.clone(), worker, reason, loss });
         }
+        for (attempt, ..) in worker.native().iter().flat_map(|native| &native.successors) {
+            self.out.notice(super::successors::lost_successor(attempt.clone(), worker.id.clone()));
+        }
     }
 
     /// Updates all table entries of a worker that has changed.

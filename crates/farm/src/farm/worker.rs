@@ -88,6 +88,29 @@ pub(super) struct AssignedAttempt {
     pub(super) gpus: GpuSet,
 }
 
+impl AssignedAttempt {
+    /// One of this master's own attempts, which its worker has been sent.
+    pub(super) fn new(assignment: Option<Arc<JobOrder>>, started: Time) -> AssignedAttempt {
+        let gpus = GpuSet::default();
+        AssignedAttempt {
+            assignment,
+            started,
+            unwanted: false,
+            gate: None,
+            is_guest: false,
+            user: None,
+            circle: None,
+            gpus,
+        }
+    }
+
+    pub(super) fn mark_as_guest(&mut self, origin: mutirao_loans::slots::GuestOrigin) {
+        self.is_guest = true;
+        self.user = origin.user.map(Into::into);
+        self.circle = origin.circle.map(Into::into);
+    }
+}
+
 /// The kind of worker, with the data for that kind.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::large_enum_variant, reason = "most workers are native, and each of their jobs reads this")]
@@ -109,6 +132,7 @@ pub(super) struct NativeState {
     /// The attempts that are only uploading outputs, and take no slot. An entry counts only while its attempt is
     /// running.
     pub(super) uploading: Vec<Attempt>,
+    pub(super) successors: super::successors::Successors,
     /// The number of guest jobs for which capacity has been offered to borrowers, and their resource needs, if any.
     pub(super) offered: u32,
     pub(super) offered_needs: Vec<Needs>,
@@ -320,7 +344,9 @@ impl FarmWorker {
     /// How the worker's started attempts would be recorded as lost if it died now. This depends on whether it runs one
     /// attempt or several.
     pub(super) fn loss_if_down(&self) -> AttemptLoss {
-        AttemptLoss::from_worker_death(self.running.values().filter(|running| running.gate.is_none()).count())
+        // A successor may have started, and killed the worker before it could say so.
+        let sent = self.running.values().filter(|running| running.gate.is_none()).count();
+        AttemptLoss::from_worker_death(sent + usize::from(self.has_successors()))
     }
 
     /// The number of a native worker's slots that are neither in use nor offered to a borrower.

@@ -99,6 +99,7 @@ pub(super) struct SlotPartner {
     /// Whether the partner accepts reports that a job gets almost no CPU.
     pub(super) accepts_starved: bool,
     pub(super) accepts_raise: bool,
+    pub(super) accepts_series: bool,
     /// Whether the partner supports resource needs.
     pub(super) accepts_needs: bool,
     /// Whether both sides sent `QUIET`, agreeing to infrequent keepalives while idle.
@@ -334,6 +335,7 @@ impl SlotLinks {
             accepts_progress: hello.accepts_progress,
             accepts_starved: hello.accepts_starved,
             accepts_raise: hello.accepts_raise,
+            accepts_series: hello.accepts_series,
             accepts_needs: hello.accepts_needs,
             is_quiet: hello.is_quiet && self.is_in_circle(link),
             // The token is sent in an HTTP request head, so it must be validated.

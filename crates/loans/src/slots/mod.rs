@@ -107,6 +107,13 @@ pub enum SlotNotice {
     Reserve { worker: ServerId, jobs: u32, needs: Vec<Needs> },
     /// Assign a guest to a local worker. If that is impossible, call [`SlotLoans::guest_lost`].
     Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool, sender: GuestOrigin },
+    /// Send a borrower's job ahead to a local worker. If that is impossible, report it as returned with
+    /// [`SlotLoans::on_guest_report`].
+    Successor { worker: ServerId, order: JobOrder, needs: Needs, series: u64, sender: GuestOrigin },
+    /// Add a guest to a series, or recall a borrower's successor.
+    SeriesStep { worker: ServerId, attempt: Attempt, step: mutirao_wire::series::SeriesStep, series: u64 },
+    /// A lender's worker has reported this about one of this master's attempts.
+    SlotReport { worker: ServerId, attempt: Attempt, report: mutirao_wire::series::SlotReport },
     /// Stop a guest. Its slot becomes free immediately.
     Stop { worker: ServerId, attempt: Attempt, reason: String },
     /// Acknowledge to a local worker how much of a guest's output was received.

@@ -11,7 +11,9 @@ impl Queue {
     pub(super) fn check_tables(&self) {
         const FULL_CHECK_LIMIT: u64 = 256;
         let counts = self.counts();
-        assert_eq!(self.ready_queues.len(), counts.queued, "each QUEUED job is in a ready queue");
+        let is_queued = |number: &JobNumber| self.table.get(*number).is_some_and(|job| job.state == JobState::Queued);
+        let sent = self.successors.numbers().filter(is_queued).count() as u64;
+        assert_eq!(self.ready_queues.len() + sent, counts.queued, "each QUEUED job is in a ready queue or on a worker");
         assert_eq!(
             self.deadlines.len() as u64,
             counts.delayed + counts.running,
@@ -47,7 +49,8 @@ impl Queue {
             }
             JobState::Delayed => assert!(self.deadlines.contains(&(job.since, number)), "{number:?}"),
             JobState::Queued => {
-                assert!(self.ready_queues.contains(job.class, job.priority, job.since, number), "{number:?}");
+                let is_ready = self.ready_queues.contains(job.class, job.priority, job.since, number);
+                assert_eq!(is_ready, self.successor_on(number).is_none(), "{number:?}");
             }
             JobState::Running(run) => {
                 assert!(self.deadlines.contains(&(run.due, number)), "{number:?}");

@@ -65,6 +65,7 @@ mod speculation;
 mod starts;
 mod state_machine;
 mod subtotals;
+mod successors;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -31,6 +31,7 @@ pub struct QueueReport<'q> {
     pub(super) replicas: &'q super::replicas::ReplicaTables,
     pub(super) past_attempts: &'q super::timeline::PastAttempts,
     pub(super) traffic: &'q super::transfer_reports::TransferReports,
+    successors: &'q super::successors::Successors,
     pub(super) grace_policy: GracePolicy,
     disk: &'q WriteTracker,
     batches: BatchReader<'q>,
@@ -56,6 +57,7 @@ impl Queue {
         let grace_policy = self.grace_policy;
         let batches = self.batches();
         QueueReport {
+            successors: &self.successors,
             table,
             ids,
             classes,
@@ -92,6 +94,8 @@ impl<'q> QueueReport<'q> {
         if view.status == JobStatus::Delayed {
             self.explain_hold(number, &mut view, now);
             view.reason = self.why_delayed(number).map(|(_, reason)| reason).or(view.reason);
+        } else if let Some(worker) = self.successors.worker_of(number) {
+            view.reason = Some(format!("was sent ahead to worker {worker}, and starts when a job there ends"));
         } else if let Some(reason) = &mut view.reason {
             reason.push_str(&self.transfer_progress(number, now).suffix());
         }
@@ -133,6 +137,7 @@ impl<'q> QueueReport<'q> {
         match &job.state {
             JobState::Delayed => self.why_delayed(number).map_or(Cause::Other, |(cause, _)| cause),
             JobState::Running(_) if job.is_unsent() && job.assignment.is_unstored() => Cause::Starting,
+            JobState::Queued if self.successors.worker_of(number).is_some() => Cause::Busy,
             JobState::Running(_) if !job.is_exclusive() => Cause::Running,
             JobState::Ended(end) if end.shown == end.status => job.end_cause(),
             _ => Cause::Other,

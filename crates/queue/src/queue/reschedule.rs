@@ -22,7 +22,7 @@ use super::state_machine::{AttemptFailure, Queue};
 const TIME_TO_OBEY: Duration = Duration::from_secs(5);
 
 impl Job {
-    fn memory(&self) -> Option<u64> {
+    pub(super) fn memory(&self) -> Option<u64> {
         self.options()?.needs.memory()
     }
 

@@ -138,7 +138,7 @@ impl Queue {
         if old.scope() == scope {
             return;
         }
-        let position = (job.state == JobState::Queued).then_some((job.priority, job.since));
+        let position = self.is_queued(number).then_some((job.priority, job.since));
         let new = old.workload().class(scope);
         self.count_open_job(new);
         if let Some((priority, since)) = position {

@@ -37,6 +37,9 @@ const MAX_RESERVED: usize = 2048;
 /// Reservations are topped up after this many job starts, even if some remain.
 const REFILL_INTERVAL: usize = MAX_RESERVED / 4;
 
+/// While jobs are sent ahead, reservations are topped up when one of this many next jobs has none.
+const LOOKAHEAD: usize = 16;
+
 /// Extra time that is added to an attempt's deadline while its assignment has not been sent to the worker yet. The real
 /// time limit starts when it is sent.
 const MAX_GATE_WAIT: Duration = Duration::from_secs(24 * 3600);
@@ -118,12 +121,19 @@ impl Queue {
     /// sent until [`Queue::start_gate`] allows it.
     #[inline]
     pub fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
+        let attempt = self.begin_attempt(number, worker, now)?;
+        self.order_for(number, attempt)
+    }
+
+    /// Makes a waiting job run on `worker`, and returns the number of the attempt.
+    #[inline]
+    pub(super) fn begin_attempt(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<u32> {
         self.allow_time_to_stop(number, worker, now);
         let job = self.table.get(number).filter(|job| matches!(job.state, JobState::Queued))?;
         self.ready_queues.remove(job.class, job.priority, job.since, number);
         let is_durable = self.is_durable();
         let unused = self.first_unused_attempt(number, job);
-        let (due, class, attempt, params, timeout, record) = self.table.change(number, |job| {
+        let (due, class, attempt, record) = self.table.change(number, |job| {
             let cause = self.classes.stall(job.class).end(job.since, SignedTime::at(now));
             if SignedTime::at(now).since(job.since) >= NEGLIGIBLE_WAIT
                 || job.past_wait == super::past_waits::PastWait::Resumed
@@ -145,13 +155,12 @@ impl Queue {
             if job.is_unsent() {
                 due = job.restart_timer(SignedTime::at(now), MAX_GATE_WAIT);
             }
-            (due, job.class, job.attempt, job.params(), job.timeout(), job.start_record)
+            (due, job.class, job.attempt, job.start_record)
         })?;
         let stamp = self.batches_mut().on_start(number);
         self.stamp_versions(stamp, now);
         self.deadlines.insert((due, number));
         self.holds.schedule_check(now);
-        let params = self.with_defaults(number).unwrap_or(params);
         if is_durable {
             if record == StartRecord::Missing {
                 self.store_start(number, now);
@@ -166,13 +175,20 @@ impl Queue {
                 }
             }
         }
+        Some(attempt)
+    }
+
+    /// The assignment for this attempt of a job.
+    #[inline]
+    pub(super) fn order_for(&mut self, number: JobNumber, attempt: u32) -> Option<JobOrder> {
+        let job = self.table.get(number)?;
         Some(JobOrder {
+            params: self.with_defaults(number).unwrap_or_else(|| job.params()),
             attempt: Attempt { job_id: self.ids.id_for_start(number), attempt },
             call: false,
-            service: self.classes.service(class).clone(),
-            method: self.classes.method(class).clone(),
-            params,
-            timeout,
+            service: self.classes.service(job.class).clone(),
+            method: self.classes.method(job.class).clone(),
+            timeout: job.timeout(),
             output: Watch::No,
         })
     }
@@ -265,9 +281,9 @@ impl Queue {
         }
     }
 
-    /// Whether a job is waiting for a worker.
+    /// Whether a job is waiting in a ready queue.
     pub fn is_queued(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_some_and(|job| job.state == JobState::Queued)
+        self.table.get(number).is_some_and(|job| job.state == JobState::Queued) && self.successor_on(number).is_none()
     }
 
     /// The number and worker of a job's running attempt.
@@ -310,6 +326,19 @@ impl Queue {
         // worker, and after a restart its reservation would hold it back as if it might be running.
         if self.starts.last_class == Some(class) && self.ready_queues.len() < self.starts.expected(now) as u64 {
             self.reserve(number, now);
+        }
+    }
+
+    /// Persists the first attempts of a class's next jobs in advance, so that at least `count` can soon be sent ahead,
+    /// and later ones without a pause.
+    pub fn reserve_for_successors(&mut self, class: JobClassId, count: usize, now: Time) {
+        let wanted = self.starts.expected(now).max(count);
+        let is_missing = |number| self.table.get(number).is_some_and(|job| job.start_record == StartRecord::Missing);
+        let next = || self.ready_queues.most_urgent(class, wanted.div_ceil(2).min(LOOKAHEAD));
+        if self.is_durable() && next().into_iter().any(is_missing) {
+            for number in self.ready_queues.most_urgent(class, wanted) {
+                self.reserve(number, now);
+            }
         }
     }
 
@@ -393,6 +422,7 @@ impl Queue {
         for number in std::mem::replace(&mut self.starts.older, recent) {
             match self.table.get(number).filter(|job| job.running().is_none()).map(|job| job.start_record) {
                 Some(StartRecord::Writing) => self.starts.older.push(number),
+                Some(_) if self.successor_on(number).is_some() => self.starts.older.push(number),
                 Some(StartRecord::Stored) if self.disk.failure().is_none() => {
                     self.table.change_untracked(number, |job| job.start_record = StartRecord::Missing);
                     self.send_unawaited(number, WriteKind::Hint, now);

@@ -83,6 +83,7 @@ pub struct Queue {
     pub(super) traffic: super::transfer_reports::TransferReports,
     pub(super) speculation: super::speculation::SpeculativeAttempts,
     pub(super) stopping: super::preemption::StoppingWorkers,
+    pub(super) successors: super::successors::Successors,
     pub(super) out: Outbox<QueueNotice>,
     /// The numbers of successful and failed (NOK or BURIED) jobs removed since startup.
     pub(super) removed_counts: (u64, u64),
@@ -120,6 +121,7 @@ impl Queue {
             traffic: Default::default(),
             speculation: Default::default(),
             stopping: Default::default(),
+            successors: Default::default(),
             out: Outbox::default(),
             removed_counts: (0, 0),
             is_muted: false,
@@ -283,6 +285,9 @@ impl Queue {
     /// Handles an attempt that ended without a result. The job is requeued immediately, or buried if it has no attempts
     /// left. Does nothing unless the attempt is running.
     pub fn on_attempt_lost(&mut self, attempt: &Attempt, loss: AttemptLoss, reason: &str, now: Time) {
+        if self.on_successor_lost(attempt, now) {
+            return;
+        }
         let Some(number) = self.number(&attempt.job_id) else { return };
         let runs = |job: &&Job| job.running().is_some_and(|(nth, _)| nth == attempt.attempt);
         let Some(job) = self.table.get(number).filter(runs) else { return };
@@ -320,7 +325,9 @@ impl Queue {
             self.block_at_gate(number);
         }
         if let Some(job) = self.table.get(number) {
-            index_job(&mut self.ready_queues, &mut self.deadlines, &mut self.retention, number, job);
+            if job.state != JobState::Queued || self.successors.worker_of(number).is_none() {
+                index_job(&mut self.ready_queues, &mut self.deadlines, &mut self.retention, number, job);
+            }
             if job.class.scope() != PlacementScope::Anywhere {
                 self.events.push(SchedulingEvent::Restricted(job.class.workload()));
             }
@@ -329,6 +336,7 @@ impl Queue {
 
     /// Removes a job from the index for its state. The caller must change its state.
     pub(super) fn remove_from_index(&mut self, number: JobNumber) {
+        self.request_recall(number);
         let Some(job) = self.table.get(number) else { return };
         match &job.state {
             JobState::Queued => self.ready_queues.remove(job.class, job.priority, job.since, number),
@@ -376,6 +384,9 @@ impl Queue {
         now: Time,
     ) {
         self.end_speculation(number);
+        let is_successor = self.successor_on(number).is_some();
+        self.stop_successor(number, unwanted.unwrap_or("the job has ended"));
+        let attempt = attempt.max(is_successor.into());
         self.remove_from_index(number);
         if let Some(reason) = unwanted
             && let Some((attempt, worker)) = self.table.get(number).and_then(Job::running)
@@ -491,6 +502,7 @@ impl Queue {
     /// Removes a job in any state from memory, but not from disk. A running attempt is stopped with `reason`.
     pub(super) fn remove_job(&mut self, number: JobNumber, reason: &str) -> Option<Box<Job>> {
         self.report_removed(number);
+        self.stop_successor(number, reason);
         let running = self.table.get(number).and_then(Job::running).map(|(nth, worker)| (nth, worker.clone()));
         if let Some((attempt, worker)) = running {
             let attempt = Attempt { job_id: self.id(number), attempt };

@@ -179,6 +179,7 @@ impl Reactor {
                 CoreOutput::RaiseLimits(run, timeout, memory) => {
                     self.work.services.iter().for_each(|services| services.raise_limits(run, timeout, memory));
                 }
+                CoreOutput::Prefetch(order) => self.transfers(|transfers| transfers.prefetch_inputs(&order)),
                 CoreOutput::PushFiles(push) => self.files.queue_push(*push),
                 CoreOutput::LookUpInputs(jobs) => self.transfers(|transfers| transfers.look_up_inputs(&jobs)),
                 CoreOutput::ReleaseFiles(set) => self.files.release(set),

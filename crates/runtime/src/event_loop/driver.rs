@@ -56,6 +56,7 @@ pub(super) fn startup(
         }
         resources.checkpoints = true;
         resources.raises = true;
+        resources.series = true;
         resources.terms = protocols.lending_policy.is_some();
         resources.owners = protocols.lending_policy.as_ref().and_then(|policy| policy.owners.clone());
         resources.tag = protocols.tag.take().filter(|tag| !tag.is_empty());

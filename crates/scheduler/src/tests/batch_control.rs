@@ -6,7 +6,7 @@ use mutirao_wire::{BatchName, Share};
 use super::*;
 
 impl Bench {
-    fn control(&mut self, batch: &str, change: ControlChange) -> Vec<String> {
+    pub(super) fn control(&mut self, batch: &str, change: ControlChange) -> Vec<String> {
         let name = BatchName::new(batch).unwrap();
         let controls = self.queue.controls_after(&name, &change);
         self.queue.set_controls(&name, Some(controls));

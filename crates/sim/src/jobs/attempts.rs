@@ -45,6 +45,13 @@ impl AttemptTracker {
         Ok(())
     }
 
+    /// Allows an attempt that has not started to be sent to another worker, as a successor is after its return.
+    pub(super) fn forget_unstarted(&mut self, attempt: &Attempt) {
+        if self.entries.get(attempt).is_some_and(|entry| entry.start.is_none()) {
+            self.entries.remove(attempt);
+        }
+    }
+
     /// Records that a worker has started an attempt. Fails if the attempt was never sent, was started before, or has a
     /// number above `max_attempt`.
     pub(super) fn record_started(

@@ -86,6 +86,9 @@ impl JobClient {
                     Some(rng.one_of(&plan.jobs.services)).filter(|service| *service != RARE_SERVICE || may_borrow);
                 submit["SERVICE"] = json!(drawn.unwrap_or("work"));
             }
+            if !plan.takes_successors.is_empty() {
+                crate::series::shape_job(&mut submit, host, plan.jobs.max_run, rng);
+            }
             if let Some(gpus) = &plan.gpus {
                 let burst = Some(gpus.shape_job(&mut submit, host, rng));
                 return SimClientJob { key, submit, burst, ..SimClientJob::default() };

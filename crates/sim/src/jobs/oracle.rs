@@ -189,6 +189,9 @@ impl JobsOracle {
         {
             return Err(format!("{attempt:?} is sent, but its job was reported as {was}"));
         }
+        if !world.plan.takes_successors.is_empty() {
+            self.attempts.forget_unstarted(attempt);
+        }
         self.attempts.record_assigned(attempt, worker)
     }
 }

@@ -126,7 +126,7 @@ pub(super) fn plan(size: ClusterSize, jobs: Arc<[WorkloadJob]>, seed: u64) -> Pl
 }
 
 /// Whether the observation shows `master` receiving the result of one of its own jobs.
-fn is_result(master: HostId, observation: &NodeObservation) -> bool {
+pub(super) fn is_result(master: HostId, observation: &NodeObservation) -> bool {
     match observation {
         NodeObservation::Received { body: Body::WorkerStatus(status), .. } => {
             status.ok && status.attempt.as_ref().is_some_and(|it| it.job_id.as_str().starts_with(&master_id(master)))

@@ -50,7 +50,10 @@ impl SimActor for WorkloadSubmitter {
         }
         let mut lines: SortedMap<HostId, String> = SortedMap::new();
         while let Some(job) = self.jobs.get(self.sent).filter(|job| WORKLOAD_START + job.submitted_at <= context.now) {
-            let line = json!({ "TASK": "SUBMIT", "SERVICE": "work", "PARAMS": { "MICROS": micros(job.duration) } });
+            let mut line = json!({ "TASK": "SUBMIT", "SERVICE": "work", "PARAMS": { "MICROS": micros(job.duration) } });
+            if !context.plan.takes_successors.is_empty() {
+                line["BATCH"] = json!("sweep");
+            }
             lines.entry(job.master).or_default().push_str(&format!("{line}\n"));
             self.sent += 1;
         }

@@ -22,10 +22,10 @@ const STEADY_MEANS_MS: [u64; 10] = [200, 200, 200, 200, 200, 2000, 2000, 2000, 2
 /// A job of a workload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WorkloadJob {
-    pub(super) master: HostId,
+    pub(crate) master: HostId,
     /// When the job is submitted, measured from the start of the workload.
-    pub(super) submitted_at: Duration,
-    pub(super) duration: Duration,
+    pub(crate) submitted_at: Duration,
+    pub(crate) duration: Duration,
 }
 
 /// Where and when jobs are submitted. The number of jobs scales with the cluster size.

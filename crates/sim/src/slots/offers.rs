@@ -2,7 +2,7 @@
 //!
 //! 1. **A slot is offered to only one master.** A worker's jobs plus its outstanding offers never exceed its slots.
 //! 2. **An offer is used at most once, by the master that received it.** Another master's job never reaches a worker
-//!    without an offer.
+//!    without an offer, except as a successor.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ impl ObservedLender {
             open.expire(now);
             open.since = now;
             match message {
-                SlotMessage::Run { worker, order, .. } if open.take(worker, 1) => {
+                SlotMessage::Run { worker, order, series, .. } if series.is_some() || open.take(worker, 1) => {
                     self.admitted.insert((order.attempt.clone(), worker.clone()));
                 }
                 SlotMessage::Want { unused, .. } => unused.iter().for_each(|it| _ = open.take(&it.worker, it.count)),
@@ -134,7 +134,8 @@ impl Oracle for OfferOracle {
                 return Err(format!("master {host} gives {:?} to worker {to} without an offer", order.attempt));
             }
         }
-        if !has_taken {
+        // A successor that has started and its predecessor briefly count as two attempts on one slot.
+        if !has_taken || !world.plan.takes_successors.is_empty() {
             return Ok(());
         }
         lender.links.values_mut().for_each(|open| open.expire(now));

@@ -186,15 +186,9 @@ pub(super) fn prepare(
     let mut waited = Duration::ZERO;
     let (inputs, mut checkout) = match run_files.instructions.pass {
         Some(_) => run_files.with_peer(|peer| {
-            let assigned_roots = run_files
-                .instructions
-                .roots
-                .as_ref()
-                .and_then(|all| all.iter().map(|root| Object::parse(root)).collect());
             let started = Instant::now();
             let peer = TransferPeer { waits_for_space: true, ..peer };
-            let roots = assigned_roots
-                .map_or_else(|| peer.newest_roots(), |roots| Ok(LinkAnswer { roots, ..LinkAnswer::default() }))?;
+            let roots = roots_of(run_files, &peer)?;
             waited = started.elapsed();
             let peer = TransferPeer { waits_for_space: false, ..peer };
             if let Some(setup) = setup {
@@ -286,6 +280,15 @@ pub(super) fn prepare(
     let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
     let watch = if run_files.instructions.after && !is_in_setup { OpenWatch::begin(dir.join(DIRECTORY)) } else { None };
     Ok(PreparedInputs { checkout, params, waited, watch })
+}
+
+/// The roots of a run's inputs, from its assignment or else from its master.
+fn roots_of(run_files: &RunFiles, peer: &TransferPeer<'_>) -> io::Result<LinkAnswer> {
+    let assigned = run_files.instructions.roots.as_ref();
+    match assigned.and_then(|all| all.iter().map(|root| Object::parse(root)).collect()) {
+        Some(roots) => Ok(LinkAnswer { roots, ..LinkAnswer::default() }),
+        None => peer.newest_roots(),
+    }
 }
 
 fn project_path(escaped: &str) -> io::Result<PathBuf> {
@@ -408,6 +411,14 @@ pub(super) fn prefetch(run_files: &RunFiles) -> io::Result<()> {
             }
         }
         Ok(())
+    })
+}
+
+/// Fetches the inputs of a job that has not started yet. `datasets` are as in its parameters.
+pub(super) fn prefetch_own(run_files: &RunFiles, datasets: Vec<String>) -> io::Result<()> {
+    run_files.with_peer(|peer| {
+        let peer = TransferPeer { timeout: Duration::ZERO, ..peer };
+        fetch_next(run_files, &peer, &LinkAnswer { datasets: Some(datasets), ..roots_of(run_files, &peer)? })
     })
 }
 

@@ -38,14 +38,14 @@ use mutirao_service::setup::{JobCondaEnv, SetupAccess, SetupLease};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
-use mutirao_state_machine::{Input, Outcome, Run, RunId};
+use mutirao_state_machine::{Input, LinkId, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::{FileInstructions, PARAMS_FILE, SINGLE_USE_SUFFIX, shared_set_of};
 use mutirao_wire::slots::{CIRCLE_METHOD, FILES_OUT_OF_REACH, ISOLATED_METHOD};
 use mutirao_wire::stable_text::format_stable;
-use mutirao_wire::{Address, Json, ServiceName};
+use mutirao_wire::{Address, JobOrder, Json, ServiceName};
 
 use crate::{SharedFiles, TransferState, Transfers};
 
@@ -259,21 +259,9 @@ impl Transfers<'_> {
         let is_watched = run.method != ServiceName::run() && spec.resident.as_ref().is_some_and(|it| !it.has_outputs);
         let run_files = Arc::new(RunFiles {
             is_dir_reusable: !is_watched && !instructions.set.ends_with(SINGLE_USE_SUFFIX),
-            shared: Arc::clone(&self.files.shared),
-            scope: AccessScope::of(&format_stable("% %", &[&master, &instructions.scope]).0),
-            datasets: datasets::parse_paths(&spec.datasets),
-            pool: self.files.pool_to(&master),
-            tls: self.host.tls_for_link(link),
-            instructions,
             checkpoints,
-            first_checkpoint: OnceLock::new(),
-            master,
-            stop,
-            wait: slow_start::StartWait::default(),
-            meter: TrafficMeter::default(),
-            grace_policy: self.files.grace_policy,
-            started_at: Instant::now(),
             run: id,
+            ..self.run_files(instructions, &spec, (master, link), stop)
         });
         if spec.inherited.is_some() {
             let run_files = Arc::clone(&run_files);
@@ -355,6 +343,57 @@ impl Transfers<'_> {
         None
     }
 
+    /// What is needed to fetch a job's inputs from `master`, with whom this worker has the session `link`.
+    fn run_files(
+        &mut self,
+        instructions: FileInstructions,
+        spec: &CommandSpec,
+        (master, link): (Address, Option<LinkId>),
+        stop: Receiver<()>,
+    ) -> RunFiles {
+        RunFiles {
+            is_dir_reusable: false,
+            shared: Arc::clone(&self.files.shared),
+            scope: AccessScope::of(&format_stable("% %", &[&master, &instructions.scope]).0),
+            datasets: datasets::parse_paths(&spec.datasets),
+            pool: self.files.pool_to(&master),
+            tls: self.host.tls_for_link(link),
+            instructions,
+            checkpoints: Vec::new(),
+            first_checkpoint: OnceLock::new(),
+            master,
+            stop,
+            wait: slow_start::StartWait::default(),
+            meter: TrafficMeter::default(),
+            grace_policy: self.files.grace_policy,
+            started_at: Instant::now(),
+            run: RunId(u64::MAX),
+        }
+    }
+
+    /// Fetches the inputs of a job that was sent ahead into the cache, if it has any besides those of its batch.
+    pub fn prefetch_inputs(&mut self, order: &JobOrder) {
+        let Some((instructions, Some(params))) = FileInstructions::from_params(&order.service, &order.params) else {
+            return;
+        };
+        let has_own = instructions.has_directory() && shared_set_of(&instructions.set) != instructions.set;
+        let master = self.host.view().current_master().map(|(master, link)| (master.clone(), link));
+        if let (Some(master), true) = (master, has_own && instructions.pass.is_some()) {
+            let spec =
+                if instructions.service == "shell" { CommandSpec::parse(&params) } else { CommandSpec::default() };
+            let run_files = self.run_files(instructions, &spec, master, crossbeam_channel::never());
+            self.spawn_prefetch(move || inputs::prefetch_own(&run_files, spec.datasets));
+        }
+    }
+
+    /// Errors are ignored, because a job fetches whatever is still missing when it starts.
+    fn spawn_prefetch(&mut self, prefetch: impl FnOnce() -> io::Result<()> + Send + 'static) {
+        if self.files.prefetching < MAX_PREFETCHING {
+            self.files.prefetching += 1;
+            self.spawn_blocking(prefetch, |transfers, _| transfers.files.prefetching -= 1);
+        }
+    }
+
     fn run_with_files(&mut self, run: Run, checkout: Option<Checkout>) {
         let Some(entry) = self.files.runs.get_mut(&run.run) else { return };
         entry.checkout = checkout;
@@ -367,11 +406,9 @@ impl Transfers<'_> {
             );
         }
         let has_next = entry.run_files.instructions.next && entry.checkout.is_some();
-        if has_next && entry.run_files.instructions.pass.is_some() && self.files.prefetching < MAX_PREFETCHING {
+        if has_next && entry.run_files.instructions.pass.is_some() {
             let run_files = Arc::clone(&entry.run_files);
-            self.files.prefetching += 1;
-            // Errors are ignored, because the next job fetches whatever is still missing.
-            self.spawn_blocking(move || inputs::prefetch(&run_files), |transfers, _| transfers.files.prefetching -= 1);
+            self.spawn_prefetch(move || inputs::prefetch(&run_files));
         }
         self.start_checkpoint_saver(id);
     }

@@ -238,7 +238,8 @@ fn send(
         return Ok(());
     }
     let mut first = vec![root];
-    if tree.bytes() <= MAX_EAGER_BYTES {
+    let is_small = tree.bytes() <= MAX_EAGER_BYTES;
+    if is_small {
         first.extend(local.listings.keys().chain(local.files.keys()).filter(|object| **object != root));
     }
     let folder = Folder { roots: vec![root], ..Folder::default() };
@@ -252,7 +253,7 @@ fn send(
     };
     // Only overlap the upload with the next job after a success, because a failure may halt the batch.
     run_files.with_peer(|peer| match input_bytes {
-        Some(bytes) => super::overlap::deliver(run_files, peer, bytes.saturating_add(tree.bytes()), put),
+        Some(bytes) => super::overlap::deliver(run_files, peer, bytes.saturating_add(tree.bytes()), is_small, put),
         None => put(peer),
     })
 }

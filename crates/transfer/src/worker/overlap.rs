@@ -1,8 +1,8 @@
 //! Overlaps a run's output upload with the next job, by deciding when to release the run's slots.
 //!
-//! The slots are released when the rest of the upload will take about as long as this run did. If the next job is
-//! similar, it then ends just as the link becomes free. Releasing them earlier would let a worker on a slow link
-//! collect jobs that others could finish sooner.
+//! Small outputs release the slots at once. Larger ones do when they are sent, or earlier, when the rest of the upload
+//! will take about as long as this run did. If the next job is similar, it then ends just as the link becomes free.
+//! Releasing them earlier still would let a worker on a slow link collect jobs that others could finish sooner.
 
 use std::cell::Cell;
 use std::io;
@@ -32,26 +32,32 @@ fn should_release(busy: Duration, elapsed: Duration, bytes_left: u64, rate: u64)
 }
 
 /// Uploads outputs with `put`, releasing the slots early if that helps. `disk_bytes` is the size of the run's inputs
-/// and outputs.
+/// and outputs. The outputs are `small` if they take little more than a round trip and the master's syncs.
 pub(super) fn deliver(
     run_files: &RunFiles,
     peer: TransferPeer<'_>,
     disk_bytes: u64,
+    is_small: bool,
     put: impl FnOnce(TransferPeer<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    // Guests keep their slots, because a lender must be able to reclaim a slot by preempting its guest.
-    if run_files.is_guest() || !run_files.reports_traffic() {
+    if is_small && run_files.reports_traffic() {
+        release_slots(run_files, disk_bytes);
+    }
+    // During a long upload a guest keeps its slots, so that its lender can end that upload by preempting it.
+    if is_small || run_files.is_guest() || !run_files.reports_traffic() {
         return put(peer);
     }
     let busy = run_files.started_at.elapsed();
     let started = Instant::now();
     let sent = Cell::new(0_u64);
     let bytes_left = Cell::new(0_u64);
+    let is_asked = Cell::new(false);
     let next_request_at = Cell::new(started);
     let measured = || sent.get().saturating_mul(1000) / (started.elapsed().as_millis() as u64).max(1);
     let remaining = &|bytes| {
         (peer.remaining)(bytes);
         bytes_left.set(bytes);
+        is_asked.set(true);
     };
     let progress = &|bytes| {
         (peer.progress)(bytes);
@@ -59,10 +65,12 @@ pub(super) fn deliver(
         bytes_left.set(bytes_left.get().saturating_sub(bytes));
         let rate =
             if started.elapsed() < RATE_WARMUP { run_files.shared.delivery_rate.load(Relaxed) } else { measured() };
-        if bytes_left.get() > 0
-            && next_request_at.get() <= Instant::now()
-            && should_release(busy, started.elapsed(), bytes_left.get(), rate)
-        {
+        let is_due = match bytes_left.get() {
+            // Only the master's syncs are left, unless it has not asked for the files yet.
+            0 => is_asked.get() && started.elapsed() < busy,
+            left => should_release(busy, started.elapsed(), left, rate),
+        };
+        if is_due && next_request_at.get() <= Instant::now() {
             next_request_at.set(Instant::now() + MIN_UPLOAD_TIME);
             release_slots(run_files, disk_bytes);
         }

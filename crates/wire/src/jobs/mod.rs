@@ -24,6 +24,7 @@ pub(crate) mod records;
 pub(crate) mod replication;
 pub(crate) mod retry;
 pub mod schedule;
+pub mod series;
 pub mod setup;
 pub mod software;
 pub(crate) mod stats;

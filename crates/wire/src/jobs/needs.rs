@@ -158,6 +158,8 @@ declare! {
         pub checkpoints: bool = "CHECKPOINTS" as Sparse,
         /// `RAISE`: the worker can raise the limits of a running attempt.
         pub raises: bool = "RAISE" as Sparse,
+        /// `SERIES`: the worker keeps jobs that are sent ahead.
+        pub series: bool = "SERIES" as Sparse,
         /// `TIME`: the worker's remaining time for jobs, if it has a time limit.
         pub time: Option<super::time_left::TimeLeft> = "TIME",
         /// `TEMPORARY`: the worker will exit by itself, or runs in a Slurm allocation, so nobody should miss it.
@@ -194,6 +196,27 @@ declare! {
         pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" | "GPU_MEMORY" as PlacementNeeds,
         /// `GPUS`: the units of the GPUs that the job gets. Default: the worker chooses.
         pub gpus: Vec<u32> = "GPUS" as Sparse,
+        /// `SERIES`: the number of the series that `STEP` is about.
+        pub series: Option<u64> = "SERIES",
+        /// `STEP`: what to do with the attempt in that series. Only with `WAIT` does a `JOB` follow.
+        pub step: Option<super::series::SeriesStep> = "STEP",
+    }
+}
+
+impl AttemptNeeds {
+    /// The announcement of one of the master's own jobs that takes one slot.
+    pub fn plain(attempt: Attempt) -> AttemptNeeds {
+        AttemptNeeds {
+            attempt,
+            is_guest: false,
+            circle: None,
+            user: None,
+            timeout: None,
+            needs: Needs::default(),
+            gpus: Vec::new(),
+            series: None,
+            step: None,
+        }
     }
 }
 

@@ -6,10 +6,6 @@ use crate::{Attempt, AttemptProgress, Json};
 
 const REPORT_PREFIX: &str = r#"{"mutirao.traffic":"#;
 
-/// The `RESULT` of the [`AttemptProgress`] which reports that an attempt is only delivering outputs, so that another
-/// job may use its slots.
-pub const SLOTS_RELEASED: &str = r#"{"mutirao.released":true}"#;
-
 declare! {
     /// The totals for file transfers in one direction.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -231,9 +231,23 @@ declare! {
             needs: Needs = "NEEDS" as NestedNeeds,
             /// `USER` who submitted the job. Sent only to a neighbour or to a master of the same lab.
             user: Option<String> = "USER",
+            /// `SERIES`: the job is a successor in this series, and uses no offer.
+            series: Option<u64> = "SERIES",
             /// The assignment, with the same fields as `JOB`.
             order: JobOrder = "" as Flat,
         } = "RUN",
+        /// The borrower adds an attempt to a series, or recalls a successor. Sent only if the lender announced support for
+        /// `SERIES` in its `HELLO`.
+        Series {
+            /// `WORKER_UUID`.
+            worker: ServerId = "WORKER_UUID",
+            /// `JOB_ID` and `ATTEMPT`.
+            attempt: Attempt = "" as Flat,
+            /// `SERIES`: the borrower's number for the series.
+            series: u64 = "SERIES",
+            /// `STEP`: `JOIN` or `RECALL`.
+            step: crate::series::SeriesStep = "STEP",
+        } = "SERIES",
         /// The borrower cancels an attempt.
         Stop {
             /// `WORKER_UUID`.
@@ -305,6 +319,8 @@ declare! {
         pub accepts_raise: bool = "RAISE" as Sparse,
         /// `NEEDS`: whether the sender understands the `NEEDS` fields of `SLOTS` messages.
         pub accepts_needs: bool = "NEEDS" as Sparse,
+        /// `SERIES`: whether the sender supports jobs that are sent ahead.
+        pub accepts_series: bool = "SERIES" as Sparse,
         /// `QUIET`: the sender needs no frequent keepalives from this neighbour while no slot is in use.
         pub is_quiet: bool = "QUIET" as Sparse,
         /// `FILES`: a transfer token, sent only by a lender that relays jobs' files. If the borrower opened this

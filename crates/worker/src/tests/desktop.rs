@@ -4,15 +4,7 @@ use super::*;
 
 fn announce_user(nth: u32, name: &str) -> Body {
     let user = Some(name.to_owned());
-    Body::JobNeeds(Box::new(needs::AttemptNeeds {
-        gpus: Vec::new(),
-        timeout: None,
-        attempt: attempt_id(nth, 1),
-        is_guest: false,
-        circle: None,
-        user,
-        needs: Needs::default(),
-    }))
+    Body::JobNeeds(Box::new(needs::AttemptNeeds { user, ..needs::AttemptNeeds::plain(attempt_id(nth, 1)) }))
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod explain;
 mod locale;
 mod search;
 mod software;
+mod successors;
 mod time_left;
 mod wants;
 
@@ -24,6 +25,7 @@ use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_fetching;
 use mutirao_wire::message_text;
+use mutirao_wire::series::SlotReport;
 use mutirao_wire::setup::NeighbourOrigin;
 use mutirao_wire::slots::{
     GuestEnded, GuestOutcome, LoanSide, OfferedSlots, QualifiedMethod, SlotMessage, SlotRefusal, SlotRequest,
@@ -85,6 +87,8 @@ struct BorrowedAttempt {
     /// long it had already run by then.
     started_at: Time,
     prior_runtime: Duration,
+    /// The attempt's series, while it is a successor that has not started.
+    series: Option<u64>,
 }
 
 /// A master from which this one borrows.
@@ -181,7 +185,8 @@ impl SlotBorrower {
 
     /// Panics if the state is inconsistent. `table_slots` is the number of borrowed slots according to the loan table.
     pub(super) fn check_invariants(&self, table_slots: usize) {
-        assert_eq!(self.running.values().map(|it| it.ready_queue.needs.slots() as usize).sum::<usize>(), table_slots);
+        let started = self.running.values().filter(|it| it.series.is_none());
+        assert_eq!(started.map(|it| it.ready_queue.needs.slots() as usize).sum::<usize>(), table_slots);
         assert_eq!(self.lenders.values().map(|lender| lender.running).sum::<usize>(), self.running.len());
         for lender in self.lenders.values() {
             assert!(lender.session.is_some() || lender.give_up_at.is_some(), "its jobs would never end: {lender:?}");
@@ -258,7 +263,11 @@ impl SlotLoans {
             SlotMessage::Progress(progress) => {
                 if let Some(borrowed) = self.borrowing.running.get_mut(&progress.attempt).filter(|it| it.lender == *id)
                 {
-                    let waits = is_fetching(&progress) == Some(true);
+                    if let Some(report) = SlotReport::of(&progress) {
+                        self.on_slot_report(&progress.attempt, report, now);
+                        return true;
+                    }
+                    let waits = borrowed.series.is_none() && is_fetching(&progress) == Some(true);
                     if TransferProgress::from_report(&progress).is_none()
                         && std::mem::replace(&mut borrowed.is_fetching, waits) != waits
                     {
@@ -288,7 +297,11 @@ impl SlotLoans {
         let known = self.borrowing.running.get(&attempt).map(|it| it.lender == *id && it.worker == worker);
         let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.as_mut()) else { return false };
         match known {
-            Some(true) => _ = listed.insert(attempt),
+            Some(true) => {
+                listed.insert(attempt.clone());
+                // The report of its start may have been lost with the previous link.
+                self.on_slot_report(&attempt, SlotReport::Started, now);
+            }
             Some(false) => self.send_stop(id, worker, attempt, "the job is running on another worker".to_owned(), now),
             None => self.links.out.notice(SlotNotice::Claim { lender: id.clone(), worker, name, attempt }),
         }
@@ -321,6 +334,7 @@ impl SlotLoans {
                 unsent: None,
                 started_at: now,
                 prior_runtime,
+                series: None,
             },
             worker.1,
             now,
@@ -413,6 +427,9 @@ impl SlotLoans {
             }
             return;
         }
+        if !matches!(ending, GuestOutcome::Returned | GuestOutcome::Lost) {
+            self.on_slot_report(&attempt, SlotReport::Started, now);
+        }
         self.end_attempt(&attempt, ending == GuestOutcome::Ok, now);
         if ending == GuestOutcome::Lost {
             self.watch_for_lost_attempts(now);
@@ -462,7 +479,7 @@ impl SlotLoans {
     pub fn run(
         &mut self,
         ready_queue: ReadyQueueInfo,
-        mut order: JobOrder,
+        order: JobOrder,
         user: Option<&str>,
         gate: DispatchGate,
         now: Time,
@@ -479,28 +496,39 @@ impl SlotLoans {
         }
         let link = self.borrowing.link_of(&id).expect("offers end with their link");
         let attempt = order.attempt.clone();
-        let partner = &self.borrowing.lenders[&id].partner;
-        let user = if partner.grant.is_some() || self.is_same_lab(partner) { user.map(str::to_owned) } else { None };
-        if partner.grant.is_some() {
-            self.add_locale(&mut order);
-        }
-        let unsent = Some(Box::new((link, order, user, gate)));
-        let prior_runtime = Duration::ZERO;
-        let borrowed = BorrowedAttempt {
-            lender: id,
-            worker,
-            ready_queue,
-            is_fetching: false,
-            unsent,
-            started_at: now,
-            prior_runtime,
-        };
+        let borrowed = self.prepare_run((link, &id, &worker), ready_queue, (order, user), gate, now);
         self.begin_attempt(attempt.clone(), borrowed, &name, now);
         if !gate.is_unstored {
             self.on_attempt_stored(&attempt, now);
         }
         self.shortage.on_slot_used(now);
         self.shortage.on_queue_changed(true);
+    }
+
+    /// The record of an attempt whose RUN is still to be sent on `link`.
+    fn prepare_run(
+        &self,
+        (link, lender, worker): (LinkId, &ServerId, &ServerId),
+        ready_queue: ReadyQueueInfo,
+        (mut order, user): (JobOrder, Option<&str>),
+        gate: DispatchGate,
+        now: Time,
+    ) -> BorrowedAttempt {
+        let partner = &self.borrowing.lenders[lender].partner;
+        let user = if partner.grant.is_some() || self.is_same_lab(partner) { user.map(str::to_owned) } else { None };
+        if partner.grant.is_some() {
+            self.add_locale(&mut order);
+        }
+        BorrowedAttempt {
+            lender: lender.clone(),
+            worker: worker.clone(),
+            ready_queue,
+            is_fetching: false,
+            unsent: Some(Box::new((link, order, user, gate))),
+            started_at: now,
+            prior_runtime: Duration::ZERO,
+            series: None,
+        }
     }
 
     /// Sends an attempt's pending RUN, if there is one, now that the attempt number is persisted.
@@ -511,17 +539,25 @@ impl SlotLoans {
         // If the link that carried the offer has closed, drop the RUN. The lender will not list the attempt on the next
         // link, so the job is requeued.
         let Some(session) = session.filter(|session| session.link == link) else { return };
-        super::lender::decrement_want(
-            &mut session.sent_wants,
-            &borrowed.ready_queue.method,
-            &borrowed.ready_queue.needs,
-        );
+        let series = borrowed.series;
+        if series.is_none() {
+            let ReadyQueueInfo { method, needs, .. } = &borrowed.ready_queue;
+            super::lender::decrement_want(&mut session.sent_wants, method, needs);
+        }
         let needs = borrowed.ready_queue.needs.clone();
         session.confirmed = session.stored;
         let worker = borrowed.worker.clone();
         self.links.send(
             link,
-            SlotMessage::Run { worker, received: session.stored, is_alone: gate.must_run_alone, needs, user, order },
+            SlotMessage::Run {
+                worker,
+                received: session.stored,
+                is_alone: gate.must_run_alone,
+                needs,
+                user,
+                series,
+                order,
+            },
             now,
         );
         // Recompute the demand, because the lender's count of wanted slots may now be too low. A WANT sent while this
@@ -608,14 +644,16 @@ impl SlotLoans {
         let partner = (&borrowed.lender, lender.partner.name.as_str());
         let slots = borrowed.ready_queue.needs.slots();
         let worker_name = lender.partner.worker_display_name(worker_name);
-        self.loan_table.begin(
-            LoanSide::Borrower,
-            partner,
-            (&borrowed.worker, &worker_name),
-            slots,
-            &mut self.links.out,
-            now,
-        );
+        if borrowed.series.is_none() {
+            self.loan_table.begin(
+                LoanSide::Borrower,
+                partner,
+                (&borrowed.worker, &worker_name),
+                slots,
+                &mut self.links.out,
+                now,
+            );
+        }
         self.borrowing.running.insert(attempt, borrowed);
         self.needs_flush = true;
     }
@@ -623,6 +661,10 @@ impl SlotLoans {
     fn end_attempt(&mut self, attempt: &Attempt, is_ok: bool, now: Time) -> Option<BorrowedAttempt> {
         let borrowed = self.borrowing.running.remove(attempt)?;
         self.borrowing.lenders.get_mut(&borrowed.lender).expect("a lender with attempts is kept").running -= 1;
+        self.needs_flush = true;
+        if borrowed.series.is_some() {
+            return Some(borrowed);
+        }
         if borrowed.is_fetching {
             self.loan_table.set_counted(
                 LoanSide::Borrower,
@@ -641,7 +683,6 @@ impl SlotLoans {
             now,
         );
         self.shortage.on_slot_used(now);
-        self.needs_flush = true;
         Some(borrowed)
     }
 

@@ -26,7 +26,7 @@ const CONFIRM_EVERY: u64 = 256;
 impl SlotLoans {
     /// The requests for the lender on this link, the largest first. Empty if that lender is not being asked.
     fn requests_for(&self, lender: &LenderState, link: LinkId) -> Vec<SlotRequest> {
-        let LenderState { partner, session, running, .. } = lender;
+        let LenderState { partner, session, .. } = lender;
         let search = &self.borrowing.search;
         let is_neighbour = partner.grant.is_some();
         // The search knows masters by the addresses that it dials. One that has dialled us is asked in any shortage.
@@ -66,7 +66,9 @@ impl SlotLoans {
         if self.is_same_lab(partner) && wants.len() <= MAX_SLOT_REQUESTS / 4 {
             for want in &mut wants {
                 want.next_user = self.shortage.next_user(want).cloned();
-                want.running = *running as u32;
+                want.running =
+                    self.borrowing.running.values().filter(|it| it.lender == partner.id && it.series.is_none()).count()
+                        as u32;
             }
         }
         wants

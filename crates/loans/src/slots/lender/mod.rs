@@ -8,6 +8,7 @@ mod offers;
 mod outages;
 mod outcomes;
 mod restart;
+mod successors;
 mod views;
 mod worker_policy;
 
@@ -23,6 +24,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::files::{FileInstructions, is_fetching};
 use mutirao_wire::guests::{GuestView, is_starvation_report, is_usage_report};
+use mutirao_wire::series::SlotReport;
 use mutirao_wire::slots::{
     CIRCLE_METHOD, GuestEnded, GuestOutcome, LoanSide, MAX_SLOT_REQUESTS, QualifiedMethod, RAN_SANDBOXED, RECALLED,
     SlotMessage, SlotRefusal, SlotRequest, UnusedSlots,
@@ -119,6 +121,8 @@ struct BorrowerState {
     offers_expire_at: Time,
     /// Whether the borrower has let offers expire. It gets no more until it sends a message.
     is_unresponsive: bool,
+    /// Whether the lending settings currently give the borrower no slots at all.
+    is_refused: bool,
     /// The results that the borrower has not acknowledged, each with its worker's name.
     results: VecDeque<(GuestEnded, String)>,
     /// How many of `results` were sent on the current link.
@@ -141,6 +145,10 @@ struct BorrowerState {
 pub(super) struct SlotLender {
     borrowers: SortedMap<ServerId, BorrowerState>,
     guests: SortedMap<GuestKey, GuestAttempt>,
+    successors: SortedMap<GuestKey, successors::WaitingGuest>,
+    series_numbers: successors::SeriesNumbers,
+    /// The number of local workers that accept jobs, if `keep` is set.
+    healthy_workers: usize,
     /// Recently stopped guests, whose results may still arrive, each with the time until which it is remembered.
     stopped: SortedMap<GuestKey, Time>,
     /// When to prune `stopped`.
@@ -183,6 +191,10 @@ pub(super) fn decrement_want(wants: &mut Vec<SlotRequest>, method: &QualifiedMet
 impl SlotLender {
     pub(super) fn link_of(&self, borrower: &ServerId) -> Option<LinkId> {
         self.borrowers.get(borrower)?.link
+    }
+
+    fn guest_or_successor(&self, key: &GuestKey) -> Option<&GuestAttempt> {
+        self.guests.get(key).or_else(|| self.successors.get(key).map(|waiting| &waiting.guest))
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
@@ -249,6 +261,7 @@ impl SlotLoans {
             return;
         }
         self.withdraw_offers(id);
+        self.stop_successors_of(id, now);
         let borrower = self.lending.borrowers.get_mut(id).expect("it has a link");
         // Use the borrower's timeout, so that its guests are stopped no later than it abandons them. For a neighbour,
         // cap it at this master's own timeout, because the link may have closed when the neighbour's token was revoked.
@@ -292,7 +305,7 @@ impl SlotLoans {
                     self.unreserve(id, worker, *count, needs);
                 }
             }
-            SlotMessage::Run { worker, received, is_alone, needs, user, order } => {
+            SlotMessage::Run { worker, received, is_alone, needs, user, series, order } => {
                 borrower.confirm(received);
                 if borrower.results.len() > 2 * MAX_UNCONFIRMED {
                     return false;
@@ -300,14 +313,17 @@ impl SlotLoans {
                 // A neighbour's user names do not refer to this lab's users.
                 let lab_user = if borrower.partner.grant.is_none() { user.clone() } else { None };
                 let named = user.map(|user| ((order.attempt.clone(), worker.clone()), user));
-                self.start_guest(id, worker, (order, lab_user), needs, is_alone, now);
+                self.start_guest(id, worker, (order, lab_user), needs, (is_alone, series), now);
                 if let Some((key, user)) = named {
                     self.set_guest_user(id, &key, &user);
                 }
             }
+            SlotMessage::Series { worker, attempt, series, step } => {
+                self.on_series_step(id, (attempt, worker), step, series)
+            }
             SlotMessage::Stop { worker, attempt, reason } => {
                 let key = (attempt, worker);
-                if self.lending.guests.get(&key).is_some_and(|guest| guest.borrower == *id) {
+                if self.lending.guest_or_successor(&key).is_some_and(|guest| guest.borrower == *id) {
                     self.stop_guest(key, reason, now);
                 }
             }
@@ -340,16 +356,20 @@ impl SlotLoans {
         }
     }
 
-    /// Starts a guest on a slot that was offered to its borrower, or returns the job to the borrower.
+    /// Starts a guest on a slot that was offered to its borrower, or sends it ahead in its `series`, or returns the job
+    /// to the borrower.
     fn start_guest(
         &mut self,
         id: &ServerId,
         worker: ServerId,
         (mut order, lab_user): (JobOrder, Option<String>),
         needs: Needs,
-        is_alone: bool,
+        (is_alone, series): (bool, Option<u64>),
         now: Time,
     ) {
+        if series.is_some() && !self.keeps_slots(id, &worker) {
+            return self.send_slot_report(id, order.attempt, SlotReport::Returned, now);
+        }
         let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
         let params_fit = FileInstructions::change(&mut order, |files| {
             files.master = Some(borrower.partner.address.to_string());
@@ -370,15 +390,21 @@ impl SlotLoans {
                 sandboxed_method
             };
         }
-        decrement_want(&mut borrower.wants, &method, &needs);
-        let share = borrower.shares.get(&worker).filter(|share| share.offers(&needs) > 0);
+        let offers_used = u32::from(series.is_none());
+        if series.is_none() {
+            decrement_want(&mut borrower.wants, &method, &needs);
+        }
+        let share = borrower.shares.get(&worker).filter(|share| share.offers(&needs) >= offers_used);
         let name = share.map_or(worker.short(), |share| &share.worker_name).to_owned();
         let key = (order.attempt.clone(), worker.clone());
         // If a guest had one of this master's job ids, its result could be mistaken for that of the local job.
         let own_prefix = format!("{}-", self.links.hello.server_id.short());
         let refusal = if share.is_none() {
             Some((GuestOutcome::Returned, "the slot is not offered any more"))
-        } else if self.lending.guests.contains_key(&key) || order.attempt.job_id.as_str().starts_with(&own_prefix) {
+        } else if self.lending.guests.contains_key(&key)
+            || self.lending.successors.contains_key(&key)
+            || order.attempt.job_id.as_str().starts_with(&own_prefix)
+        {
             Some((GuestOutcome::Unfit, "the lender has a job with the same id"))
         } else if order.call || !borrower.may_run(&method, &self.links.hello) {
             Some((GuestOutcome::Unfit, "the lender does not allow this job"))
@@ -390,7 +416,7 @@ impl SlotLoans {
         };
         if let Some((ending, why)) = refusal {
             borrower.results.push_back((outcomes::without_result(key, ending, Cause::HandedBack, why), name));
-            return self.unreserve(id, &worker, 1, &needs);
+            return self.unreserve(id, &worker, offers_used, &needs);
         }
         let guest = GuestAttempt {
             borrower: id.clone(),
@@ -405,15 +431,15 @@ impl SlotLoans {
             neighbour: borrower.partner.neighbour_name().map(str::to_owned),
             view: views::new_guest_view(&borrower.partner, (&worker, &name), &order, &method, needs.slots()),
         };
+        let sender = GuestOrigin { user: lab_user, circle };
+        if let Some(series) = series.map(|series| self.lending.series_numbers.of(id, series, &needs)) {
+            let waiting = successors::WaitingGuest { guest, worker_name: name, is_recalled: false };
+            self.lending.successors.insert(key, waiting);
+            return self.links.out.notice(SlotNotice::Successor { worker, order, needs, series, sender });
+        }
         self.add_guest(key, guest, name, now);
         self.unreserve(id, &worker, 1, &needs);
-        self.links.out.notice(SlotNotice::Start {
-            worker,
-            order,
-            needs,
-            is_alone,
-            sender: GuestOrigin { user: lab_user, circle },
-        });
+        self.links.out.notice(SlotNotice::Start { worker, order, needs, is_alone, sender });
     }
 
     fn add_guest(&mut self, key: GuestKey, guest: GuestAttempt, worker_name: String, now: Time) {
@@ -445,7 +471,7 @@ impl SlotLoans {
     /// The local worker that runs an attempt of this borrower.
     pub fn worker_of_guest(&self, borrower: &ServerId, attempt: &Attempt) -> Option<&ServerId> {
         let known = self.lending.borrowers.get(borrower)?;
-        let guest_on = |worker: &ServerId| self.lending.guests.get(&(attempt.clone(), worker.clone()));
+        let guest_on = |worker: &ServerId| self.lending.guest_or_successor(&(attempt.clone(), worker.clone()));
         known.shares.keys().find(|worker| guest_on(worker).is_some_and(|guest| guest.borrower == *borrower))
     }
 
@@ -458,7 +484,7 @@ impl SlotLoans {
     /// Whether an attempt on a local worker is a guest, or was one a moment ago.
     pub fn is_guest(&self, worker: &ServerId, attempt: &Attempt) -> bool {
         let key = (attempt.clone(), worker.clone());
-        self.lending.guests.contains_key(&key) || self.lending.stopped.contains_key(&key)
+        self.lending.guest_or_successor(&key).is_some() || self.lending.stopped.contains_key(&key)
     }
 
     /// Handles a worker's report that a guest has finished.
@@ -584,6 +610,13 @@ impl SlotLoans {
     }
 
     fn end_guest(&mut self, key: &GuestKey, ended: Option<GuestEnded>, now: Time) {
+        if let Some(waiting) = self.lending.successors.remove(key) {
+            let borrower =
+                self.lending.borrowers.get_mut(&waiting.guest.borrower).expect("successors end with their link");
+            borrower.results.extend(ended.map(|ended| (ended, waiting.worker_name)));
+            self.needs_flush = true;
+            return;
+        }
         let Some(mut guest) = self.lending.guests.remove(key) else { return };
         if let Some(notice) = guest.end_notice(ended.as_ref(), now) {
             self.links.out.notice(notice);
@@ -659,6 +692,7 @@ impl BorrowerState {
             policy_refusals: Vec::new(),
             offers_expire_at: now,
             is_unresponsive: false,
+            is_refused: false,
             results: VecDeque::new(),
             sent: 0,
             confirmed: 0,

@@ -132,7 +132,7 @@ impl BorrowerState {
         !self.wants.is_empty() && !self.is_unresponsive && self.results.len() < MAX_UNCONFIRMED
     }
 
-    fn slots(&self) -> u32 {
+    pub(super) fn slots(&self) -> u32 {
         self.offered + self.running + self.extra_slots
     }
 
@@ -290,6 +290,7 @@ impl SlotLoans {
     ) {
         self.lending.may_lend = false;
         self.needs_flush = true;
+        self.lending.healthy_workers = healthy;
         let mut eligible = Vec::new();
         let mut changed = SortedSet::new();
         let mut sent = Vec::new();
@@ -299,14 +300,18 @@ impl SlotLoans {
             if refusal.is_none() && borrower.accepts_offers() {
                 eligible.push(id.clone());
             }
+            let is_refused = refusal.is_some();
             let refusals = refusal.map_or_else(|| self.want_refusals(borrower), |refusal| vec![refusal]);
             let state = Some((has_whole || is_whole, refusals));
             if borrower.sent_status != state {
-                sent.push((id.clone(), state));
+                sent.push((id.clone(), state, is_refused));
             }
         }
-        for (id, state) in sent {
-            self.lending.borrowers.entry(id.clone()).and_modify(|borrower| borrower.sent_status = state);
+        for (id, state, is_refused) in sent {
+            self.lending.borrowers.entry(id.clone()).and_modify(|borrower| {
+                borrower.sent_status = state;
+                borrower.is_refused = is_refused;
+            });
             changed.insert(id);
         }
         self.lending.holds.retain(|hold| eligible.contains(&hold.borrower));

@@ -79,6 +79,7 @@ impl SlotLoans {
                 is_quiet: false,
                 accepts_starved: false,
                 accepts_raise: false,
+                accepts_series: false,
                 accepts_needs: false,
                 transfer_token: None,
                 timeout: self.links.hello.timeout,

@@ -158,7 +158,8 @@ fn neighbour_view(name: String, address: &Address, grant: &NeighbourGrant) -> Ne
 impl SlotLoans {
     /// Records the user name that a borrower gives for its guest.
     pub(super) fn set_guest_user(&mut self, borrower: &ServerId, key: &GuestKey, user: &str) {
-        let guest = self.lending.guests.get_mut(key).filter(|guest| guest.borrower == *borrower);
+        let waiting = self.lending.successors.get_mut(key).map(|waiting| &mut waiting.guest);
+        let guest = self.lending.guests.get_mut(key).or(waiting).filter(|guest| guest.borrower == *borrower);
         if let Some(view) = guest.and_then(|guest| guest.view.as_mut()) {
             view.user.get_or_insert_with(|| quote(user, MAX_NAME_BYTES));
         }

@@ -137,6 +137,7 @@ pub(super) fn hello(master: usize) -> SlotHello {
         is_quiet: false,
         accepts_starved: true,
         accepts_raise: true,
+        accepts_series: true,
         accepts_needs: true,
         files: None,
     }
@@ -497,6 +498,9 @@ impl SlotTestMaster {
     fn on_notice(&mut self, notice: SlotNotice, now: Time) -> bool {
         match notice {
             SlotNotice::Reserve { worker, jobs, .. } => self.worker(&worker).reserved = jobs,
+            SlotNotice::Successor { .. } | SlotNotice::SeriesStep { .. } | SlotNotice::SlotReport { .. } => {
+                unreachable!("these masters send nothing ahead")
+            }
             SlotNotice::Start { worker, order, .. } => {
                 let worker = self.worker(&worker);
                 worker.running.push(order.attempt);
