@@ -36,32 +36,40 @@ SLOW(fsync) SLOW(fdatasync) SLOW(syncfs)
 """
 
 
+def busy_share(work: float, run: Callable[[], object]) -> float:
+    """`work`: the sum of the durations of the jobs, in seconds."""
+    began = time.monotonic()
+    run()
+    return work / (WORKERS * SLOTS) / (time.monotonic() - began)
+
+
 def commands(lab: Lab, jobs: int) -> float:
-    lab.each(jobs, "--workdir=.", "sleep 0.1 # {}")
-    return jobs * 0.1
+    return busy_share(jobs * 0.1, lambda: lab.each(jobs, "--workdir=.", "sleep 0.1 # {}"))
 
 
 def files(lab: Lab, jobs: int) -> float:
     for number in range(1, jobs + 1):
         Path(f"{number}.in").write_bytes(os.urandom(4000))
-    lab.each(jobs, "--input={}.in", "--output={}.out", "sleep 0.2; cp {}.in {}.out")
-    return jobs * 0.2
+    line = "sleep 0.2; cp {}.in {}.out"
+    return busy_share(jobs * 0.2, lambda: lab.each(jobs, "--input={}.in", "--output={}.out", line))
 
 
 def calls(lab: Lab, jobs: int) -> float:
     with importlib.import_module("mutirao").Executor(to=f"127.0.0.1:{lab.port}") as pool:
-        list(pool.map(time.sleep, [0.02] * jobs))
-    return jobs * 0.02
+        # Each executor starts its own processes.
+        list(pool.map(time.sleep, [0.1] * 4 * WORKERS * SLOTS))
+        return busy_share(jobs * 0.02, lambda: list(pool.map(time.sleep, [0.02] * jobs)))
 
 
 def mixed(lab: Lab, jobs: int) -> float:
-    lab.each(jobs, "--workdir=.", "if [ $(({} % 50)) = 25 ]; then sleep 3; else sleep 0.03; fi")
-    return sum(3 if number % 50 == 25 else 0.03 for number in range(1, jobs + 1))
+    work = sum(3 if number % 50 == 25 else 0.03 for number in range(1, jobs + 1))
+    line = "if [ $(({} % 50)) = 25 ]; then sleep 3; else sleep 0.03; fi"
+    return busy_share(work, lambda: lab.each(jobs, "--workdir=.", line))
 
 
 class Row(NamedTuple):
     title: str
-    # Runs this many jobs, and returns the sum of their durations in seconds.
+    # Runs this many jobs, and returns the share of the time in which the slots were busy.
     run: Callable[[Lab, int], float]
     jobs: int
     is_lent: bool
@@ -90,8 +98,7 @@ def measure(program: str, row: Row, round_trip: float, jobs: int) -> float:
             labs = [Lab(program).start(WORKERS, SLOTS, round_trip=round_trip)]
         try:
             row.run(labs[0], 2 * WORKERS * SLOTS)
-            began = time.monotonic()
-            return row.run(labs[0], jobs) / (WORKERS * SLOTS) / (time.monotonic() - began)
+            return row.run(labs[0], jobs)
         finally:
             for lab in labs:
                 lab.stop()

@@ -61,7 +61,8 @@ impl SlotLoans {
                 borrowed.series = None;
                 borrowed.started_at = now;
                 let name = self.loan_table.borrowed_worker_name(&borrowed.lender, &worker).unwrap_or(worker.short());
-                self.begin_attempt(attempt.clone(), borrowed, &name.to_owned(), now);
+                let name = name.to_owned();
+                self.begin_attempt(attempt.clone(), borrowed, &name, now);
             }
         }
         self.links.out.notice(SlotNotice::SlotReport { worker, attempt: attempt.clone(), report });
