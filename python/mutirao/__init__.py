@@ -11,9 +11,11 @@ Importing this package also gives joblib the backend "mutirao".
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
-from . import _hooks, _joblib_hook, _sources
+from . import _aliases, _joblib_hook
+from ._code import _import_hooks, _sources
 from ._errors import ClusterError, JobError, NoWorkerError, RemoteError, SetupError, UntrustedResultError
 from ._service import Error, Request, call, method, request, serve
 
@@ -40,14 +42,15 @@ __all__ = [
 
 
 def _follow_autoreload(extension: Any) -> None:
-    from ._autoreload import follow
+    from ._code._autoreload import follow
 
     follow(extension)
 
 
+sys.meta_path.append(_aliases.Finder())
 _sources.install()
-_hooks.after_import("IPython.extensions.autoreload", _follow_autoreload)
-_hooks.after_import("joblib", _joblib_hook.register)
+_import_hooks.after_import("IPython.extensions.autoreload", _follow_autoreload)
+_import_hooks.after_import("joblib", _joblib_hook.register)
 
 
 def __getattr__(name: str) -> Any:

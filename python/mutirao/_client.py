@@ -10,13 +10,13 @@ import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from . import _software
-from ._bridge import Bridge
+from ._cluster._bridge import Bridge
+from ._cluster._keywords import with_keywords
+from ._cluster._program import program
 from ._console import note
 from ._errors import ClusterError, SetupError
 from ._executor import new_batch
-from ._keywords import with_keywords
-from ._program import program
+from ._software import _environment
 
 # The exit code of a command whose time to wait is over.
 _TIMED_OUT = 6
@@ -110,7 +110,7 @@ def _solve_first(options: dict[str, Any]) -> None:
     """What a command prints is read only at its end, so this long step is done apart to show its progress."""
     for tool in filter(options.get, ("conda", "software")):
         try:
-            _software.collect(tool, os.fspath(options[tool]), options.pop("solve_again", False))
+            _environment.collect(tool, os.fspath(options[tool]), options.pop("solve_again", False))
         except SetupError as error:
             raise ClusterError(str(error)) from None
 

@@ -41,24 +41,29 @@ from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _checkpoints, _classes, _dask, _disks, _getenv, _packages, _platforms, _sandbox, _software, _unpack
-from ._arguments import Arguments
-from ._bridge import Fields
-from ._calls import Call, Calls
+from . import _dask
+from ._cache._identity import Digest, Identities
+from ._cache._resume import ResumedCalls
+from ._cluster import _checkpoints
+from ._cluster._bridge import Fields
+from ._cluster._calls import Call, Calls
+from ._cluster._offers import Offer
+from ._cluster._shutdown import Processes
+from ._cluster._uploads import Uploads
+from ._code._context import Private
+from ._code._kit import Kit
 from ._console import note
-from ._exit import Processes
-from ._files import Files
-from ._identity import Digest, Identities
-from ._kit import Kit
-from ._merged import MergedFiles
-from ._nearby import Offer
-from ._resume import ResumedCalls
-from ._shared import Shared
-from ._surroundings import Private
-from ._uploads import Uploads
+from ._files import _disks
+from ._files._declared import Files
+from ._files._project import MergedFiles
+from ._pickling import _classes
+from ._pickling._arguments import Arguments
+from ._pickling._shared import Shared
+from ._software import _environment, _install, _packages, _platforms
+from ._worker import _environ, _sandbox
 
 if TYPE_CHECKING:
-    from ._nested import Children
+    from ._worker._nested import Children
 
     Paths = Union[str, os.PathLike[str], Iterable[Union[str, os.PathLike[str]]]]
 
@@ -229,7 +234,7 @@ class Executor(concurrent.futures.Executor):
         needs = listed(needs)
         first_call = None if initializer is None else (initializer, initargs := tuple(initargs))
         paths = _expanded(input), _expanded(dataset), None if output_dir is None else os.path.realpath(output_dir)
-        spellings = set() if environment is None else _software.spellings_of(environment)
+        spellings = set() if environment is None else _environment.spellings_of(environment)
         self._children = self._nest(needs, packages, requirements, spellings, first_call)
         if self._children:
             if any(paths) or checkpoint:
@@ -244,7 +249,7 @@ class Executor(concurrent.futures.Executor):
             return
         self._environment = None
         if environment is not None and not project:
-            self._environment = _software.Environment(os.fspath(environment), solve_again, conda is not None)
+            self._environment = _environment.Environment(os.fspath(environment), solve_again, conda is not None)
         self._mark_of = functools.cache(_disks.mark_of)
         self._has_directory = False
         self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
@@ -260,7 +265,7 @@ class Executor(concurrent.futures.Executor):
                 self._calls.home.root = merged.root
                 if environment := environment or merged.software:
                     file = os.fspath(environment)
-                    self._environment = _software.Environment(file, solve_again, conda is not None, merged.root)
+                    self._environment = _environment.Environment(file, solve_again, conda is not None, merged.root)
             self._python = "python" if self._environment else sys.executable
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
@@ -274,18 +279,18 @@ class Executor(concurrent.futures.Executor):
             elif any(paths) or checkpoint:
                 self._use(Files(self._calls.bridge, *paths, checkpoint))
             if self._environment:
-                self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _software.IMPLIED_NEEDS]
+                self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _environment.IMPLIED_NEEDS]
                 self._variables["MUTIRAO_IN_CONDA"] = "1"
             given = {*self._variables, *(self._environment.own_variables() if self._environment else ())}
             self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, given)
             self._variables.update(self._private.variables_for_start())
             self._calls.processes = Processes(self._calls.lasting_directory)
             if not self._calls.is_local:
-                self._variables[_getenv.SWITCH] = "1"
+                self._variables[_environ.SWITCH] = "1"
             if inherit_env:
                 self._calls.variables.inherit(environment is not None, batch if update else None)
             self._kit = Kit(wheels, self._may_leave_lab, self._may_leave_lab and bool(self._calls.workers()))
-            setup = {"command": [self._python, "lib/prepare.py"], "name": _unpack.digest_of(wheels)}
+            setup = {"command": [self._python, "lib/prepare.py"], "name": _install.digest_of(wheels)}
             bundles = [self._environment.bundle] if self._environment else []
             self._uploads = Uploads(self._calls, self._kit, setup, bundles)
             self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local, self._calls.home.root)
@@ -295,7 +300,7 @@ class Executor(concurrent.futures.Executor):
                 self._variables["MUTIRAO_ANSWERS"] = str(self._calls.directory)
             if update:
                 self._variables["MUTIRAO_UPDATE"] = "1"
-                versions = _unpack.digest_of(wheels or self._calls.wheels)
+                versions = _install.digest_of(wheels or self._calls.wheels)
                 if self._environment:
                     versions += self._environment.id
                 settings = (first_call, sorted((env or {}).items()), versions)
@@ -336,7 +341,7 @@ class Executor(concurrent.futures.Executor):
             raise ValueError(
                 "an executor inside a call has that call's environment; pass conda= or software= to the outer executor"
             )
-        from ._nested import Children
+        from ._worker._nested import Children
 
         paths = []
         if not present.issuperset(software):
@@ -440,7 +445,7 @@ class Executor(concurrent.futures.Executor):
                     place = str(self._calls.directory)
                     call.files = files
                     files = []
-                elif files and not project and self._calls.nearby.takes(files):
+                elif files and not project and self._calls.offers.takes(files):
                     place = Offer(self._calls.directory)
                     call.is_offered = True
                     call.files = files

@@ -16,7 +16,8 @@ import zlib
 from types import ModuleType
 from typing import Any
 
-from . import _console, _hooks
+from . import _console
+from ._code import _import_hooks
 
 _MARK = "\x1elog "
 
@@ -87,7 +88,7 @@ def apply(encoded: bytes) -> None:
             logger.addHandler(_Forwarder(logger, of_handlers))
             _yield_to_basic_config()
         for module in {name, name.partition(".")[0]} - sys.modules.keys() if level and name != "root" else ():
-            _hooks.after_import(module, _restore_levels)
+            _import_hooks.after_import(module, _restore_levels)
 
 
 def _decode(encoded: bytes) -> dict[str, _Setting]:

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from mutirao import ClusterError
-from mutirao._bridge import Fields
-from mutirao._withheld import HOW_TO_NAME
+from mutirao._cluster._bridge import Fields
+from mutirao._code._privacy import HOW_TO_NAME
 from snakemake.benchmark import BenchmarkRecord, write_benchmark_records
 from snakemake.exceptions import WorkflowError
 from snakemake.executors import local

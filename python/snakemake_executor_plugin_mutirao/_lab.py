@@ -18,10 +18,11 @@ from collections.abc import Callable, Hashable
 from pathlib import Path
 from typing import Any
 
-from mutirao import ClusterError, SetupError, _software
-from mutirao._bridge import Bridge, Fields
-from mutirao._packages import PYTHON
-from mutirao._platforms import PLATFORM
+from mutirao import ClusterError, SetupError
+from mutirao._cluster._bridge import Bridge, Fields
+from mutirao._software import _environment
+from mutirao._software._packages import PYTHON
+from mutirao._software._platforms import PLATFORM
 
 from . import ExecutorSettings
 from ._library import library_for
@@ -183,7 +184,8 @@ class Lab:
                 path.write_bytes(job.conda_env.content)
                 options.append(f"--variables-from={path}")
         try:
-            return _software.collect("software", str(step.environment), False, *options, reword=in_words_of_snakemake)
+            file = str(step.environment)
+            return _environment.collect("software", file, False, *options, reword=in_words_of_snakemake)
         except SetupError as error:
             return {"ERROR": str(error)}
 

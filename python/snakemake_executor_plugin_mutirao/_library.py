@@ -9,7 +9,7 @@ import re
 import sys
 from pathlib import Path
 
-from mutirao._installed import packages, plain
+from mutirao._software._installed import packages, plain
 
 from ._software import without_python
 from ._step import RunsHere

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from mutirao._withheld import Reasons, reasons_for
+from mutirao._code._privacy import Reasons, reasons_for
 
 from ._step import Step, is_hidden, is_index, is_within, stamp_of
 

@@ -11,7 +11,7 @@ import sys
 from types import FrameType
 from typing import Any
 
-from mutirao._sources import is_installed
+from mutirao._code._sources import is_installed
 
 # Absolute paths. They need not exist.
 paths: set[str] = set()

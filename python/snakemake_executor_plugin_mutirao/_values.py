@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from mutirao._sources import is_installed
+from mutirao._code._sources import is_installed
 from snakemake.shell import shell
 
 from . import _reads

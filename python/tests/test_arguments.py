@@ -5,9 +5,10 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from mutirao import _data, _runner
-from mutirao._arguments import Arguments
-from mutirao._kit import Kit
+from mutirao._code._kit import Kit
+from mutirao._pickling import _data
+from mutirao._pickling._arguments import Arguments
+from mutirao._worker import _runner
 
 
 class Caller:

@@ -11,7 +11,7 @@ from pathlib import Path
 import joblib
 import mutirao
 import pytest
-from mutirao import _checkpoints
+from mutirao._cluster import _checkpoints
 from nodes import PATIENCE, until
 from test_labs import labs  # noqa: F401
 from test_labs import pytestmark as in_a_sandbox

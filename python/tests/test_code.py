@@ -8,12 +8,13 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from mutirao import _disks, _versions
+from mutirao._files import _disks
+from mutirao._software import _versions
 from nodes import Nodes
 from test_executor import printed_by
 
 # Makes the workers take the caller for another machine, on which all directories have the same names and inodes.
-ELSEWHERE = "import mutirao._disks\nmutirao._disks.machine = lambda: 'another'\nmutirao._disks._network_devices = set\n"
+ELSEWHERE = "import mutirao._files._disks\nmutirao._files._disks.machine = lambda: 'another'\n"
 
 
 def run(directory: Path, files: dict[str, str], text: str, start: str = "") -> tuple[list[str], str]:
@@ -140,10 +141,10 @@ def test_a_private_cluster_follows_variables_between_calls(tmp_path: Path) -> No
 
 def test_what_a_reload_leaves_old_in_another_module_is_named(tmp_path: Path) -> None:
     text = """
-        import mutirao._kit, inner, outer
+        import mutirao._code._kit, inner, outer
         Path("inner.py").write_text("RATE = 22\\ndef same(): pass")
         importlib.reload(inner)
-        kit = mutirao._kit.Kit([])
+        kit = mutirao._code._kit.Kit([])
         kit.notice(outer)
         kit.write(Path("kit"))
     """

@@ -11,7 +11,7 @@ import cloudpickle
 import joblib
 import mutirao
 import pytest
-from mutirao import _software
+from mutirao._software import _environment
 
 pytestmark = pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba")
 
@@ -113,7 +113,7 @@ def test_only_wheels_that_are_named_hide_packages_of_the_environment(environment
     for wheel in wheels:
         with zipfile.ZipFile(wheel, "w") as archive:
             archive.writestr("any.dist-info/METADATA", "Requires-Dist: NumPy>=1\nRequires-Dist: tzdata\n")
-    solved = _software.Environment(environment(), solve_again=False)
+    solved = _environment.Environment(environment(), solve_again=False)
     solved.bundle = tmp_path
     (tmp_path / "explicit.txt").write_text("numpy-1.26-py311_0.conda\ntzdata-2026a-h1_0.conda\n")
     assert solved.lacks(wheels, ["./mine"], None) == wheels[:2]

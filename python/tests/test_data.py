@@ -13,7 +13,10 @@ import urllib.error
 
 import numpy as np
 import pytest
-from mutirao import RemoteError, UntrustedResultError, _answers, _data, _results, _runner
+from mutirao import RemoteError, UntrustedResultError
+from mutirao._cluster import _results
+from mutirao._pickling import _answers, _data
+from mutirao._worker import _runner
 
 PLAIN = [
     [None, True, 1 << 80, 0.5, 1j, "ç", b"\0", bytearray(b"a"), (1,), {2}, frozenset([3]), {"a": range(1, 9, 2)}],

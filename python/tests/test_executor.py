@@ -384,7 +384,7 @@ def test_a_master_that_is_named_and_absent_is_an_error():
 
 
 def test_the_caller_is_told_which_pythons_the_workers_have(cluster, monkeypatch):
-    monkeypatch.setattr("mutirao._packages.PYTHON", "python3-99")
+    monkeypatch.setattr("mutirao._software._packages.PYTHON", "python3-99")
     with mutirao.Executor() as pool, pytest.raises(mutirao.NoWorkerError) as raised:
         pool.submit(abs, 1).result(PATIENCE)
     assert f"python3-{sys.version_info[1]}" in str(raised.value).partition("the workers have: ")[2]

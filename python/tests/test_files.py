@@ -13,7 +13,7 @@ import joblib
 import mutirao
 import pytest
 import test_labs
-from mutirao._lookups import Lookups
+from mutirao._worker._lookups import Lookups
 from nodes import until
 from test_executor import printed_by
 
@@ -130,7 +130,7 @@ def test_a_call_makes_a_folder_whose_parent_only_the_caller_has(cluster):
 
 def test_without_a_sandbox_the_paths_in_the_code_stand_for_the_lookups_of_a_compiled_library(monkeypatch):
     monkeypatch.setitem(sys.modules, "duckdb", None)
-    monkeypatch.setattr("mutirao._sources._known", {})
+    monkeypatch.setattr("mutirao._code._sources._known", {})
     code = compile("lambda n: ('data/a.csv', f'absent/{n}.h5', '/caller/main.py')", "", "eval")
     assert Lookups().take([pickle.dumps(marshal.dumps(code))]) == ["absent"]
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
-from mutirao import _data, _frames
+from mutirao._pickling import _data, _dataframes
 
 DAYS = pd.date_range("2026-10-24", periods=3, name="day")
 NUMBERS = ["f4", "c16", "O", "Int8", "UInt64", "Float64", "boolean", "category", "Sparse[float]", "m8[ms]", "M8[s]"]
@@ -34,7 +34,7 @@ INDEXES = [
 def sent(value: object) -> Any:
     pickled, is_described = _data.dump_as_guest(value)
     assert is_described
-    return _frames.rebuild(_data.load_data(pickled))
+    return _dataframes.rebuild(_data.load_data(pickled))
 
 
 @pytest.mark.parametrize("index", INDEXES, ids=lambda index: str(index.dtype))
@@ -81,4 +81,4 @@ def test_an_inconsistent_description_is_refused() -> None:
         ("times", DAYS.to_numpy(), "dateutil/UTC"),
     ):
         with pytest.raises(_data.NotData):
-            _frames.rebuild(description)
+            _dataframes.rebuild(description)

@@ -18,7 +18,7 @@ from pathlib import Path
 import mutirao
 import pytest
 from conftest import default_port_is_taken
-from mutirao._contents import content_of
+from mutirao._files._contents import content_of
 from test_labs import pytestmark as in_labs
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
@@ -286,7 +286,7 @@ def test_a_file_that_changes_after_it_was_read_counts(run):
 
 
 def test_without_observation_the_whole_project_is_compared(run, tmp_path):
-    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['mutirao._inotify'] = None")
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['mutirao._cache._inotify'] = None")
     options = {"env": {"PYTHONPATH": str(tmp_path)}}
     shell("echo 1 > data/a; touch notes")
     first = run("os.popen('cat data/?').read()", **options)
@@ -304,7 +304,7 @@ def test_a_call_with_a_damaged_record_runs_again(run, name):
 
 
 def test_nothing_is_reused_in_a_project_that_is_too_large(run, monkeypatch):
-    monkeypatch.setattr("mutirao._freshness._MAX_ENTRIES", 1)
+    monkeypatch.setattr("mutirao._cache._freshness._MAX_ENTRIES", 1)
     assert run("1") != run("1")
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import joblib
 import mutirao
 import pytest
-from mutirao import _bridge
+from mutirao._cluster import _bridge
 from nodes import PATIENCE, until
 
 

@@ -13,8 +13,8 @@ import uuid
 import cloudpickle
 import mutirao
 import pytest
-from mutirao import _answers, _classes, _data
-from mutirao._identity import Digest, has_state
+from mutirao._cache._identity import Digest, has_state
+from mutirao._pickling import _answers, _classes, _data
 from nodes import counts, until
 
 
@@ -141,7 +141,7 @@ def test_a_digest_depends_on_the_value_and_not_on_the_process(library):
         pytest.skip(f"{library} is not installed")
     script = f"""
 import json, os, random
-from mutirao._identity import digest_of
+from mutirao._cache._identity import digest_of
 shift = [bytes(size) for size in range(random.randrange(2000))]
 {VALUES[library]}
 print(json.dumps(list(map(digest_of, values))))

@@ -66,7 +66,7 @@ def test_a_call_whose_result_may_not_be_loaded_runs_again_at_home_and_its_kind_s
         return [text for text in notes if "trust=['rui']" in text]
 
     notes = []
-    monkeypatch.setattr("mutirao._calls.note", notes.append)
+    monkeypatch.setattr("mutirao._cluster._calls.note", notes.append)
     labs.add_worker()
     with mutirao.Executor(local=True) as other, mutirao.Executor() as pool, mutirao.Executor(attempts=1) as once:
         in_the_way = other.submit(time.sleep, 3600)
@@ -117,7 +117,7 @@ def test_a_call_that_hides_a_denial_has_no_result_but_one_that_does_without_a_se
 
 def test_the_caller_is_told_which_pythons_both_labs_have(labs, monkeypatch):
     labs.add_worker()
-    monkeypatch.setattr("mutirao._packages.PYTHON", "python3-99")
+    monkeypatch.setattr("mutirao._software._packages.PYTHON", "python3-99")
     with mutirao.Executor() as pool, pytest.raises(mutirao.NoWorkerError) as raised:
         pool.submit(abs, 1).result(PATIENCE)
     assert str(raised.value).count("the workers have: ") == 2

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import mutirao
 import pytest
-from mutirao import _packages, _platforms
-from mutirao._platforms import HERE, Target
+from mutirao._software import _packages, _platforms
+from mutirao._software._platforms import HERE, Target
 from nodes import until
 
 WINDOWS = Target("windows-x86_64", 0)

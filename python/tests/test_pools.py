@@ -12,7 +12,7 @@ import dask.bag
 import joblib
 import mutirao
 import pytest
-from mutirao._results import outcome_of
+from mutirao._cluster._results import outcome_of
 from nodes import PATIENCE, until
 from test_executor import has_ended, printed_by, script
 from test_labs import pytestmark as needs_system_python
@@ -61,7 +61,7 @@ def test_dask_gets_only_plain_data_from_a_worker_that_is_not_trusted(cluster, mo
         job["RESULT"]["mutirao.origin"]["NEIGHBOUR"] = "rui"
         return outcome_of(job, *rest)
 
-    monkeypatch.setattr("mutirao._results.outcome_of", from_neighbour)
+    monkeypatch.setattr("mutirao._cluster._results.outcome_of", from_neighbour)
     with mutirao.Executor(attempts=1) as pool, dask.config.set(scheduler="processes", pool=pool):
         assert dask.delayed(abs)(-1).compute() == 1
         with pytest.raises(mutirao.UntrustedResultError):

@@ -7,7 +7,7 @@ import time
 import mutirao
 import pytest
 from mutirao import _logs
-from mutirao._keywords import with_keywords
+from mutirao._cluster._keywords import with_keywords
 from test_executor import printed_by, wheel_in
 
 

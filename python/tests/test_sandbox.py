@@ -3,7 +3,7 @@
 import mutirao
 import pytest
 import test_labs
-from mutirao import _sandbox
+from mutirao._worker import _sandbox
 
 
 def test_the_word_of_the_worker_counts_and_only_an_older_worker_is_judged_by_the_home():
@@ -19,4 +19,5 @@ def test_the_variables_of_an_executor_cannot_change_it(nodes, is_confined):
     master = nodes.master("master")
     nodes.worker(master, "worker", "--slots=1", *(["--confine"] if is_confined else []))
     with mutirao.Executor(to=master.address, env={"JOB_CONFINED": str(int(not is_confined))}) as pool:
-        assert pool.submit(eval, "__import__('mutirao._sandbox')._sandbox.IS_CONFINED").result() is is_confined
+        expression = "__import__('mutirao')._worker._sandbox.IS_CONFINED"
+        assert pool.submit(eval, expression).result() is is_confined

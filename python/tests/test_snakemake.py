@@ -21,7 +21,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from mutirao._bridge import Bridge
+from mutirao._cluster._bridge import Bridge
 from nodes import until
 
 base_tests = pytest.importorskip("snakemake.common.tests")

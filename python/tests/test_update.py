@@ -14,8 +14,8 @@ import mutirao
 import numpy as np
 import pytest
 from conftest import default_port_is_taken
-from mutirao._identity import digest_of
-from mutirao._keeper import is_locked
+from mutirao._cache._identity import digest_of
+from mutirao._cluster._supervisor import is_locked
 from nodes import until
 from sklearn.dummy import DummyClassifier
 from sklearn.model_selection import GridSearchCV
@@ -69,8 +69,8 @@ def test_calls_outlive_their_program_and_run_once(cluster, options, monkeypatch,
 
 STUDY = """
 import abc, dataclasses, enum, importlib, os, typing, helper
-from mutirao._identity import Identities
-from mutirao._kit import Kit
+from mutirao._cache._identity import Identities
+from mutirao._code._kit import Kit
 class Colour(enum.Enum):
     RED = 11
 @dataclasses.dataclass(frozen=True)

@@ -16,9 +16,9 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 
 def test_all_modules_can_be_imported() -> None:
-    for module in pkgutil.iter_modules(mutirao.__path__, "mutirao."):
+    for module in pkgutil.walk_packages(mutirao.__path__, "mutirao."):
         # That module is loaded only for a result with pandas objects.
-        if module.name != "mutirao._frames" or importlib.util.find_spec("pandas"):
+        if module.name != "mutirao._pickling._dataframes" or importlib.util.find_spec("pandas"):
             assert importlib.import_module(module.name).__doc__
 
 

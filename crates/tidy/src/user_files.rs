@@ -84,9 +84,9 @@ const PYTHON_CALLS: [&str; 10] =
     ["move", "copy2", "copyfile", "copytree", "rmtree", "rename", "unlink", "rmdir", "write_text", "write_bytes"];
 
 /// The modules that change only their scratch directories, their caches, or the directory of a call on a worker.
-const PYTHON_OWN_FILES: &str = "_answers _calls _dependencies _exit _freshness _installed _keeper _kit _lasting _local \
-    _packages _project _scratch _shared _spies _surroundings _unpack _wheels _commands _dispatch _lab _observer \
-    _returned _run_blocks _survey _workspace";
+const PYTHON_OWN_FILES: &str = "_answers _calls _context _dependencies _freshness _inputs _install _installed \
+    _journal _kit _lasting _local _packages _scratch _shared _shutdown _supervisor _tracing _wheels _commands \
+    _dispatch _lab _observer _returned _run_blocks _survey _workspace";
 
 fn no_direct_changes_in_python(source: &SourceFile) -> Vec<String> {
     let module = source.path.rsplit('/').next().unwrap_or_default().trim_end_matches(".py");

@@ -168,6 +168,6 @@ require it, with their keywords. `APPENDED` has the keys that enter a call's ide
             "{PYTHON_HEADER}SWITCHES = {switches:?}\nWITH_VALUE = {with_value:?}\nCAPABILITIES = {capabilities:?}\n\
              APPENDED: list[str] = {appended:?}\n"
         );
-        crate::cli::commands_page::compare("python/mutirao/_options.py", &module);
+        crate::cli::commands_page::compare("python/mutirao/_cluster/_options.py", &module);
     }
 }

@@ -22,10 +22,10 @@ use crate::cache::link_all;
 
 const COLLECTOR: [(&str, &str); 5] = [
     ("_errors.py", include_str!("../../../../python/mutirao/_errors.py")),
-    ("_installed.py", include_str!("../../../../python/mutirao/_installed.py")),
-    ("_platforms.py", include_str!("../../../../python/mutirao/_platforms.py")),
-    ("_wheels.py", include_str!("../../../../python/mutirao/_wheels.py")),
-    ("_snapshot.py", include_str!("../../../../python/mutirao/_snapshot.py")),
+    ("_software/_installed.py", include_str!("../../../../python/mutirao/_software/_installed.py")),
+    ("_software/_platforms.py", include_str!("../../../../python/mutirao/_software/_platforms.py")),
+    ("_software/_wheels.py", include_str!("../../../../python/mutirao/_software/_wheels.py")),
+    ("_software/_snapshot.py", include_str!("../../../../python/mutirao/_software/_snapshot.py")),
 ];
 
 /// The oldest minor version of Python 3 that can run the collector, and that workers advertise.
@@ -164,7 +164,7 @@ pub(super) fn collect_wheels(
         }
         false => "python3".into(),
     };
-    fs::create_dir(scratch.join("collector"))?;
+    fs::create_dir_all(scratch.join("collector/_software"))?;
     COLLECTOR.iter().try_for_each(|(name, text)| fs::write(scratch.join("collector").join(name), text))?;
     let sites = environment.sites();
     let withheld = Vec::from_iter(sites.iter().flat_map(|site| withheld_in(site, files)));
@@ -172,7 +172,7 @@ pub(super) fn collect_wheels(
         "overlays": environment.overlays, "project": environment.project});
     fs::write(scratch.join("request.json"), request.to_string())?;
     // `-S` keeps the environment's `.pth` files from running.
-    let start = "import sys; sys.path.insert(0, '.'); from collector._snapshot import main; main()";
+    let start = "import sys; sys.path.insert(0, '.'); from collector._software._snapshot import main; main()";
     let mut command = Command::new(python);
     let answer = reporter
         .run("packing the Python packages", command.args(["-I", "-S", "-B", "-c", start]).current_dir(scratch))?;

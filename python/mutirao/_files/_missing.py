@@ -1,0 +1,273 @@
+"""Judges what `_workdir` reports. A call that has missed something of this program runs again at *home*, which is on an
+own worker that shares the program's directory.
+
+A report may come from a neighbour, so its paths are only tested, and its modules are never imported.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import json
+import os
+import pickle
+import secrets
+import sys
+from collections.abc import Callable, Collection, Hashable, Iterable
+from importlib.machinery import all_suffixes
+
+from .._cluster._bridge import Fields
+from .._code import _sources
+from .._console import note
+from .._errors import JobError, RemoteError, name_of, remote_error
+from .._worker._workdir import Look, count_entries, is_within, names_a_server
+from . import _disks, _root
+from ._copies import fingerprint_of
+
+# The most files that one executor names as missed.
+_MAX_WARNINGS = 20
+
+
+class Home:
+    """What the calls of one executor have missed and left."""
+
+    def __init__(self) -> None:
+        # Another key gives the calls new processes.
+        self.process_key = secrets.token_hex(8)
+        # The kinds of calls that have found at home what they had missed.
+        self.kinds: set[Hashable] = set()
+        # With `project=`, the root of the project.
+        self.root = ""
+        self._harmless: set[str] = set()
+        self._last_harmless = b""
+        self._left: dict[str, None] = {}
+        self._has_told = False
+        self._warned: set[str] = set()
+        self._has_told_of_lack = False
+
+    def read(self, report: bytes, declares: Callable[[str], bool] | None = None) -> Fields:
+        """Returns `lacks`, a `Look` that would have succeeded here, with `is_inherited` if an earlier call made it.
+
+        `optional` has all such looks if the call may do without them. It also returns the files `left` and `appended`,
+        or only `is_away` if the worker has refused the call. `absolute` is the path of one of the call's own files
+        that has not led to its copy; `declares` recognises those. `is_relocated` says that such paths have worked.
+        """
+        if report == self._last_harmless:
+            return {}
+        fields: Fields = json.loads(report)
+        if "is_away" in fields:
+            return {"is_away": True}
+        known: Fields = {name: list(map(str, fields.get(name, ()))) for name in ("left", "appended")}
+        known.update({name: fields[name] for name in ("absolute", "is_relocated") if name in fields})
+        if declares and "is_relocated" not in fields:
+            used = (Look(*look) for name in ("looks", "written", "earlier") for look in fields.get(name, ()))
+            for look in used:
+                if not look.is_input and declares(os.path.normpath(look.path)) and (found := find(look)):
+                    optional = [found] if _may_be_missing(found) else []
+                    return {**known, "absolute": found.path, "lacks": found, "optional": optional}
+        if fields.get("is_substitute"):
+            _tell_of_substitute(bool(fields.get("is_copy")))
+        looks = [(Look(*look), False) for look in fields.get("looks", ())]
+        earlier = (Look(*look) for look in fields["earlier"])
+        looks += [(look, True) for look in earlier if look.fingerprint or look.path not in self._harmless]
+        missed: list[Fields] = []
+        for look, is_inherited in looks:
+            if found := find(look):
+                missed.append({"lacks": found, "is_inherited": is_inherited})
+                if not _may_be_missing(found):
+                    return {**known, **missed[-1]}
+            elif look.fingerprint and not names_a_server(look.path) and not fingerprint_of(look.path, look.pattern):
+                self._warn("copy", f"calls have used {some_of([look.path])}, whose content only their worker has")
+            elif not look.fingerprint and len(self._harmless) < 100_000:
+                self._harmless.add(look.path)
+        optional = [entry["lacks"] for entry in missed]
+        # Another worker may do better. Version control and the script only describe the run.
+        lacks = next((entry for entry in missed if not entry["lacks"].is_input and _is_data(entry["lacks"].path)), {})
+        # The caller may yet edit a file of which the worker has a copy.
+        if "looks" not in fields and not missed and not any(look.fingerprint for look, _ in looks):
+            self._last_harmless = report
+        return {**known, **lacks, "optional": optional}
+
+    def tell_of_optional(self, looks: list[Look]) -> None:
+        """Call it when the result of a call is kept that has missed these files."""
+        for look in looks:
+            how = "" if not _is_data(look.path) else f"; if it matters, {_how_to_send(look, self.root)}"
+            self._warn(look.path, f"a call looked for {some_of([look.path])}, and ran without it{how}")
+
+    def _warn(self, subject: str, text: str) -> None:
+        if subject not in self._warned and len(self._warned) < _MAX_WARNINGS:
+            self._warned.add(subject)
+            note(text if len(self._warned) < _MAX_WARNINGS else f"{text}. Further files are not named")
+
+    def retire_process_of(self, job: Fields) -> None:
+        """Keeps new calls from it, because it may have cached what it has made without a file."""
+        if job["PARAMS"]["resident"]["key"] == self.process_key:
+            self.process_key = secrets.token_hex(8)
+
+    def tell_of_lack(self, lacks: Look | None) -> None:
+        """Explains once why the other workers are idle, after a call has found at home what it had missed."""
+        if lacks and not self._has_told_of_lack:
+            self._has_told_of_lack = True
+            how = _how_to_send(lacks, self.root)
+            why = f"others {'have another version of' if lacks.fingerprint else 'lack'} {lacks.path!r}"
+            note(f"only workers that share your directory run these calls, because {why}; {how}")
+
+    def add_left(self, paths: Iterable[str]) -> None:
+        self._left.update(dict.fromkeys(paths))
+
+    def tell_of_left(self, is_last: bool) -> None:
+        """Call it when no call is open. It names the files the first time, and any further ones at the end."""
+        if self._left and (is_last or not self._has_told):
+            left, self._left = self._left, {}
+            self._has_told = True
+            note(f"calls left {some_of(left)} on their workers; pass project=True or output_dir= to get such files")
+
+
+@functools.cache
+def _tell_of_substitute(is_copy: bool) -> None:
+    if is_copy:
+        note(
+            "some calls run in their worker's own copy of your directory, where the files that they write stay; "
+            "pass project=True to give them your project"
+        )
+    else:
+        note(
+            "some calls run in a substitute directory, because their worker cannot see yours; "
+            "pass project=True to give them your project"
+        )
+
+
+def _how_to_send(look: Look, root: str) -> str:
+    """`root`: that of the project, if calls have it."""
+    if not root:
+        other = "import it in your function" if look.is_module else "send it with input= or dataset="
+        return f"pass project=True, or {other}"
+    if _root.name_in(root, look.path) is None:
+        return f"link to it from the project {root!r}, or pass its absolute path as dataset="
+    return (
+        "it was not sent, because it is an environment, is listed in .mutiraoignore, was written after the call was "
+        "submitted, or is an output of an earlier run with update=True"
+    )
+
+
+def absolute_in(report: Fields, root: str) -> str | None:
+    """The absolute path in the project that a call has used on a worker that shows the project elsewhere."""
+    lacks = report.get("lacks")
+    is_denied = report.get("is_denial") and lacks and _root.name_in(root, lacks.path) is not None
+    return str(lacks.path) if lacks and is_denied else report.get("absolute")
+
+
+def _is_data(path: str) -> bool:
+    script = os.path.abspath(getattr(sys.modules["__main__"], "__file__", None) or "")
+    return path != script and {".git", ".hg", ".svn"}.isdisjoint(path.split(os.sep))
+
+
+def _may_be_missing(look: Look) -> bool:
+    """Whether a call that has returned without this file keeps its result, if it cannot get the file.
+
+    With declared files, the caller has chosen what calls see. Otherwise only tools' own files are optional.
+    """
+    is_of_tools = os.path.basename(look.path).startswith(".") or not _is_data(look.path)
+    return look.is_optional and (is_of_tools or (look.is_input and not os.path.isdir(look.path)))
+
+
+def some_of(paths: Collection[str]) -> str:
+    """For a message."""
+    names = [os.path.normpath(path) for path in sorted(paths)[:20]]
+    with contextlib.suppress(OSError):
+        names = [name.removeprefix(os.getcwd() + os.sep) for name in names]
+    return ", ".join(map(repr, names)) + (f" and {len(paths) - 20} more" if len(paths) > 20 else "")
+
+
+def after_error(report: Fields, error: BaseException | None) -> Fields:
+    """An exception may show that a file in the result of `Home.read` was not optional after all."""
+    if not error or not report.get("optional"):
+        return report
+    lacks = max(reversed(report["optional"]), key=lambda look: _is_data(look.path))
+    if isinstance(error, OSError):
+        return {**{name: report[name] for name in report.keys() & {"absolute"}}, "lacks": lacks}
+    return report if lacks.is_input else {"lacks": lacks, **report}
+
+
+def report_of_denial(job: Fields) -> Fields:
+    """A confined worker drops the answer of a call that was denied a file, and names that file."""
+    result = job.get("RESULT")
+    path = result.get("DENIED") if isinstance(result, dict) else None
+    found = find(Look(path)) if isinstance(path, str) else None
+    return {"lacks": found, "is_denial": True} if found else {}
+
+
+def find(look: Look) -> Look | None:
+    """The look with its path on this machine, if it would have found more here."""
+    paths = _paths_of_module(look.path) if look.is_module else [os.path.normpath(os.path.expanduser(look.path))]
+    with contextlib.suppress(OSError, ValueError):
+        for path in paths:
+            if names_a_server(path) or not os.path.exists(path) or _sources.is_installed(path):
+                continue
+            if look.fingerprint:
+                return look if fingerprint_of(path, look.pattern) not in ("", look.fingerprint) else None
+            if look.entries is None and _has_no_settings(path):
+                continue
+            # On a shared disk, the file was made after the look.
+            above, mark = look.above or ("", ())
+            if is_within(path, above) and _disks.are_same(tuple(mark), _disks.mark_of(above)):
+                continue
+            if look.entries is None or count_entries(path) > look.entries:
+                return look._replace(path=path)
+    return None
+
+
+def _has_no_settings(path: str) -> bool:
+    """Libraries look for their hidden directory in order to create it. That matters only if ours has content."""
+    home = os.path.expanduser("~")
+    if not path.startswith(os.path.join(home, ".")) or not os.path.isdir(path):
+        return False
+    return os.path.relpath(path, home) in (".config", ".local", ".local/share", ".local/state") or not os.listdir(path)
+
+
+def _paths_of_module(name: str) -> list[str]:
+    parts = name.split(".")
+    if not all(part.replace("-", "_").isidentifier() for part in parts):
+        return []
+    stems = [os.path.abspath(os.path.join(entry, *parts)) for entry in sys.path if isinstance(entry, str)]
+    loaded = _sources.globals_of(name).get("__file__")
+    return [loaded] if loaded else [stem + end for stem in stems for end in (*all_suffixes(), os.sep)]
+
+
+def bound_for_home(job: Fields, need: str | None) -> Fields:
+    """The same job, which only a worker with the caller's directory and this path will run. `None`: any own one."""
+    request = base64.b64decode(job["PARAMS"]["resident"]["request"])
+    directory, files, (*others, (_, is_own, _)) = pickle.loads(request)
+    root = job["PARAMS"]["env"].get(_root.ROOT)
+    mark = _disks.mark_of(os.path.dirname(root) if root else directory)
+    request = pickle.dumps((directory, files, (*others, (mark, is_own, need))), 5)
+    return {**with_resident(job, request=base64.b64encode(request).decode()), "LOCAL": True}
+
+
+def with_resident(job: Fields, **members: object) -> Fields:
+    return {**job, "PARAMS": {**job["PARAMS"], "resident": {**job["PARAMS"]["resident"], **members}}}
+
+
+def refusal(
+    lacks: Look, error: BaseException | None, may_repeat: bool, root: str, is_declared: bool
+) -> BaseException:
+    """The exception of a call that cannot go home. `except` still catches an `OSError` or `ImportError` of its own."""
+    why = "no worker that shares your directory can run it" if may_repeat else "attempts=1 forbids a second run"
+    if lacks.is_input:
+        why = "with input=, dataset= or output_dir= it runs in a directory that has only its inputs"
+    how = _how_to_send(lacks, root)
+    if is_declared:
+        how = "calls have it, but no worker can show it at its absolute path, so use a relative one"
+    text = f"the call could not find {lacks.path!r}, and {why}; {how}"
+    if root and lacks.is_input:
+        text = f"the call could not find {lacks.path!r}; {how}"
+    if lacks.fingerprint:
+        text = f"the worker's copy of {lacks.path!r} differs from yours, and {why}; update it, or {how}"
+    if isinstance(error, (OSError, ImportError)):
+        name = error.name if isinstance(error, RemoteError) else name_of(type(error))
+        refused: BaseException = remote_error(str(name), text)
+    else:
+        refused = JobError(f"{error}: {text}" if isinstance(error, JobError) else text)
+    refused.__cause__ = error.__cause__ if error else None
+    return refused

@@ -1,0 +1,329 @@
+"""The directory in which a call runs on its worker, and the report on what the call has missed or left there.
+
+A worker does not know which files the caller has, so `_missing` judges the report.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import re
+import sys
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any, NamedTuple, Optional
+
+from .._code import _sources
+from .._files import _disks
+from . import _sandbox, _tracing
+from ._lookups import Lookups
+
+if TYPE_CHECKING:
+    from .._files._copies import Copy
+    from .._files._root import View
+
+# The mark of the caller's directory (`None` in a private cluster), whether the call has a directory of its own, and
+# the path for which it must run at home. That is empty if it only needs the directory.
+Terms = tuple[Optional[_disks.Mark], bool, Optional[str]]
+
+# A process may cache what it has made without a file, so its looks count for its later calls. It ends after this many.
+_MAX_REMEMBERED = 1000
+
+_OF_THE_SYSTEM = re.compile(r"/(etc|proc|sys|dev(?!/shm/)|run(?!/media/)|usr|lib\w*|s?bin|System|Library)(/|$)|/tmp$")
+
+
+class Look(NamedTuple):
+    # The path as the caller would have it, or the name of a module.
+    path: str
+    is_module: bool = False
+    # Whether only `input=` can provide it.
+    is_input: bool = False
+    # For a directory that was listed: how many of the caller's entries it may have had.
+    entries: int | None = None
+    # The nearest directory that the worker has, with its mark.
+    above: tuple[str, _disks.Mark] | None = None
+    # Whether the call has only asked for this file, and has not listed it or passed it to a command.
+    is_optional: bool = False
+    # For what was read in the worker's copy of the project, or listed with this pattern: what `_copies` compares.
+    fingerprint: str = ""
+    pattern: str | None = None
+
+
+class NotAtHome(OSError):
+    """The call needs another worker."""
+
+
+def is_within(path: str, directory: str) -> bool:
+    return (path + os.sep).startswith(os.path.join(directory, ""))
+
+
+def is_of_machine(path: str) -> bool:
+    """Whether it belongs to the system or to the account's caches, of which each machine has its own."""
+    return is_within(path, os.path.join(os.path.expanduser("~"), ".cache")) or bool(_OF_THE_SYSTEM.match(path))
+
+
+def names_a_server(path: str) -> bool:
+    """Windows would log in at any server that a path names, so the caller must not look at such a reported path."""
+    return os.path.normpath(path).startswith("\\") and os.path.splitdrive(path)[0] != os.path.splitdrive(os.getcwd())[0]
+
+
+def count_entries(directory: str) -> int:
+    return sum(name[0] != "." and not name.endswith(("__pycache__", ".py.code")) for name in os.listdir(directory))
+
+
+class Place:
+    def __init__(self, setup: str, modules: Collection[str], view: View | None) -> None:
+        """`modules`: where the caller has those that have travelled. `view`: the copy of its project, if any."""
+        self._view = view
+        # Whether that copy has the whole project, so that what it lacks is missing for the caller too.
+        self._is_whole = view is not None and view.declared_in is None
+        # The last absolute path in the project that has not led to the copy. A process may keep what it found there.
+        self._absolute = ""
+        self._setup = setup
+        self._modules = modules
+        self._is_confined = _sandbox.IS_CONFINED
+        # With the level between them, `..` is not the home of a confined process.
+        self._substitute = os.path.join(os.path.realpath(os.environ["RESIDENT_DIR"]), "calls", "work")
+        self._has_inputs = bool(os.environ.pop("MUTIRAO_HAS_INPUTS", ""))
+        if self._has_inputs and not self._is_whole:
+            # Modules may be among the inputs.
+            sys.path.append("")
+        self._checkpoint = os.environ.pop("MUTIRAO_CHECKPOINT", "").splitlines()
+        self._copy: Copy | None = None
+        self._wanted: object = None
+        self._callers = self._root = ""
+        self._is_home = self._is_away = self._is_own = self._is_watching = False
+        self._lookups: Lookups | None = None
+        self._pickles: Collection[bytes | str] = ()
+        self._seen: dict[tuple[_tracing.Action, str, bool], bool] = {}
+        self._left: set[str] = set()
+        self._remembered: dict[Look, None] = {}
+        self._usual_report: bytes | None = None
+
+    def enter(self, directory: str, terms: Terms, files: str, pickles: Collection[bytes | str]) -> None:
+        """Call it before each call, with the caller's directory. Raises `NotAtHome`."""
+        mark, self._is_own, need = terms
+        self._pickles = pickles
+        callers = directory
+        if self._view:
+            # The copy may cover the root, so only the directory above it shows whether this is the caller's disk.
+            directory = os.path.dirname(self._view.root)
+        if (directory, mark) != self._wanted:
+            self._wanted = directory, mark
+            self._choose(directory, mark)
+        is_outside = need and not is_within(need, directory)
+        self._is_away = need is not None and (not self._is_home or bool(is_outside) and not os.path.lexists(need))
+        if self._is_away:
+            raise NotAtHome(need or directory)
+        if self._view:
+            self._move_to(self._view.directory_for(callers))
+            self._callers = self._view.root if self._is_whole else self._root
+            self._root = self._view.path if self._is_whole else self._root
+        elif self._is_own:
+            self._move_to(os.path.join(files, "work"))
+        if self._is_watching and not self._lookups:
+            _tracing.install(self._observe)
+            if self._is_whole and self._root != self._callers:
+                _tracing.install(self._observe_root, with_all_reads=True)
+            self._lookups = Lookups()
+        if self._copy:
+            self._copy.begin_call()
+
+    def _choose(self, directory: str, mark: _disks.Mark | None) -> None:
+        # A confined process would be blamed for a look above its project.
+        own = () if self._view and self._is_confined else _disks.mark_of(directory)
+        self._callers = directory
+        self._usual_report = None
+        self._is_home = _disks.are_same(own, own if mark is None else mark)
+        is_same_machine = self._is_home and (mark is None or own[0] == mark[0])
+        self._is_watching = self._is_own or self._is_confined or not is_same_machine
+        if self._view:
+            return
+        if not self._is_home and not self._copy:
+            from .._files._copies import copy_at
+
+            self._copy = copy_at(directory)
+        if own:
+            self._move_to(directory)
+        else:
+            os.makedirs(self._substitute, exist_ok=True)
+            self._move_to(self._substitute)
+
+    def _move_to(self, directory: str) -> None:
+        os.chdir(directory)
+        self._root = os.environ["PWD"] = os.getcwd()
+
+    def _observe(self, action: _tracing.Action, path: str, has_worked: bool, is_fatal: bool = False) -> None:
+        if self._is_watching and "__pycache__" not in path:
+            whole = path if action == "import" else os.path.abspath(path)
+            if self._is_whole and is_within(whole, self._root) and not is_fatal:
+                return
+            is_relative = not os.path.isabs(path) and is_within(os.getcwd(), self._root)
+            self._seen[action, whole, has_worked] = is_relative
+            if action == "append" and has_worked and not os.path.getsize(path):
+                # The caller's file may have content.
+                self._seen["read", whole, False] = is_relative
+
+    def _observe_root(self, action: _tracing.Action, path: str, has_worked: bool) -> None:
+        if action != "mention" and is_within(path, self._callers) and not _sources.is_installed(path):
+            self._absolute = path
+
+    def notice(self, error: BaseException) -> None:
+        """Compiled libraries open files unseen, but name them in their errors."""
+        with contextlib.suppress(Exception):
+            if isinstance(error, ModuleNotFoundError) and error.name:
+                self._observe("import", error.name, False)
+            elif isinstance(error, OSError) and self._is_watching and not self._is_away:
+                in_text = re.findall(r"'([^']+)'", str(error)) or [str(error)]
+                named = [error.filename, error.filename2] if error.filename else in_text
+                for path in map(os.fsdecode, filter(None, named)):
+                    if self._is_whole and self._root != self._callers:
+                        self._observe_root("read", path, False)
+                    if not os.path.lexists(path):
+                        self._observe("read", path, False, is_fatal=True)
+                    if error.errno == errno.EROFS or not os.path.isdir(os.path.dirname(path) or "."):
+                        self._observe("write", path, False, is_fatal=True)
+
+    def flush_open_outputs(self) -> bool:
+        """Returns whether there are any, such as a log. Later calls of this process would write to them in vain."""
+        if not self._is_own:
+            return False
+        has_some = False
+        for file in list(_tracing.writers):
+            # It may be closed, or have a descriptor as its name.
+            with contextlib.suppress(OSError, TypeError, ValueError):
+                if is_within(os.path.abspath(os.fsdecode(file.name)), self._root):
+                    file.flush()
+                    has_some = True
+        return has_some
+
+    def remembers_too_much(self) -> bool:
+        is_spent = len(self._remembered) > _MAX_REMEMBERED or self._absolute
+        return bool(is_spent) and "L" in os.environ.get("RESIDENT_FRAMES", "")
+
+    def leave(self) -> bytes:
+        """Call it after each call. Returns the report for its answer."""
+        if self._is_away:
+            return encode({"is_away": True})
+        if not self._is_watching:
+            return b""
+        with contextlib.suppress(OSError):
+            self._add_lookups()
+        if self._is_own:
+            # Windows would not let the worker remove the directory.
+            os.chdir(self._setup)
+        elif self._root == self._substitute:
+            with contextlib.suppress(OSError):
+                self._find_new_files()
+        in_copy = self._copy.end_call() if self._copy else []
+        if not self._seen and not in_copy and not self._view and self._usual_report is not None:
+            return self._usual_report
+        seen, self._seen = self._seen, {}
+        report: dict[str, Any] = {"is_substitute": not self._is_home and not self._is_own}
+        report["is_copy"] = report["is_substitute"] and self._root != self._substitute
+        report.update(looks=in_copy, left=[], appended=[], written=[], earlier=list(self._remembered))
+        if self._view and not self._is_whole:
+            report["is_relocated"] = True
+        if self._absolute:
+            report["absolute"] = self._absolute
+        for (action, path, has_worked), is_relative in list(seen.items()):
+            with contextlib.suppress(OSError, ValueError):
+                self._add(report, action, path, has_worked, is_relative)
+        # The next call may get a newer copy of the project.
+        self._remembered.update({look: None for look in report["looks"] if not (self._is_whole and look.is_input)})
+        report["written"] = list(set(report["written"]))
+        self._usual_report = encode({"earlier": list(self._remembered)}) if self._remembered else b""
+        return encode(report)
+
+    def _add_lookups(self) -> None:
+        pickles = None if self._is_home or self._is_own else self._pickles
+        missing = self._lookups.take(pickles) if self._lookups else []
+        if missing is None:
+            self._observe("read", self._root, False)
+        for path in missing or ():
+            self._observe("read", path, False)
+
+    def _find_new_files(self) -> None:
+        """What compiled code has made, such as an empty database, may stand in for something of the caller."""
+        if os.stat(self._root).st_mtime_ns:
+            # Any further change shows, however coarse the clock is.
+            os.utime(self._root, (0, 0))
+            for name in set(os.listdir(self._root)) - self._left:
+                self._left.add(name)
+                path = os.path.join(self._root, name)
+                if ("write", path, True) not in self._seen or os.path.isdir(path):
+                    self._seen["write", path, True] = self._seen["test", path, False] = True
+
+    def _add(
+        self, report: dict[str, Any], action: _tracing.Action, path: str, has_worked: bool, is_relative: bool
+    ) -> None:
+        is_inside = is_within(path, self._root)
+        if action == "import":
+            report["looks"].append(Look(path, is_module=True))
+            return
+        if is_inside and self._is_home and not self._is_own:
+            return
+        if action in ("write", "append") and not has_worked:
+            if os.path.lexists(path):
+                # The call has made the missing parent and tried again, as `Path.mkdir(parents=True)` does.
+                return
+            path = os.path.dirname(path)
+        looks = self._looks_at(path, is_relative)
+        if has_worked and action in ("write", "append"):
+            if self._is_own and is_inside:
+                if action == "append":
+                    report["appended"].append(os.path.relpath(path, self._root).replace(os.sep, "/"))
+            elif looks and (is_inside or looks[0].path != path) and looks[0].path[0] != "~" and os.path.lexists(path):
+                report["left"].append(looks[0].path)
+            elif self._is_own and not self._is_home:
+                report["written"] += self._looks_at(os.path.dirname(path), False)
+            return
+        is_chosen = self._is_own and is_inside and (path != self._root or self._has_inputs)
+        if is_chosen and action in ("test", "list", "name") and os.path.lexists(path):
+            # The call has made it, or lists the inputs that the caller has chosen.
+            return
+        if action == "list" and has_worked:
+            is_unrelated = is_within(path, os.path.dirname(self._root)) and self._root != self._callers
+            looks = [look._replace(entries=0 if is_unrelated else count_entries(path)) for look in looks]
+        report["looks"] += [look._replace(is_optional=action in ("test", "read")) for look in looks]
+
+    def _looks_at(self, path: str, is_relative: bool) -> list[Look]:
+        """What the call may have meant by a path of this machine."""
+        if any(is_within(path, os.path.normpath(os.path.join(self._root, top))) for top in self._checkpoint):
+            # The caller's file of that name is no state of this call.
+            return []
+        is_elsewhere = self._is_own or self._root == self._substitute
+        # At the caller's own path, an absolute one means what it says.
+        is_near = is_within(path, self._root if self._is_whole else os.path.dirname(self._root))
+        if is_elsewhere and (is_relative or is_near and (self._is_whole or not self._view)):
+            return [Look(_moved(path, self._root, self._callers), is_input=self._is_own)]
+        if any(is_within(path, os.path.join(self._setup, name)) for name in ("lib", "site")):
+            return []
+        home = os.path.expanduser("~")
+        if self._is_confined and is_within(path, home):
+            return [] if is_of_machine(path) else [Look(_moved(path, home, "~"))]
+        if is_within(path, os.path.dirname(os.path.dirname(self._setup))):
+            if is_within(path, sys.prefix):
+                # A conda environment is a setup too.
+                return []
+            copies = os.path.join(self._setup, "modules")
+            places = {place: os.path.join(copies, re.split(r"[/\\]", place)[-1]) for place in self._modules}
+            meant = [place for place in places if is_within(path, places[place])] or places
+            return list({Look(_moved(path, places[place], place)) for place in meant})
+        if _sources.is_installed(path) or is_of_machine(path) and not is_within(path, self._callers):
+            return []
+        above = path
+        while not self._is_confined and not os.path.isdir(above) and above != os.path.dirname(above):
+            above = os.path.dirname(above)
+        # A confined process would be blamed for a look at that directory.
+        look = Look(path, above=None if self._is_confined else (above, _disks.mark_of(above)))
+        return [look, look._replace(path=_moved(path, home, "~"))] if is_within(path, home) else [look]
+
+
+def _moved(path: str, here: str, there: str) -> str:
+    return f"{there}/{os.path.relpath(path, here).replace(os.sep, '/')}"
+
+
+def encode(report: dict[str, Any]) -> bytes:
+    return json.dumps(report).encode()
