@@ -205,6 +205,12 @@ fn a_partly_failed_run_is_repeated_on_the_old_files_or_refused() {
     let batch = output.split(' ').find(|word| word.starts_with("each-")).unwrap();
     assert_eq!(project.sh(0, &format!("$0 batch undo {batch} >/dev/null; cat x/r y/r")), "0 0");
 
+    // A run was killed between removing a result and restoring the old version.
+    project.sh(1, &format!("{start} --again"));
+    project.sh(0, r#"sed -i 's/"stage":{"Saved"/"is_taken_back":true,&/' ../*/saved/*.edits/*; rm x/r"#);
+    project.sh(0, &format!("{repair}; {fit}"));
+    assert_eq!(project.sh(0, "cat x/r y/r"), "0 2 0 2");
+
     for (obstacle, cause) in
         [("echo mine >> x/r", "changed since"), ("$0 trash empty", "cannot be restored"), (next_day, "20 h ago")]
     {
@@ -224,6 +230,12 @@ fn a_partly_failed_run_is_repeated_on_the_old_files_or_refused() {
     project.sh(1, &format!("echo 'test $1 != ./b && echo new >> $1' > append; {append} ./a ./b ./d/c"));
     assert_contains(&project.sh(0, &format!("{append} ./a b d//c")), r#"outdated by changes to "append""#);
     assert_eq!(project.sh(0, "cat a b d/c"), "1 old 2 new 3 new");
+
+    // So does the command that collects such a run.
+    let later = "$0 each --input . --output . --batch later 'sh later {}' ::: a b";
+    project.sh(1, &format!("echo 'test $1 = a && echo old >> $1' > later; {later}"));
+    project.sh(0, &format!("echo 'echo new >> $1' > later; {}", later.replace("--batch", "--detach --batch")));
+    assert_contains(&project.sh(0, "$0 batch results later --wait; true"), r#"outdated by changes to "later""#);
 }
 
 #[test]

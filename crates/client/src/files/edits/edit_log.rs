@@ -63,6 +63,9 @@ pub(super) struct EditJob {
     /// What had changed when a later run kept the job, as in a message.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub outdated_by: BTreeSet<String>,
+    /// Whether a later run has begun to take its changes back. If that was killed, files may be missing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_taken_back: bool,
 }
 
 #[derive(Clone, Default, Deserialize, Serialize)]

@@ -176,7 +176,9 @@ impl EditHistory {
         for edit in earlier.edits() {
             let found = self.version_after(edit);
             let is_undone = found.matches(edit.from);
-            let is_left = !is_undone && self.results[&*edit.path].iter().any(|result| result.matches(found));
+            let awaits_old_version = earlier.is_taken_back && found == FileVersion::Absent;
+            let is_result = self.results[&*edit.path].iter().any(|result| result.matches(found));
+            let is_left = !is_undone && (is_result || awaits_old_version);
             if !is_left {
                 files.changed.push(edit.path.0.clone());
             }

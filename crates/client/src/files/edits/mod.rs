@@ -296,6 +296,7 @@ impl EditTracker {
     ) -> io::Result<Option<Vec<PathBuf>>> {
         let take = |edits: &'a EditTracker| Some((edits, locked(&edits.0).accepted.remove(id.as_str())?));
         let Some((edits, job)) = all.into_iter().find_map(take) else { return save() };
+        locked(&edits.0).recall_outdated(&job.run);
         locked(&edits.0).store(EditJob { stage: SaveStage::Saving(saved.files.log_id()), ..job.clone() });
         let merged = save()?;
         let stage = merged.as_ref().map_or(SaveStage::Awaited, |merged| {
@@ -353,6 +354,17 @@ pub fn outdated_by_retry(
 }
 
 impl EditTrackerState {
+    /// Lets a command that collects the jobs of a `run` give that run's warning, which it may not have lived to print.
+    fn recall_outdated(&mut self, run: &str) {
+        if self.run.id == run || self.outcome.outdated > 0 {
+            return;
+        }
+        for job in self.log.jobs.values().filter(|job| job.run == run && !job.outdated_by.is_empty()) {
+            self.outcome.outdated += 1;
+            self.outcome.changes.extend(job.outdated_by.iter().cloned());
+        }
+    }
+
     /// The record for the next job, which has no id yet.
     fn describe(&mut self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> EditJob {
         let cwd = canonical(Path::new("."));
@@ -381,6 +393,7 @@ impl EditTrackerState {
             named: NamedPaths::of(candidate.line, candidate.project).read().map(digest_of).collect(),
             stage: SaveStage::Awaited,
             outdated_by: BTreeSet::new(),
+            is_taken_back: false,
         }
     }
 
@@ -403,7 +416,7 @@ impl EditTrackerState {
             changes = &self.history.changed_inputs(earlier, new) | &earlier.outdated_by;
             changes.extend(files.changed.first().map(|path| format_paths([path])));
             changes.extend(has_dependencies.then(|| "any of their dependencies".to_owned()));
-            !changes.is_empty()
+            !changes.is_empty() || earlier.is_taken_back
         };
         let verdict =
             decide(repetition, FinishedJob { effect: files.effect, files: files.state, is_changed, is_recent });
@@ -429,7 +442,8 @@ impl EditTrackerState {
 
     /// Takes back what these jobs have changed, apart from the files that are no longer as they left them. That counts
     /// as part of their run, so an undo of any later run that continues it ends at the original files.
-    fn take_back(&self, jobs: &[&(EditJob, Judgement)], saved: &mut SavedOutputs) -> Result<(), RepeatRefusal> {
+    fn take_back(&mut self, jobs: &[&(EditJob, Judgement)], saved: &mut SavedOutputs) -> Result<(), RepeatRefusal> {
+        jobs.iter().for_each(|(job, _)| self.log.add(EditLogLine::Job(EditJob { is_taken_back: true, ..job.clone() })));
         let first = &jobs[0].0;
         let batch = self.batch_of(first);
         let files = UserFiles::default();
