@@ -361,7 +361,7 @@ large_software() {
     needs_namespaces
     has micromamba || skip "needs micromamba"
     micromamba create -y -q -p "$work/pixi" -c conda-forge pixi
-    PATH=$PATH:$work/pixi/bin MUTIRAO_LARGE_SOFTWARE=1 python_package -n 0 -k "test_software.py and (pixi or conda) or managed_project"
+    PATH=$PATH:$work/pixi/bin MUTIRAO_LARGE_SOFTWARE=1 python_package -n 0 -k "test_software.py and (pixi or conda) or managed_project or examples_in_a_lab"
 }
 
 snakemake_plugin() {

@@ -15,7 +15,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from . import _aliases, _joblib_hook
-from ._code import _import_hooks, _sources
+from ._code import _attributes, _import_hooks, _sources
 from ._errors import ClusterError, JobError, NoWorkerError, RemoteError, SetupError, UntrustedResultError
 from ._service import Error, Request, call, method, request, serve
 
@@ -48,7 +48,8 @@ def _follow_autoreload(extension: Any) -> None:
 
 
 sys.meta_path.append(_aliases.Finder())
-_sources.install()
+_sources.install(_attributes.follow_import)
+_attributes.install()
 _import_hooks.after_import("IPython.extensions.autoreload", _follow_autoreload)
 _import_hooks.after_import("joblib", _joblib_hook.register)
 

@@ -12,9 +12,9 @@
                                              to another master --answer--> prints the output, loads the result (a large
     `Call.result()` <----------------------------------------------------- one after a DOWNLOAD), sends the next call
 
-`Calls._open` has every call that has not ended, and whoever takes one out ends its future. Callbacks of futures run on
-the thread "mutirao", which must never wait for an answer, because only it reads them. The thread "mutirao-watch" asks
-the master why no call ends, and a timer flushes requests that were gathered.
+`Calls._open` has every call that has not ended, and whoever takes one out ends its future. The thread "mutirao" must
+never wait for an answer, because only it reads them, so it passes the user's callbacks to "mutirao-callbacks". The
+thread "mutirao-watch" asks the master why no call ends, and a timer flushes requests that were gathered.
 
 `Executor._lock` guards pickling and the sets. `Bridge.lock` guards the queues and the pipe, and is taken second.
 """
@@ -37,12 +37,13 @@ import time
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from multiprocessing.context import BaseContext
 from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
 from . import _dask
-from ._cache._identity import Digest, Identities
+from ._cache._identity import Digest, Identities, Identity, digest_of
 from ._cache._resume import ResumedCalls
 from ._cluster import _checkpoints
 from ._cluster._bridge import Fields
@@ -52,12 +53,14 @@ from ._cluster._shutdown import Processes
 from ._cluster._uploads import Uploads
 from ._code._context import Private
 from ._code._kit import Kit
+from ._code._setup import Setup
 from ._console import note
 from ._files import _disks
 from ._files._declared import Files
 from ._files._project import MergedFiles
 from ._pickling import _classes
 from ._pickling._arguments import Arguments
+from ._pickling._pickler import with_remedies
 from ._pickling._shared import Shared
 from ._software import _environment, _install, _packages, _platforms
 from ._worker import _environ, _sandbox
@@ -68,6 +71,7 @@ if TYPE_CHECKING:
     Paths = Union[str, os.PathLike[str], Iterable[Union[str, os.PathLike[str]]]]
 
 _T = TypeVar("_T")
+_Init = TypeVar("_Init", bound=Callable[..., None])
 
 _DAY_MS = 24 * 3600 * 1000
 
@@ -79,6 +83,18 @@ _SETUP_MS = 3600 * 1000
 _INITIALIZED_IDLE = 600
 
 _NAME = re.compile(r"[\w-]{1,64}", re.ASCII)
+
+
+def _with_standard_order(init: _Init) -> _Init:
+    """`ProcessPoolExecutor` takes `mp_context` as its second argument, before the initializer."""
+
+    @functools.wraps(init)
+    def accept(self: object, *args: Any, **kwargs: Any) -> None:
+        has_none = len(args) > 1 and args[1] is None and ("initializer" in kwargs or any(map(callable, args[2:3])))
+        has_context = has_none or (len(args) > 1 and isinstance(args[1], BaseContext))
+        init(self, *args[:1], *args[1 + has_context :], **kwargs)
+
+    return cast(_Init, accept)
 
 
 class Executor(concurrent.futures.Executor):
@@ -95,7 +111,8 @@ class Executor(concurrent.futures.Executor):
         mp_context: Has no effect, because the workers start the processes. Nor has `context`, which is loky's name.
         project: Whether calls run in a copy of this program's project, with its environment, as with `--project`. Their
             changes are merged back before their futures are done. A path names the root. It implies `local`.
-        neighbours: Whether neighbours may get that project and run the calls.
+        neighbours: Whether neighbours may get that project, and the attributes that this program has changed in its
+            modules. Otherwise calls that have either stay in the lab.
         packages: What the functions need, as pip takes it, such as `"numpy"` or `"./mylib"`.
         requirements: A file that lists more of that.
         conda: The file of a conda environment in which the calls run. It gets this program's version of Python.
@@ -129,6 +146,7 @@ class Executor(concurrent.futures.Executor):
         SetupError: The packages or the environment cannot be collected.
     """
 
+    @_with_standard_order
     def __init__(
         self,
         max_workers: int | None = None,
@@ -189,8 +207,9 @@ class Executor(concurrent.futures.Executor):
         if conda is not None and software is not None:
             raise ValueError("pass either conda= or software=, not both")
         environment = software if conda is None else conda
-        if neighbours and (not project or local):
-            raise ValueError("neighbours=True shares the project, so it needs project=, and excludes local=True")
+        if neighbours and local:
+            raise ValueError("pass either neighbours=True or local=True, not both")
+        self._shares_attributes = neighbours
         if project and output_dir is not None:
             raise ValueError("pass either project= or output_dir=; a project gets files where calls write them")
         local = local or bool(project) and not neighbours
@@ -277,7 +296,7 @@ class Executor(concurrent.futures.Executor):
                 self._use(merged)
                 merged.start(self._environment, self._calls.has_own_path)
             elif any(paths) or checkpoint:
-                self._use(Files(self._calls.bridge, *paths, checkpoint))
+                self._use(Files(self._calls.bridge, *paths, checkpoint, update))
             if self._environment:
                 self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _environment.IMPLIED_NEEDS]
                 self._variables["MUTIRAO_IN_CONDA"] = "1"
@@ -294,8 +313,9 @@ class Executor(concurrent.futures.Executor):
             bundles = [self._environment.bundle] if self._environment else []
             self._uploads = Uploads(self._calls, self._kit, setup, bundles)
             self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local, self._calls.home.root)
+            self._setup = Setup(self._kit, self._arguments.whole, Digest if update else None)
             if initializer is not None:
-                self._kit.initializer = self._arguments.whole((initializer, tuple(initargs)))
+                self._kit.initializer = with_remedies(lambda: self._arguments.whole(first_call), first_call)
             if self._calls.shares_directory:
                 self._variables["MUTIRAO_ANSWERS"] = str(self._calls.directory)
             if update:
@@ -304,7 +324,7 @@ class Executor(concurrent.futures.Executor):
                 if self._environment:
                     versions += self._environment.id
                 settings = (first_call, sorted((env or {}).items()), versions)
-                self._identities = Identities(self._kit, settings, self._calls.is_local)
+                self._identities = Identities(self._kit, self._setup, settings, self._calls.is_local)
         except BaseException:
             self.shutdown()
             raise
@@ -406,7 +426,7 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             if self._calls._is_closed:
                 raise RuntimeError("cannot share a value after shutdown")
-            handle = (self._children or self._arguments).share(value)
+            handle = with_remedies(lambda: (self._children or self._arguments).share(value), value)
             if self._identities:
                 handle._identity = Digest(value)
             return handle
@@ -426,17 +446,18 @@ class Executor(concurrent.futures.Executor):
                 project = self._calls.files
                 if project and project.refresh(self._calls._open):
                     self._uploads.begin_with(project.uploaded)
-                pickled, files = self._arguments.call((fn, args, kwargs), parts)
+                whole = fn, args, kwargs
+                pickled, files = with_remedies(lambda: self._arguments.call(whole, parts), whole)
+                self._setup.follow()
                 if project and (mentions := self._arguments.mentions):
                     for text in self._kit.sources() if self._kit.has_changed else ():
                         mentions.see_shared(text)
                     call.snapshot = project.uploaded
                     call.names_root = mentions.is_in_call or mentions.is_in_shared
+                self._follow_kit()
                 named: object = None
                 if self._identities and isinstance(self._calls, ResumedCalls):
-                    identity = self._identities.of((fn, args, kwargs, _directory(), project and project.digest()))
-                    identity = identity._replace(digest=self._calls.variables.identity(identity.digest))
-                    self._follow_kit()
+                    identity = self._identify(self._identities, self._calls, (*whole, _directory()))
                     claimed = self._calls.claim(call, identity, self._job, _directory())
                     named = claimed, identity.paths, _classes.report(identity.classes)
                 place = None
@@ -450,7 +471,6 @@ class Executor(concurrent.futures.Executor):
                     call.is_offered = True
                     call.files = files
                     files = []
-                self._follow_kit()
                 uploaded = self._uploads.set_with(files)
                 setup = self._uploads.setup
                 private = self._private.present()
@@ -487,8 +507,27 @@ class Executor(concurrent.futures.Executor):
             raise
         return call
 
+    def _identify(self, identities: Identities, calls: ResumedCalls, call: tuple[object, ...]) -> Identity:
+        """The contents of declared files do not count if they have a manifest. In release 0.6.0 they did."""
+        files = calls.files
+        inputs = files and files.digest()
+        if not files or files.manifest() is None:
+            identity = identities.of((*call, inputs))
+        else:
+            identity = identities.of((*call, files.has_directory))._replace(former=(), inputs=digest_of(inputs)[:6])
+            if calls.has_jobs_without_manifest:
+                earlier = identities.of((*call, inputs))
+                identity = identity._replace(former=(earlier.digest, *earlier.former))
+        digest, *former = map(calls.variables.identity, (identity.digest, *identity.former))
+        return identity._replace(digest=digest, former=tuple(former))
+
     def _follow_kit(self) -> None:
-        """Keeps all further calls in the lab once the kit has a withheld file."""
+        """Keeps all further calls in the lab once the kit has a withheld file, or an attribute that may be a secret."""
+        if self._may_leave_lab and self._setup.names and not self._shares_attributes and "LOCAL" not in self._job:
+            self._job["LOCAL"] = True
+            why = f"this program has changed {', '.join(self._setup.names[:5])}, which may be secret"
+            how = "neighbours=True lets neighbours get that"
+            self._calls.note_if_shared(f"the calls stay in this lab, because {why}; {how}")
         if self._may_leave_lab and not self._kit.may_leave_lab:
             self._job["LOCAL"] = True
 
@@ -529,7 +568,7 @@ class Executor(concurrent.futures.Executor):
             self._calls.give_up(list(calls.values()))
             raise
         results = _in_order(self._calls, calls, unsent if buffersize else iter(()), until)
-        return results if chunksize == 1 else (value for chunk in results for value in chunk)
+        return results if chunksize == 1 else _flattened(results)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Takes no more calls. `cancel_futures` cancels those that have not started.
@@ -557,9 +596,19 @@ def _in_order(owner: Calls, calls: dict[int, Call], unsent: Iterator[Call], unti
                 return
             calls[place].exception(None if until is None else until - time.monotonic())
             calls.update(enumerate(itertools.islice(unsent, 1), place + len(calls)))
+            # The result is to be freed as soon as the program drops it.
+            while isinstance(owner, Calls) and calls[place].held_during == owner.bridge.handled:
+                time.sleep(0)
             yield calls.pop(place).result()
     finally:
         owner.give_up(list(calls.values()))
+
+
+def _flattened(chunks: Iterator[list[_T]]) -> Iterator[_T]:
+    for chunk in chunks:
+        chunk.reverse()
+        while chunk:
+            yield chunk.pop()
 
 
 def _call_each(fn: Callable[..., _T], chunk: list[tuple[Any, ...]]) -> list[_T]:

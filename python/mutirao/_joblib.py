@@ -92,6 +92,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         if count == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         self._pool()._calls.set_limit(self._options.get("max_workers") or (n_jobs if n_jobs in (1, count) else None))
+        if not self._pool()._children:
+            self._pool()._setup.renew()
         self.parallel = parallel
         if self._options.get("checkpoint") and parallel is not None:
             # The calls of one batch would load each other's checkpoints.

@@ -8,12 +8,12 @@ import subprocess
 import sys
 import time
 import unittest
-import weakref
+from pathlib import Path
 
 import mutirao
 import pytest
 from mutirao._errors import RemoteTraceback
-from nodes import PATIENCE, until
+from nodes import PATIENCE
 
 if sys.version_info[:2] != (3, 11):
     pytest.skip("the tests are those of Python 3.11", allow_module_level=True)
@@ -26,8 +26,9 @@ suite = importlib.import_module("test.test_concurrent_futures" if IS_DEBIANS els
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
-PRIVATE = "it reads private attributes of ProcessPoolExecutor: its child processes, queues or threads"
-CANNOT_APPLY = {
+# Each test that the executor does not pass as it is, with the row of the manual's table that explains why.
+PRIVATE, CRASH, UNPICKLING = "Private attributes", "A process dies", "A call or result cannot be unpickled"
+DIFFERENCES = {
     "test_processes_terminate": PRIVATE,
     "test_context_manager_shutdown": PRIVATE,
     "test_del_shutdown": PRIVATE,
@@ -36,17 +37,23 @@ CANNOT_APPLY = {
     "test_saturation": PRIVATE,
     "test_idle_process_reuse_one": PRIVATE,
     "test_idle_process_reuse_multiple": PRIVATE,
-    "test_killed_child": "it expects that one dead process breaks the whole pool",
     "test_max_tasks_per_child": PRIVATE,
     "test_max_tasks_per_child_defaults_to_spawn_context": PRIVATE,
-    "test_max_workers_too_large": "it is about a limit of ProcessPoolExecutor on Windows",
+    "test_killed_child": CRASH,
+    "test_max_workers_too_large": "`max_workers`",
+    "test_initializer": "The initializer raises",
 }
+
+
+def test_the_manual_lists_each_difference():
+    manual = (Path(__file__).parents[2] / "docs/reference/python.md").read_text()
+    assert [row for row in {*DIFFERENCES.values(), UNPICKLING} if f"\n| {row} |" not in manual] == []
 
 
 def run_script(option, script):
     """Takes the place of `assert_python_ok`, whose scripts import the pool from the standard library."""
-    script = script.replace("from concurrent.futures import executor_type", "from mutirao import Executor")
-    script = script.replace("executor_type", "Executor").replace("test.test_concurrent_futures", suite.__name__)
+    script = script.replace("from concurrent.futures import Executor", "from mutirao import Executor")
+    script = script.replace("test.test_concurrent_futures", suite.__name__)
     command = [sys.executable, option, f"import sys; sys.path.append({DIRECTORY!r})\n{script}"]
     done = subprocess.run(command, capture_output=True, timeout=PATIENCE)
     assert done.returncode == 0, done.stderr
@@ -55,20 +62,16 @@ def run_script(option, script):
 
 @pytest.fixture(autouse=True)
 def adapted_suite(request, monkeypatch):
-    if request.node.name in CANNOT_APPLY:
-        pytest.skip(CANNOT_APPLY[request.node.name])
+    if request.node.name in DIFFERENCES and request.cls is not TestInitializer:
+        pytest.skip(DIFFERENCES[request.node.name])
     monkeypatch.setattr(suite, "assert_python_ok", run_script)
-    # A process that dies fails its own call, and does not break the pool.
-    monkeypatch.setattr(suite, "BrokenProcessPool", mutirao.JobError)
     # `test_traceback` knows the private class of the cause, and the attribute with its text.
     monkeypatch.setattr(suite.futures.process, "_RemoteTraceback", RemoteTraceback)
     monkeypatch.setattr(RemoteTraceback, "tb", property(str), raising=False)
 
 
 class Ours(suite.ExecutorMixin, unittest.TestCase):
-    @staticmethod
-    def executor_type(*arguments, mp_context=None, **options):
-        return mutirao.Executor(*arguments, **options)
+    executor_type = mutirao.Executor
 
     def get_context(self):
         return multiprocessing.get_context()
@@ -78,7 +81,6 @@ class TestInitializer(suite.InitializerMixin, Ours):
     pass
 
 
-@pytest.mark.skip("it expects that one process which cannot initialize breaks the whole pool")
 class TestFailingInitializer(suite.FailingInitializerMixin, Ours):
     pass
 
@@ -102,12 +104,7 @@ class TestAsCompleted(suite.AsCompletedTests, Ours):
 
 
 class TestExecutor(suite.ProcessPoolExecutorTest, Ours):
-    def test_free_reference(self):
-        """The original does not wait for the thread that has delivered the result to let go of it."""
-        for result in self.executor.map(suite.make_dummy_object, range(10)):
-            reference = weakref.ref(result)
-            del result
-            until("the result is freed", lambda reference=reference: reference() is None)
+    pass
 
 
 class TestDeadlock(suite.ExecutorDeadlockTest, Ours):

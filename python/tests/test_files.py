@@ -198,9 +198,13 @@ def test_home_is_the_own_worker_that_has_the_directory(confined, nodes):
 
 
 def test_a_kept_result_brings_its_files_until_an_input_changes(cluster):
+    def work():
+        Path("made").write_text(Path("genomes/b").read_text() * 5000)
+        return os.environ["JOB_ID"]
+
     def run():
         with mutirao.Executor(batch="with-files", update=True, input=".", dataset="genomes", output_dir="out") as pool:
-            job = pool.submit(lambda: Path("made").write_text("a" * 5000) and os.environ["JOB_ID"]).result()
+            job = pool.submit(work).result()
         Path("out/made").unlink()
         return job
 

@@ -90,7 +90,8 @@ def test_a_preempted_call_resumes_from_its_checkpoint_and_loses_no_attempt(lab, 
         assert call.result() == "saved"
 
 
-def test_a_stored_result_outlives_the_new_options(lab):
+def test_a_stored_result_outlives_the_new_options(lab, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     lab(8192)
     results = []
     for options in {}, {"gpu_memory": "1G", "preemptible": True}:

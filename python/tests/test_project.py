@@ -351,7 +351,7 @@ def test_a_temporary_cluster_and_joblib_take_the_project_too(run, tmp_path):
 def test_keywords_that_do_not_fit_a_project_are_refused(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for options, words in [
-        ({"neighbours": True}, "needs project="),
+        ({"neighbours": True, "local": True}, "either"),
         ({"project": True, "output_dir": "out"}, "either"),
         ({"project": "/"}, "too broad"),
         ({"project": True, "input": sys.executable}, "outside the project"),

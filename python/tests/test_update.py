@@ -71,6 +71,7 @@ STUDY = """
 import abc, dataclasses, enum, importlib, os, typing, helper
 from mutirao._cache._identity import Identities
 from mutirao._code._kit import Kit
+from mutirao._code._setup import Setup
 class Colour(enum.Enum):
     RED = 11
 @dataclasses.dataclass(frozen=True)
@@ -83,7 +84,8 @@ RATE = 14
 def make(factor):
     return lambda word: (word in {"a", "b", "c"}, RATE, factor, helper, Colour, os.getenv("SEED"))
 os.environ.update(SEED="15", PYTHONHASHSEED="")
-identities = Identities(Kit([]), None, True)
+kit = Kit([])
+identities = Identities(kit, Setup(kit, None, None), None, True)
 print(identities.of((make(16), {Point(name) for name in "abcdef"}))[0])
 print(identities.of(lambda name: importlib.import_module(name))[0])
 """
@@ -118,6 +120,7 @@ def test_values_that_a_call_can_tell_apart_have_different_digests(tmp_path):
 
 def test_only_new_failed_and_dropped_calls_run_again(cluster, options, program):
     def draw(number, _):
+        os.path.exists("rows") and Path("rows").read_text()
         return os.urandom(8) if number else {}[os.urandom(8)]
 
     def run(numbers=(1,), shared="a", **more):

@@ -168,6 +168,15 @@ pub enum TreeNode {
 }
 
 impl TreeNode {
+    /// What counts for [`Tree::digest`]: `d`, `f` with the content and the executable bit, or `l` with the target.
+    pub fn summary(&self) -> Vec<u8> {
+        match self {
+            TreeNode::Directory => b"d".to_vec(),
+            TreeNode::File(file) => format!("f{} {}", file.content, file.is_executable()).into_bytes(),
+            TreeNode::Link(target) => [b"l", &target[..]].concat(),
+        }
+    }
+
     /// Splits a symlink target into the number of leading `..` and the remaining path. `None` if it has another form:
     /// `..` after a name could lead anywhere, because that name may be a symlink too.
     pub fn parse_link_target(text: &[u8]) -> Option<(usize, TreePath)> {
@@ -224,12 +233,7 @@ impl Tree {
     pub fn digest(&self) -> String {
         let mut text = Vec::new();
         for (name, node) in self.iter() {
-            let what = match node {
-                TreeNode::Directory => b"d".to_vec(),
-                TreeNode::File(file) => format!("f{} {}", file.content, file.is_executable()).into_bytes(),
-                TreeNode::Link(target) => [b"l", &target[..]].concat(),
-            };
-            text.extend([&name.to_bytes()[..], b"\0", &what, b"\0"].concat());
+            text.extend([&name.to_bytes()[..], b"\0", &node.summary(), b"\0"].concat());
         }
         Object::of(&text).to_string()[..32].to_owned()
     }

@@ -30,7 +30,7 @@ class Claim:
     call: weakref.ref[Call]
     # From `_cells.place`.
     cell: str
-    # The `KEY`, `JOB_ID` and `STATUS` of its latest job. The last two are `None` if they are unknown.
+    # The `KEY`, `IDENTITY`, `JOB_ID` and `STATUS` of its latest job. The last two are `None` if they are unknown.
     job: Fields | None = None
     # Whether that job was made for an earlier submission.
     is_taken_over: bool = False

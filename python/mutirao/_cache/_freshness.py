@@ -30,12 +30,13 @@ from .._cluster._bridge import Fields
 from .._code import _edits, _sources
 from .._files import _disks
 from .._files._contents import content_of, descriptor_of
+from .._files._declared import Files
 from .._files._guesses import Vocabulary, places_outside
 from .._files._missing import some_of
 from .._software import _wheels
 from .._worker._environ import LISTED, LISTED_BY_LIBRARY
 from .._worker._workdir import is_within, names_a_server
-from . import _dependencies
+from . import _dependencies, _inputs
 from ._identity import Identity
 from ._journal import (
     MAX_NAMED_ENTRIES,
@@ -114,6 +115,9 @@ class _Submission(NamedTuple):
     variables: dict[str, str]
     # By `time.monotonic`. Every change before that moment counts.
     time: float
+    # The name of the manifest of its declared files, and the directory to which their names are relative.
+    inputs: str
+    base: str
 
 
 class Freshness:
@@ -125,7 +129,7 @@ class Freshness:
         Args:
             skipped: Paths that are checked in another way.
             withheld: The variables that only describe the session. `None` if calls do not see this program's variables.
-            is_sent: Whether calls have a copy of the project, whose content is then part of their identities.
+            is_sent: Whether calls have a copy of the project, which its manifest then stands for.
         """
         cache = _wheels.cache().parent
         store = cache / "projects" / hash_of(directory)
@@ -153,6 +157,7 @@ class Freshness:
         self._products: dict[str, set[str]] = collections.defaultdict(set)
         self._memo: dict[object, Any] = {}
         self._memo_since = 0.0
+        self._first_manifest: _inputs.Manifest = {}
         for run in cache.glob("projects/*/*"):
             with contextlib.suppress(OSError):
                 if run.stat().st_mtime < time.time() - _KEPT_FOR:
@@ -174,17 +179,26 @@ class Freshness:
             sys.addaudithook(_audit)
         _writes[directory] = self.project, set()
 
-    def prepare(self, identity: Identity) -> tuple[Project, Callable[[bytes], Verdict]]:
+    def prepare(self, identity: Identity, files: Files | None) -> tuple[Project, Callable[[bytes], Verdict]]:
         """For a new submission: what its worker must know, and the check for the record of a stored result."""
         name, variables = self._variables.present()
-        submission = _Submission(identity.is_native, Vocabulary(identity.texts), variables, time.monotonic())
+        inputs = ""
+        if files and (manifest := files.manifest()) is not None:
+            inputs = f"inputs-{hash_of(files.digest())}"
+            self._first_manifest = self._first_manifest or manifest
+            if not (file := self._own.directory / inputs).exists():
+                _inputs.store(file, manifest, self._first_manifest)
+        base = getattr(files, "root", self.project.directory)
+        vocabulary = Vocabulary(identity.texts)
+        submission = _Submission(identity.is_native, vocabulary, variables, time.monotonic(), inputs, base)
         project = self.project._replace(named=places_outside(self.project.contains, identity.places), variables=name)
-        return project, functools.partial(self._judge, submission)
+        return project._replace(inputs=inputs), functools.partial(self._judge, submission)
 
     def discard_snapshot(self) -> None:
         """Call it at the end if no call has run."""
         with contextlib.suppress(OSError):
-            (self._own.directory / "snapshot").unlink()
+            for file in [self._own.directory / "snapshot", *self._own.directory.glob("inputs*")]:
+                file.unlink()
 
     def _scan(self) -> dict[str, dict[str, str]] | None:
         files = {}
@@ -254,6 +268,16 @@ class Freshness:
             if changed:
                 return Verdict(f"${min(changed)} has changed")
 
+        # A record of release 0.6.0 has no manifest, but its identity stands for all declared files.
+        if record.get("inputs") and record["inputs"] != submission.inputs:
+            changes = self._once(self._changed_inputs, run, record["inputs"], submission.inputs)
+            first, name = self._once(_first_changed_input, changes, journal, process)
+            if first >= count:
+                name = _first_changed_input(changes, inline, process)[1]
+            name = name or changes.link or self._unseen_input(changes, submission, process, facts["import"], inline)
+            if name or (changes.has_in_place and is_native):
+                return Verdict(f"{'a dataset' if name in (None, _inputs.IN_PLACE) else repr(name)} has changed")
+
         first, path = self._once(self._first_change, journal, process)
         if first >= count:
             path = next((access.path for access in inline if not self._holds(access, process)), None)
@@ -279,6 +303,28 @@ class Freshness:
                 self.unchecked[f"compiled code's use of {pattern!r}, which has too many files"] = None
         accesses = [] if process.is_here else run.journals[journal][:count] + inline
         return Verdict(None, [_remote(access, run) for access in accesses if self._is_remote(access, process)])
+
+    def _changed_inputs(self, run: Run, before: str, now: str) -> _inputs.Changes:
+        files = run.directory / os.path.basename(before), self._own.directory / now
+        return _inputs.Changes(*map(_inputs.stored, files))
+
+    def _unseen_input(
+        self, changes: _inputs.Changes, call: _Submission, process: _Process, modules: set[str], inline: list[Access]
+    ) -> str | None:
+        """A declared file that has appeared or gone, and for which the call may have looked without Python's files."""
+        used = [*self._once(_inputs_read, process.run), *(use.path for use in inline if use.stamp == "content")]
+        stems = set(map(_stem_of, used)) if process.is_native else set()
+        for name in changes.appeared.values():
+            path = os.path.join(call.base, name)
+            if name.endswith((".py", ".so", ".pyd")) and not modules.isdisjoint(re.split(r"[./]", name)):
+                return name
+            may_be_listed = os.path.dirname(path) == os.getcwd() and call.vocabulary.has_text(os.curdir)
+            is_doubtful = process.is_native and not name.endswith(process.documents)
+            if is_doubtful and (process.has_programs or may_be_listed or _stem_of(name) in stems):
+                return name
+            if is_doubtful and call.vocabulary.may_name(path, used):
+                return name
+        return None
 
     def _changed_packages(self, run: Run) -> list[tuple[str, set[str] | None]]:
         return _dependencies.changed_packages(run.snapshot["packages"], self._packages)
@@ -325,7 +371,7 @@ class Freshness:
     def _holds(self, access: Access, process: _Process) -> bool:
         kind, path, stamp, _ = access
         run = process.run
-        if _is_fact(access) or kind in (*CONTENTS, "watched", "made") or self._is_unused(access, process):
+        if _is_fact(access) or kind in (*CONTENTS, "watched", "made", "input") or self._is_unused(access, process):
             return True
         now: str = self._once(self._stamp, kind, path)
         if kind in ("write", "os-write"):
@@ -402,8 +448,12 @@ class Freshness:
         return any(Path(path).suffix in types and not run.has(path, "os-read", "made", "write") for path in new)
 
     def _is_log(self, path: str) -> bool:
+        if names_a_server(path):
+            return False
         is_own = path.endswith(".log") and not self._products[path].isdisjoint(("caller", "this program"))
-        return is_own or _file_id(path) in self._once(_open_logs)
+        # Any reader of an SQLite database in WAL mode makes these files. Only a log with content holds data.
+        is_idle = path.endswith("-shm") or (path.endswith("-wal") and stamp_of(path).split()[0] in (MISSING, "0"))
+        return is_own or (is_idle and " " in stamp_of(path[:-4])) or _file_id(path) in self._once(_open_logs)
 
     def _names(self, directory: str) -> set[str]:
         return {entry.name for entry in self.project.entries(directory)}
@@ -467,6 +517,20 @@ def _is_fact(access: Access) -> bool:
 
 def _facts_in(run: Run, journal: str) -> list[tuple[int, Access]]:
     return [(at, access) for at, access in enumerate(run.journals[journal]) if _is_fact(access)]
+
+
+def _first_changed_input(
+    changes: _inputs.Changes, uses: str | list[Access], process: _Process
+) -> tuple[int, str | None]:
+    """`uses` may be the name of a journal."""
+    for at, use in enumerate(process.run.journals[uses] if isinstance(uses, str) else uses):
+        if use.kind == "input" and (name := changes.affecting(use, process.is_native)):
+            return at, name
+    return sys.maxsize, None
+
+
+def _inputs_read(run: Run) -> list[str]:
+    return [path for (kind, path), uses in run.accesses.items() if kind == "input" and uses[0].stamp == "content"]
 
 
 def _files_read(run: Run) -> list[str]:

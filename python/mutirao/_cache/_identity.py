@@ -34,7 +34,9 @@ from typing import Any, NamedTuple, TypeVar
 import cloudpickle
 
 from .._code import _edits, _kit, _sources
+from .._code._setup import Setup
 from .._files import _libraries
+from .._pickling import _pickler
 from .._pickling._shared import Shared
 from .._worker._workdir import is_within
 from ._journal import stamp_of
@@ -54,9 +56,6 @@ _OF_PYDANTIC = ("__pydantic_setattr_handlers__", "__pydantic_parent_namespace__"
 # An address in the name by which a schema of pydantic refers to a type, as in `__main__.Config:94811270413344`.
 _ADDRESS = re.compile(r"(?:(?<=:)|(?<=:str-))\d{6,}")
 
-# Code with one of these names may use any module.
-_LOADERS = {"import_module", "__import__", "spec_from_file_location", "run_path", "run_module"}
-
 # The most file names in a request. With more, the stamps of those outside the project are part of the digest.
 _MAX_NAMED = 100
 
@@ -70,13 +69,15 @@ class Identity(NamedTuple):
     paths: list[str]
     # Whether its code may use files without Python.
     is_native: bool
-    # The digest under which release 0.5.0 has stored the call, if that is another one.
-    former: str | None = None
+    # The other digests under which earlier releases have stored the call.
+    former: tuple[str, ...] = ()
     # The classes and type variables that travel by value. Calls with equal digests have them in the same order.
     classes: tuple[object, ...] = ()
     # The texts in its code and arguments, and those among them that may be paths.
     texts: Collection[str] = ()
     places: Collection[str] = ()
+    # Stands for the contents of its declared files, if `digest` does not.
+    inputs: str = ""
 
 
 def digest_of(value: object) -> str:
@@ -107,7 +108,7 @@ def _has_generated_doc(kind: type) -> bool:
     return str(kind.__doc__).startswith(f"{kind.__name__}(")
 
 
-class Digest(cloudpickle.Pickler):  # type: ignore[misc]
+class Digest(_pickler.Pickler):
     """`text` stands for a value, `modules` are those that it refers to, and `words` the names and texts in its code."""
 
     def __init__(self, value: object, depth: int = 0, is_former: bool = False) -> None:
@@ -233,6 +234,9 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _describe(self, value: Any) -> object:
         """What stands for a value whose pickle differs between runs. `None` for any other."""
+        if found := _pickler.by_name(value):
+            self.modules.add(found[1][0])
+            return "named", found[1]
         if isinstance(value, CodeType):
             self.modules.update(_kit._imported(value))
             self.words.update(_kit.words_in(value))
@@ -252,20 +256,19 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
                 members["__globals__"] = sorted(members["__globals__"].items())
                 return "function", value.__code__, members
             return self._describe_class(value, members)
-        if isinstance(value, Shared) and value._identity:
-            self.modules |= value._identity.modules
-            self.words |= value._identity.words
-            self.texts |= value._identity.some_texts
-            self.paths |= value._identity.files | (value._identity.some_texts & value._identity.paths)
-            self.classes += value._identity.classes
-            is_revised = value._identity.text != value._identity.former and self._revises()
-            return "shared", value._identity.text if is_revised else value._identity.former
+        if isinstance(inner := value._identity if isinstance(value, Shared) else value, Digest):
+            self.modules |= inner.modules
+            self.words |= inner.words
+            self.texts |= inner.some_texts
+            self.paths |= inner.files | (inner.some_texts & inner.paths)
+            self.classes += inner.classes
+            return "shared", inner.text if inner.text != inner.former and self._revises() else inner.former
         if isinstance(value, enum.Enum):
             return "choice", type(value), value.name, value.value
         if isinstance(value, TypeVar):
             self.classes.append(value)
             return "type variable", value.__name__
-        if type(value) is _CACHED and value.__module__ == "__main__":
+        if type(value) is _pickler.CACHED and not _pickler.is_importable(value):
             return "cached", vars(value)["__wrapped__"]
         if _is_unordered(value) and self._revises():
             state = None if type(value) is weakref.WeakSet else value.__reduce__()[2]
@@ -368,8 +371,6 @@ def _is_unordered(value: object) -> bool:
 # Stands for the members of a set until `Digest._untie` has ordered them.
 _TIED = bytearray(b"tied")
 
-_CACHED: type = type(functools.lru_cache(abs))
-
 
 def _unshared(constant: object) -> object:
     """The compiler makes one object of equal constants, so their pickles depend on the rest of the file."""
@@ -386,6 +387,11 @@ def _describe_for_library(value: Any) -> object:
         return kind, value.func, value.ignore
     if kind[0] == "numba" and hasattr(type(value), "_reduce_states"):
         return kind, {name: state for name, state in value._reduce_states().items() if name != "uuid"}
+    if kind == ("xarray", "CachingFileManager"):
+        # It also has a random id, and so does each lock.
+        return kind, value._opener, value._args, str(value._mode), value._kwargs
+    if kind in (("xarray", "SerializableLock"), ("xarray", "CombinedLock"), ("dask", "SerializableLock")):
+        return kind
     if kind == ("sklearn", "CallbackContext") and not getattr(value, "_callbacks", True):
         return kind
     if kind == ("sklearn", "_FuncWrapper"):
@@ -413,9 +419,10 @@ def _without_progress(function: object, kwargs: dict[str, Any]) -> dict[str, Any
 class Identities:
     """Adds to the digest of a call what its pickle only refers to. Only one thread may use it at a time."""
 
-    def __init__(self, kit: _kit.Kit, settings: object, has_variables: bool) -> None:
+    def __init__(self, kit: _kit.Kit, setup: Setup, settings: object, has_variables: bool) -> None:
         """`settings` count for all calls. `has_variables`: calls see the variables of this program."""
         self._kit = kit
+        self._setup = setup
         self._has_variables = has_variables
         self._settings = Digest((settings, sys.version_info[:2]))
         self._modules: dict[str, Digest] = {}
@@ -430,21 +437,35 @@ class Identities:
         texts: set[str] = set()
         paths: set[str] = set()
         waiting = [own, self._settings]
+
+        def add_setup(name: str) -> None:
+            # Without changes, the digest stays that of release 0.6.0.
+            if changes := self._setup.digests.get(name):
+                waiting.append(changes)
+                of_setup[name] = changes
+            waiting.extend(Digest(sys.modules.get(module)) for module in sorted(self._setup.importers.get(name, ())))
+
+        of_setup: dict[str, Digest] = {}
+        add_setup("")
         while waiting:
             part = waiting.pop()
             words |= part.words
             texts |= part.texts
             paths |= part.paths
-            if part.words & _LOADERS and "*" not in reached:
+            if part.words & _kit.LOADERS and "*" not in reached:
                 waiting.append(self._importable())
                 reached["*"] = waiting[-1].text
+                for name in sorted(self._setup.digests):
+                    add_setup(name)
             for name in {name.partition(".")[0] for name in part.modules}.difference(reached, _sources.LIBRARIES):
                 waiting.append(self._module(name))
                 reached[name] = waiting[-1].text
+                add_setup(name)
         variables = {name: os.environ[name] for name in sorted(words.intersection(os.environ)) if self._has_variables}
         arguments = sys.argv[1:] if words & _kit.READERS_OF_ARGUMENTS else None
         pairs = dict.fromkeys([(own.text, self._settings.text), (own.former, self._settings.former)])
-        digests = [digest_of(repr((*pair, sorted(reached.items()), variables, arguments))) for pair in pairs]
+        parts = sorted([*reached.items(), *((f"{name}=", changes.text) for name, changes in of_setup.items())])
+        digests = [digest_of(repr((*pair, parts, variables, arguments))) for pair in pairs]
         has_extension = any(path.endswith(tuple(EXTENSION_SUFFIXES)) for path in paths)
         is_native = has_extension or any(map(_libraries.is_native, reached))
         files = sorted(filter(os.path.isfile, paths))
@@ -452,10 +473,10 @@ class Identities:
             stamps = [stamp_of(path) for path in files if not is_within(os.path.abspath(path), os.getcwd())]
             digests = [digest_of(repr((digest, stamps))) for digest in digests]
             files = []
-        former = digests[1] if len(digests) > 1 else None
-        classes = (*own.classes, *self._settings.classes)
+        pickled = [own, self._settings, *(of_setup[name] for name in sorted(of_setup))]
+        classes = tuple(kind for part in pickled for kind in part.classes)
         # The modules that a computed name could stand for are known only by their words.
-        return Identity(digests[0], files, is_native, former, classes, texts | words, paths)
+        return Identity(digests[0], files, is_native, tuple(digests[1:]), classes, texts | words, paths)
 
     def _module(self, name: str) -> Digest:
         """The digest of a module at the top, with all below it. Comments do not count."""

@@ -10,12 +10,14 @@ import collections
 import contextlib
 import ctypes
 import functools
+import itertools
 import os
 import select
 import struct
 import sys
 import threading
 import time
+from collections.abc import Iterator
 
 from .._files._contents import descriptor_of
 from ._journal import GIT_HEAD, MAX_NAMED_ENTRIES, MISSING, UNSTABLE, Access, Project, append, stamp_of, stamp_of_code
@@ -30,6 +32,9 @@ _HEADER = struct.Struct("iIII")
 
 # The account has a limited number of instances. This many are left for the calls and for other programs.
 _SPARE_INSTANCES = 16
+
+# The most directories of a call that `Opens` watches.
+_MAX_OWN = 2000
 
 # The pause between two reads of the event queue, in seconds.
 _PAUSE = 0.01
@@ -57,18 +62,70 @@ class _Use:
         self.has_finished_reader |= bool(mask & _CLOSE_NOWRITE)
 
 
+def _new_queue(libc: ctypes.CDLL) -> int:
+    instances = [libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC) for _ in range(_SPARE_INSTANCES + 1)]
+    queue = -1 if -1 in instances else instances[0]
+    for spare in set(instances) - {queue, -1}:
+        os.close(spare)
+    if queue < 0:
+        raise OSError("cannot watch files: the inotify instance limit was reached")
+    return queue
+
+
+def events_in(data: bytes) -> Iterator[tuple[int, int, str]]:
+    """The watch, the mask and the name of each."""
+    end = 0
+    while end < len(data):
+        watch, mask, _, length = _HEADER.unpack_from(data, end)
+        end += _HEADER.size + length
+        yield watch, mask, os.fsdecode(data[end - length : end].rstrip(b"\0"))
+
+
+class Opens:
+    """Observes the directory that a call has for itself, so that all events are that call's."""
+
+    def __init__(self) -> None:
+        """Raises `OSError` if inotify is not available."""
+        self._libc = ctypes.CDLL(None)
+        self._queue = _new_queue(self._libc)
+        self._version: str | None = None
+        self._directories: list[str] = []
+        self._watched: dict[int, str] = {}
+
+    def begin(self, top: str, version: str) -> None:
+        """Directories with the same `version` have the same entries."""
+        if self._version != version:
+            self._version = version
+            self._directories = [path[len(top) :] for path, _, _ in itertools.islice(os.walk(top), _MAX_OWN + 1)]
+        paths = [top + name for name in self._directories] if len(self._directories) <= _MAX_OWN else []
+        mask = _OPEN | _MOVED_FROM | _MOVED_TO | _DELETE
+        self._watched = {self._libc.inotify_add_watch(self._queue, os.fsencode(path), mask): path for path in paths}
+
+    def end(self) -> list[tuple[str, str]] | None:
+        """The actions, as in `_tracing`, with their paths. `None` if some may be missing."""
+        watched, self._watched = self._watched, {}
+        for watch in watched:
+            self._libc.inotify_rm_watch(self._queue, watch)
+        found = []
+        is_complete = bool(watched) and -1 not in watched
+        try:
+            while True:
+                for watch, mask, name in events_in(os.read(self._queue, 1 << 16)):
+                    is_complete &= not mask & _OVERFLOW
+                    if watch in watched and mask & _EVENTS:
+                        action = "remove" if not mask & _OPEN else "list" if mask & _IS_DIRECTORY else "read"
+                        found.append((action, os.path.normpath(os.path.join(watched[watch], name))))
+        except OSError as error:
+            return found if is_complete and isinstance(error, BlockingIOError) else None
+
+
 class Watcher:
     def __init__(self, project: Project) -> None:
         """Raises `OSError` if inotify is not available."""
         with open("/proc/sys/fs/inotify/max_user_watches") as limit:
             self._max_watches = int(limit.read()) // (2 * (os.cpu_count() or 1))
         self._libc = ctypes.CDLL(None)
-        instances = [self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC) for _ in range(_SPARE_INSTANCES + 1)]
-        self._queue = -1 if -1 in instances else instances[0]
-        for spare in set(instances) - {self._queue, -1}:
-            os.close(spare)
-        if self._queue < 0:
-            raise OSError("cannot watch files: the inotify instance limit was reached")
+        self._queue = _new_queue(self._libc)
         self._project = project
         self._lock = threading.Lock()
         # Links can give one watch several paths.
@@ -151,11 +208,7 @@ class Watcher:
             self._found.append(Access("lost", ""))
 
     def _handle(self, events: bytes) -> int:
-        end = 0
-        while end < len(events):
-            watch, mask, _, length = _HEADER.unpack_from(events, end)
-            end += _HEADER.size + length
-            name = os.fsdecode(events[end - length : end].rstrip(b"\0"))
+        for watch, mask, name in events_in(events):
             if mask & (_OVERFLOW | _UNMOUNT):
                 self._found.append(Access("lost", ""))
             elif mask & _IGNORED:
@@ -166,7 +219,7 @@ class Watcher:
             elif mask & _EVENTS:
                 for watched in list(self._paths.get(watch, ())):
                     self._note(watched, name, mask)
-        return end
+        return len(events)
 
     def _note(self, watched: str, name: str, mask: int) -> None:
         path = os.path.join(watched, name) if name else watched

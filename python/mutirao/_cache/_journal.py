@@ -5,6 +5,7 @@ Each executor has a *run directory* in the user's cache. Deleting it only makes 
 ```text
 snapshot    the project's files and the installed packages before the first call
 variables-* the hashes of the caller's environment variables, at each change
+inputs*     the manifests of the declared files: the first one, and how each differs from that
 products    a journal of the paths that the program or its calls have written
 *.journal   the accesses of one worker process
 ../listing/ a marker for each directory that this package is listing
@@ -73,6 +74,8 @@ class Project(NamedTuple):
     # Of one call: the places outside the project that it names, and the file with the caller's variables.
     named: tuple[str, ...] = ()
     variables: str = ""
+    # The file with the manifest of its declared files, if it has any.
+    inputs: str = ""
 
     def contains(self, path: str) -> bool:
         return any(is_within(path, root) for root in self.roots)

@@ -14,6 +14,7 @@ journal, and a call's record says how many of them apply. If the journal cannot 
 | content, volatile | a stamp and the file's hash; with the second, an equal stamp proves nothing |
 | watched, lost | the directory of the project is observed; events were dropped |
 | code, import, package | an own module was loaded; a top-level one was loaded or looked for; the hash of its files |
+| input | one of its declared files was used; see `_inputs` |
 | variable | an environment variable was looked up |
 | child, helper | the process has started a program; it has forked, or run a query such as `uname` |
 | native | it has loaded a library that looks for files without Python |
@@ -37,6 +38,7 @@ from .._files import _contents, _disks, _libraries
 from .._files._guesses import is_pattern
 from .._worker import _sandbox, _tracing, _workdir
 from .._worker._imports import Caller
+from ._inputs import Uses
 from ._journal import (
     ANY_FILE,
     GIT_HEAD,
@@ -54,6 +56,7 @@ from ._journal import (
 )
 
 if TYPE_CHECKING:
+    from .._files._root import View
     from ._inotify import Watcher
 
 FORMAT = 2
@@ -90,6 +93,8 @@ class Reads:
         self._private = [os.environ["SETUP_DIR"], os.environ["RESIDENT_DIR"], os.path.join(sys.prefix, "lib")]
         self._private += caller.conda
         self._inputs: list[str] = []
+        self._uses: Uses | None = None
+        self._manifest = ""
         self._project = Project([], [], "")
         self._run = self._journal = ""
         self._sees_project = False
@@ -119,9 +124,14 @@ class Reads:
     def see_variable(self, name: str) -> None:
         self._see("variable", name)
 
-    def begin(self, project: Project, named: Collection[str], inputs: str | None) -> None:
+    def begin(self, project: Project, named: Collection[str], inputs: str | None, view: View | None) -> None:
         """Call it in the directory of the call, with the files that the call names."""
         self._inputs = [inputs] if inputs else []
+        self._manifest = project.inputs
+        if project.inputs:
+            top = view.path if view else os.getcwd()
+            self._uses = self._uses or Uses()
+            self._uses.begin(os.getcwd() if view and view.declared_in else top, top, project.inputs)
         if self._run != os.path.basename(project.run_directory):
             self._enter(project)
         for watcher in self._watchers.values():
@@ -187,6 +197,8 @@ class Reads:
     def _observe(self, action: _tracing.Action, path: str, has_worked: bool) -> None:
         if action in FACTS:
             return self._see(action, path.partition(".")[0] if action == "import" else path)
+        if self._uses:
+            self._uses.observe(action, _absolute(path), has_worked)
         if action == "mention":
             directory = path.rpartition(os.sep)[0]
             self._mentions[directory] += 1
@@ -255,6 +267,8 @@ class Reads:
         if _COMPILER_CACHES.search(path):
             return False
         is_of_machine = _NO_DATA.match(path) if self._caller.is_here else _workdir.is_of_machine(path)
+        if not self._caller.is_same_account and _workdir.is_within(path, os.path.expanduser("~/.cache")):
+            is_of_machine = True
         return not _sources.is_installed(path) and (self._project.contains(path) or not is_of_machine)
 
     def _keep(self, accesses: list[Access]) -> None:
@@ -273,6 +287,8 @@ class Reads:
             if source := own.get(name, ("", None))[1]:
                 # A module that has travelled may run from a copy.
                 path = self._caller._about["modules"].get(name, ("", os.path.abspath(file)))[1]
+                if self._uses:
+                    self._uses.observe("read", os.path.abspath(file), True)
                 if self._counts(path):
                     found.append(Access("code", path, stamp_of_code(path, source.text)))
             elif file and name.partition(".")[0] not in _sources.LIBRARIES:
@@ -351,6 +367,8 @@ class Reads:
                     found.append(access._replace(kind="write"))
                 elif access.path not in explained or access.kind not in _OF_FILES or access.stamp == UNSTABLE:
                     found.append(access)
+        if self._uses:
+            found += self._uses.end(any(access.kind == "child" for access in found), bool(self._journal))
         hashed = {access.path for access in self._contents}
         for path, stamp in {access[1:3] for access in found if access.kind in ("read", "os-read")}:
             if " " in stamp and path not in hashed:
@@ -371,14 +389,15 @@ class Reads:
             else:
                 # The journal may end in half a line, so nothing more is added.
                 self._project = self._project._replace(run_directory="")
-        count = sum(access.kind not in (*CONTENTS, "variable", "mention") for access in self._unwritten)
+        count = sum(access.kind not in (*CONTENTS, "variable", "mention", "input") for access in self._unwritten)
         record = {
             "format": FORMAT,
             "run": self._run,
             "journal": [os.path.basename(self._journal), self._written],
             "accesses": self._unwritten + outputs if count <= _MAX_INLINE else None,
             "variables": self._variables,
-            "is_here": self._caller.is_here,
+            "inputs": self._manifest,
+            "is_here": self._caller.is_same_account,
             "sees_project": self._sees_project,
         }
         return _workdir.encode(record)

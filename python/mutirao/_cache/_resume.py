@@ -1,6 +1,7 @@
 """The calls of an executor with `update=True`, which take over the jobs of earlier runs.
 
-A job's `IDENTITY` is `CALLER-CALL-NUMBER-LIMITS`, where `NUMBER` tells equal calls apart. Keys stay random. A call that
+A job's `IDENTITY` is `CALLER-CALL-NUMBER-LIMITS`, where `NUMBER` tells equal calls apart. With declared files, `LIMITS`
+begins with a digest of those, because only a finished job tells which it has used. Keys stay random. A call that
 finds its job in the master's records is submitted with that job's key, so the master answers with that job, or makes
 a new one if it has dropped it meanwhile. The answer then passes the same checks as any other. A call may
 take over a job of this program in the same way; `_claims` decides when.
@@ -74,6 +75,7 @@ class ResumedCalls(Calls):
         self._stopped: set[str] = set()
         # For a call that replaces a job with a checkpoint: the id of that job, and whether it had other limits.
         self._predecessors: weakref.WeakKeyDictionary[Call, tuple[str, bool]] = weakref.WeakKeyDictionary()
+        self.has_jobs_without_manifest = False
         self._has_new_calls = False
         self._has_given_up = False
         # By working directory.
@@ -107,6 +109,7 @@ class ResumedCalls(Calls):
     def _remember(self, job: Fields) -> None:
         """Of two jobs for one call, the later one has repeated the other at home."""
         identity = job["IDENTITY"].rpartition("-")[0]
+        self.has_jobs_without_manifest |= not _inputs_of(job)
         if job["STATUS"] in ("OK", *_UNFINISHED) or identity not in self._earlier:
             self._earlier[identity] = job
         if job["STATUS"] in _UNFINISHED and not _is_awaited(job["KEY"]):
@@ -119,7 +122,7 @@ class ResumedCalls(Calls):
             skipped = [path for path in skipped if path != directory]
             withheld = (self.bridge.not_inherited or ()) if self.is_local else None
             self._freshness[directory] = Freshness(directory, skipped, withheld, bool(self.home.root))
-        project, check = self._freshness[directory].prepare(identity)
+        project, check = self._freshness[directory].prepare(identity, self.files)
         self._claim(call, identity, options, check)
         return project
 
@@ -136,11 +139,13 @@ class ResumedCalls(Calls):
         with self._lock:
             self._submitted_at = time.monotonic()
             claim = self._claim_of[call] = self._claims.add(call, identity.digest, cell, is_stored)
-            call.identity = f"{stem}-{claim.number}-{limits}"
+            call.identity = f"{stem}-{claim.number}-{identity.inputs}{limits}"
             self._abandoned.discard((claim.digest, claim.number))
             self._has_given_up = bool(self._abandoned)
-            former = self._former_job(identity.former)
-            job = claim.job or self._earlier.pop(f"{stem}-{claim.number}", None) or self._earlier.pop(former, None)
+            names = [f"{stem}-{claim.number}", *map(self._former_job, identity.former)]
+            job = claim.job or next((self._earlier.pop(name) for name in names if name in self._earlier), None)
+            if job and job["STATUS"] != "OK" and _inputs_of(job) not in ("", identity.inputs):
+                job = claim.job = None
             self._has_new_calls |= job is None
             self._reasons[call.identity] = _NO_RESULT if job else self.variables.change or _NEW
             if job is None or call.key not in self._open or _is_awaited(job["KEY"]):
@@ -154,11 +159,8 @@ class ResumedCalls(Calls):
             claim.job, claim.is_taken_over, claim.check, claim.classes = job, True, check, identity.classes
             self._change_key(call, job["KEY"])
 
-    def _former_job(self, digest: str | None) -> str:
-        """Counts a call as release 0.5.0 did, and returns the identity that it had there, without its limits."""
-        if digest is None:
-            return ""
-        digest = self.variables.identity(digest)
+    def _former_job(self, digest: str) -> str:
+        """Counts a call as an earlier release did, and returns the identity that it had there, without its limits."""
         self._former_counts[digest] += 1
         return f"{self._caller}-{digest}-{self._former_counts[digest]}"
 
@@ -203,7 +205,8 @@ class ResumedCalls(Calls):
             if (key := self._in_line.pop()) in self._unclaimed:
                 self._stop_unless_started(key)
         if not self._taken_over(call) and (claim := self._claim_of.get(call)):
-            claim.job, claim.is_taken_over = {"KEY": call.key, "JOB_ID": None, "STATUS": None}, False
+            claim.job = {"KEY": call.key, "JOB_ID": None, "STATUS": None, "IDENTITY": call.identity}
+            claim.is_taken_over = False
             # A call also gets a new job when its stored result sends it home.
             self._reasons[call.identity] = self._reasons.get(call.identity) or _NO_RESULT
         super()._send(call, {**job, "IDENTITY": call.identity})
@@ -322,6 +325,9 @@ class ResumedCalls(Calls):
             for call in calls:
                 if claim := self._claim_of.pop(call, None):
                     self._claims.release(claim)
+        if keys and KeyboardInterrupt in (sys.exc_info()[0], getattr(sys, "last_type", None)):
+            how = "" if self.is_local else f", or stop them with: mutirao batch cancel {self._batch}"
+            inform(f"the calls keep running; run this again to get their results{how}")
         for call in taken:
             call.set_cancelled()
         self._go_on()
@@ -362,6 +368,10 @@ class ResumedCalls(Calls):
         if self.bridge.local:
             self.bridge.local.end()
         super()._clean_up()
+
+
+def _inputs_of(job: Fields) -> str:
+    return str(job["IDENTITY"].rpartition("-")[2][:-8])
 
 
 def _is_awaited(key: str) -> bool:

@@ -48,6 +48,8 @@ class Bridge:
         self.local: _local.Cluster | None = None
         # How often another master has taken over the new calls.
         self.moves = 0
+        # How many lines the thread that reads has finished with. It is -2 after the last one.
+        self.handled = 0
         self._options = [f"--batch={batch}"] if batch else []
         if keeps_jobs:
             self._options.append("--keep-jobs")
@@ -189,6 +191,8 @@ class Bridge:
             if on_answer:
                 on_answer(fields)
             del on_answer, fields
+            self.handled += 1
+        self.handled = -2
         self.end()
         self._answers.close()
         self._process.wait()

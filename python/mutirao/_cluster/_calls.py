@@ -17,7 +17,7 @@ import secrets
 import sys
 import threading
 from collections.abc import Callable, Collection, Hashable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +82,8 @@ class Call(Future[Any]):
         self.names_root = False
         # Once its declared files were to be put at their own path: the job that it had before.
         self.plain_job: Fields | None = None
+        # The value of `Bridge.handled` while the thread that reads still refers to the result.
+        self.held_during = -1
         self._calls = calls
 
     def cancel(self) -> bool:
@@ -98,6 +100,10 @@ class Call(Future[Any]):
                 == "RUNNING"
             )
         return False
+
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        """It does not run on the thread that reads the answers, so it may wait for another call."""
+        super().add_done_callback(functools.partial(self._calls.call_back, fn))
 
     def set_cancelled(self) -> None:
         super().cancel()
@@ -134,6 +140,7 @@ class Calls:
         # The time limit of each call, in seconds.
         self.timeout: float | None = None
         self.offers = Offers(self)
+        self._callbacks = ThreadPoolExecutor(1, "mutirao-callbacks")
         self._advisor = Advisor(self.bridge)
         self._batch = batch
         self._trusted = trusted
@@ -146,8 +153,8 @@ class Calls:
         self._sent = 0
         self._limit = _MAX_SENT
         self._ended = 0
-        # How many notes wait for the name of a worker.
-        self._unnamed = 0
+        # How many notes wait for an answer of the master.
+        self._untold = 0
         self._is_closed = False
         self._is_over = threading.Event()
         self._process = os.getpid()
@@ -165,6 +172,18 @@ class Calls:
         names = {name for worker in workers for name in worker.get("HAS", {}).get("NAMED", [])}
         self.has_own_path = _own_path.OWN_PATH in names if "mutirao-setup" in names else None
         return workers
+
+    def note_if_shared(self, text: str) -> None:
+        """For a remark that concerns only a master with neighbours."""
+        self._untold += 1
+
+        def tell(answer: Fields) -> None:
+            if answer.get("NEIGHBOURS") != []:
+                note(text)
+            self._untold -= 1
+            self._go_on()
+
+        self.bridge.send({"TASK": "LOANS", "GUESTS": True}, tell)
 
     def own_slots(self) -> int:
         return sum(worker["SLOTS"] for worker in self.workers())
@@ -336,7 +355,7 @@ class Calls:
         if not self._open:
             self.home.tell_of_left(self._is_closed)
             self._advisor.ask(is_last=True)
-        if self._is_closed and not self._open and not self._unnamed:
+        if self._is_closed and not self._open and not self._untold:
             self.bridge.end()
             self._is_over.set()
 
@@ -402,11 +421,20 @@ class Calls:
     def _finish(self, call: Call, value: Any, error: BaseException | None) -> None:
         if self._take(call):
             self._ended += 1
+            call.held_during = -1 if self.bridge.may_wait() else self.bridge.handled
             self._send_due()
             try:
                 call.set_result(value) if error is None else call.set_exception(error)
             finally:
                 self._go_on()
+
+    def call_back(self, callback: Callable[[Future[Any]], object], call: Future[Any]) -> None:
+        if not self.bridge.may_wait():
+            # No thread takes work while the interpreter ends.
+            with contextlib.suppress(RuntimeError):
+                self._callbacks.submit(Future.add_done_callback, call, callback)
+                return
+        callback(call)
 
     def _replace(self, call: Call) -> bool:
         """Returns whether a call whose job has brought no result gets another one."""
@@ -471,10 +499,10 @@ class Calls:
     def _name_worker(self, job: Fields, differences: str) -> None:
         def tell(records: Fields) -> None:
             note(_versions.warning(job, records, differences))
-            self._unnamed -= 1
+            self._untold -= 1
             self._go_on()
 
-        self._unnamed += 1
+        self._untold += 1
         self.bridge.send({"TASK": "RECORDS", "BATCH": self._batch, "WORKER": job.get("WORKER_UUID")}, tell)
 
     def open_calls(self) -> list[Call]:
@@ -534,6 +562,9 @@ class Calls:
 
     def _wind_down(self) -> None:
         self.bridge.join()
+        # A callback that shuts the executor down cannot wait for itself.
+        with contextlib.suppress(RuntimeError):
+            self._callbacks.shutdown()
         if self.processes and self.bridge.has_ended_cleanly() and not self._has_given_up:
             self.processes.end()
         self._clean_up()
@@ -551,9 +582,9 @@ class Calls:
             if self.files and (self.has_own_path is None or self._ended and not self.has_own_path):
                 self.workers()
             self._advisor.ask(is_last=False)
-            oldest = self.open_calls()[:1] if ended == self._ended else []
+            oldest = [call.key for call in self.open_calls()[:1]] if ended == self._ended else []
             ended = self._ended
-            job = self.bridge.ask({"TASK": "RESULT", "KEY": oldest[0].key}).result() if oldest else {}
+            job = self.bridge.ask({"TASK": "RESULT", "KEY": oldest[0]}).result() if oldest else {}
             reason = with_keywords(job.get("REASON", "")) if job.get("STATUS") == "QUEUED" else ""
             causes = {job.get("CAUSE"), *job.get("HELP", [])}
             # The first answer may come before the neighbours have answered, or before the workers have reconnected.

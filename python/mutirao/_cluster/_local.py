@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import logging
 import os
 import shutil
 import socket
@@ -18,7 +19,6 @@ import threading
 import time
 from pathlib import Path
 
-from .._console import inform
 from .._errors import ClusterError
 from ._program import APART, program
 
@@ -86,7 +86,7 @@ class Cluster:
         except BaseException:
             self.end()
             raise
-        inform(f"no cluster is configured or running, so this program has started its own, with {self.slots} slots")
+        logging.getLogger("mutirao").debug("this program has started a private cluster with %d slots", self.slots)
 
     def _prepare(self) -> dict[str, str]:
         """Makes the secret, and returns the variables of the nodes."""

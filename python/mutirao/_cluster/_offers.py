@@ -12,14 +12,13 @@ import itertools
 import os
 import sys
 from collections.abc import Collection
+from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
 from .._errors import ClusterError
 from .._worker import _sandbox
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
-
     from .._pickling._arguments import Pickled
     from .._pickling._shared import File
     from ._bridge import Fields
@@ -63,7 +62,8 @@ class Offers:
         with self._bridge.lock:
             turn = next(self._turns)
             heapq.heappush(self._waiting, (turn, call, job))
-        call.add_done_callback(self._send_due)
+        # It must not wait behind a callback of the user.
+        Future.add_done_callback(call, self._send_due)
         if turn == 0:
             self.count_workers()
         self._send_due()

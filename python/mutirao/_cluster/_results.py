@@ -9,6 +9,7 @@ import functools
 import linecache
 import re
 from collections.abc import Collection
+from concurrent.futures.process import BrokenProcessPool
 from typing import Any
 
 from .. import _logs
@@ -20,12 +21,24 @@ from .._pickling._arguments import sources
 from ._bridge import Fields
 from ._keywords import with_keywords
 
+# How `faulthandler` begins to show the stacks of all threads.
+_STACKS = re.compile(r"Timeout \([\d:.]+\)!\n|Fatal Python error: ")
+
+_OWN_FRAME = re.compile(r'(?m)^  File ".*[/\\](mutirao[/\\]_worker[/\\]\w+|lib[/\\]run)\.py", .*\n')
+_IDLE_THREAD = re.compile(r'(?m)^(Current t|T)hread 0x.*\n(  File ".*[/\\]threading\.py", .*\n)*(\n|\Z)')
+
+
+class CrashError(JobError, BrokenProcessPool):
+    """The process of a call has died. The executor keeps working."""
+
 
 class Output:
     """Prints what a call prints, each byte of an attempt once."""
 
     # The start of a log record whose end is still to come.
     _pending = ""
+    # The stacks after a crash or a timeout. They are shown once they are complete, without the frames of this package.
+    _stacks = ""
 
     def __init__(self) -> None:
         self._attempt = 0
@@ -33,6 +46,7 @@ class Output:
 
     def _begin(self, attempt: int) -> None:
         if attempt != self._attempt:
+            self._show_stacks()
             self._attempt = attempt
             self._pending = ""
             self._shown = dict.fromkeys(self._shown, 0)
@@ -48,10 +62,9 @@ class Output:
 
     def complete(self, answer: Fields) -> None:
         result = answer.get("RESULT")
-        if not isinstance(result, dict) or answer.get("CAUSE") == "SETUP_FAILED":
-            return
-        if not result.get("STDOUT") and not result.get("STDERR"):
-            return
+        has_output = isinstance(result, dict) and (result.get("STDOUT") or result.get("STDERR"))
+        if not result or not has_output or answer.get("CAUSE") == "SETUP_FAILED":
+            return self._show_stacks() if self._stacks else None
         self._begin(answer["ATTEMPT"])
         for stream, shown in self._shown.items():
             name = stream.upper()
@@ -60,6 +73,11 @@ class Output:
             if missed > 0:
                 note(f"{missed} bytes are left out; see: mutirao job show {answer['JOB_ID']}")
             self._show(stream, end[max(-missed, 0) :])
+        self._show_stacks()
+
+    def _show_stacks(self) -> None:
+        stacks, self._stacks = self._stacks, ""
+        _logs.show(_IDLE_THREAD.sub("", _OWN_FRAME.sub("", stacks)))
 
     def _show(self, stream: str, data: bytes) -> None:
         if data:
@@ -69,7 +87,9 @@ class Output:
                 text = text[: warning.start()]
                 _note_once(warning[1])
             if stream == "stderr":
-                self._pending = _logs.show(self._pending + text)
+                start = 0 if self._stacks else found.start() if (found := _STACKS.search(text)) else len(text)
+                self._stacks += text[start:]
+                self._pending = _logs.show(self._pending + text[:start])
             else:
                 show(stream, text)
 
@@ -98,7 +118,9 @@ def failure_of(job: Fields, timeout: float | None = None) -> Exception:
         return JobError(f"job {job['JOB_ID']} had no result within its timeout of {limit}, and was stopped")
     if job.get("CAUSE") == "SETUP_FAILED":
         return SetupError(f"{reason}\n{result.get('STDOUT', '')}{result.get('STDERR', '')}".strip())
-    return JobError(f"job {job['JOB_ID']} is {job['STATUS']}: {reason}")
+    has_ended = "EXIT" in result or "SIGNAL" in result or ("STDERR" in result and job.get("CAUSE") == "OTHER")
+    kind = CrashError if has_ended and "ANSWER" not in result else JobError
+    return kind(f"job {job['JOB_ID']} is {job['STATUS']}: {reason}")
 
 
 def outcome_of(job: Fields, answer: Answer, trusted: Collection[str]) -> tuple[Any, BaseException | None]:

@@ -7,12 +7,14 @@ user, and not on Windows. Other processes exit when their worker finds them idle
 exit            a FIFO that becomes readable when the processes are to exit
 processes       their ids; a living process locks the byte whose offset is its id
 stdout, stderr  what they print while they exit
+shared-memory   the names of the blocks that calls have created, which now last as long as the caller
 ```
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import select
 import sys
@@ -20,9 +22,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 from .. import _logs
+from .._code import _import_hooks
 from .._console import note, show
 
 if sys.platform != "win32":
@@ -61,6 +64,10 @@ class Processes:
                 _wait(slow, lambda pid: _is_locked(file, pid), _GIVE_UP_AFTER - _NOTE_AFTER)
             # The kernel releases this lock a moment before the other resources of a process.
             _wait(living, _exists, 2)
+            for name in (self._directory / "shared-memory").read_text().split():
+                # Attaching to a block that still exists makes this program delete it when it ends.
+                with contextlib.suppress(OSError):
+                    importlib.import_module("multiprocessing.shared_memory").SharedMemory(name[1:]).close()
             for stream in _STREAMS.values():
                 if text := (self._directory / stream).read_text("utf-8", "replace"):
                     show(stream, _logs.show(text) if stream == "stderr" else text)
@@ -96,6 +103,28 @@ class Requests:
         self._directory = ""
         self._fifo: int | None = None
         self._outputs: dict[int, int] = {}
+        self._blocks: int | None = None
+        _import_hooks.after_import("multiprocessing.resource_tracker", self._spare_shared_memory)
+
+    def _spare_shared_memory(self, tracker: Any) -> None:
+        """The tracker would delete each block that this process has used. The standard pool has only the caller's."""
+        register, unregister = tracker.register, tracker.unregister
+        tracked: set[str] = set()
+
+        def register_own(name: str, kind: str) -> None:
+            is_created = kind == "shared_memory" and sys._getframe(1).f_locals.get("create")
+            if is_created and self._blocks is not None:
+                os.write(self._blocks, f"{name}\n".encode())
+            elif is_created or kind != "shared_memory":
+                tracked.add(name)
+                register(name, kind)
+
+        def unregister_own(name: str, kind: str) -> None:
+            if name in tracked or kind != "shared_memory":
+                tracked.discard(name)
+                unregister(name, kind)
+
+        tracker.register, tracker.unregister = register_own, unregister_own
 
     def register(self, directory: str) -> None:
         """Takes the caller's private directory, or an empty string if this process cannot use that."""
@@ -106,6 +135,7 @@ class Requests:
                 processes = self._append_to("processes")
                 fcntl.lockf(processes, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, os.getpid())
                 os.write(processes, b"%d\n" % os.getpid())
+                self._blocks = self._append_to("shared-memory")
                 self._outputs = {descriptor: self._append_to(name) for descriptor, name in _STREAMS.items()}
 
     def _append_to(self, name: str) -> int:

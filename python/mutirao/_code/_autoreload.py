@@ -14,7 +14,7 @@ import importlib.util
 from types import ModuleType
 from typing import Any
 
-from . import _edits, _sources
+from . import _attributes, _edits, _sources
 
 
 def follow(extension: ModuleType) -> None:
@@ -37,11 +37,14 @@ def follow(extension: ModuleType) -> None:
             is_known = not loaded.code and basis == importlib.util.decode_source(loaded.text)
             if is_known and _fixed_part(source.text) == _fixed_part(edited.text):
                 self.source_by_modname[name] = basis
+                _attributes.scan()
                 if patch(self, module) and _sources.Source(path).text == edited.text:
                     edited.code = _edits.compiled(edited.text, path)
                     edited.spec = source.spec
                     _sources.remember(name, path, edited)
+                    _attributes.accept(name)
                     return True
+                _attributes.accept(name)
         return False
 
     patcher.maybe_reload_module = patch_if_exact

@@ -6,6 +6,7 @@ modules/    the modules that the calls use, unless they are installed or part of
 metadata/   what `importlib.metadata` knows of those, such as an editable package
 wheels/     the packages, and pip.zip to install them
 caller      its arguments and paths, and where each module comes from; `_imports` reads it
+setup       what the program has changed in those modules and in libraries; see `_setup`
 initializer
 ```
 """
@@ -23,7 +24,7 @@ import shutil
 import sys
 import weakref
 from collections.abc import Collection, Iterator
-from importlib.machinery import EXTENSION_SUFFIXES
+from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 
@@ -32,7 +33,7 @@ from .._errors import ClusterError
 from .._files import _disks
 from .._files._missing import some_of
 from .._software import _installed, _wheels
-from . import _context, _edits, _privacy, _reloads, _sources
+from . import _attributes, _context, _edits, _privacy, _reloads, _sources
 from ._sources import LIBRARIES
 
 _STARTERS = {"run.py": "_worker._runner", "prepare.py": "_software._install"}
@@ -43,6 +44,9 @@ _CODE = (".py", ".so", ".pyd")
 
 # Code that has none of these names does not read the program's arguments itself.
 READERS_OF_ARGUMENTS = {"argv", "parse_args", "parse_known_args", "from_cli", "docopt", "FLAGS"}
+
+# Code with one of these names may use any module.
+LOADERS = {"import_module", "__import__", "spec_from_file_location", "run_path", "run_module"}
 
 
 class Kit:
@@ -56,6 +60,8 @@ class Kit:
         self._incomplete: set[str] = set()
         self._imported: set[str] = set()
         self.initializer: bytes | None = None
+        self.setup = b""
+        self._may_load_any = False
         # Whether `write` would give something new.
         self.has_changed = True
         self._wheels = {wheel.name: wheel for wheel in wheels}
@@ -76,7 +82,7 @@ class Kit:
         self._kept: dict[str, set[str]] = {}
         self._moment: object = None
         self._reloads = 0
-        self._cell = _cell()
+        self.cell = _cell()
         self._settings: object = None
         # The arguments may hold a password, so they leave this machine only for code that reads them.
         self._sends_arguments = False
@@ -111,8 +117,19 @@ class Kit:
             self._sends_arguments = self.has_changed = True
         for name in _imported(code):
             self._add(name.partition(".")[0])
+        words = set(words_in(code))
+        if not self._may_load_any and words & LOADERS:
+            self._may_load_any = self.has_changed = True
         if self._deleted:
-            self._keep(set(words_in(code)))
+            self._keep(words)
+
+    def own_tops(self) -> set[str]:
+        """The program's top-level modules that travel. Any changed one does, if calls may compute its name."""
+        if self._may_load_any:
+            _attributes.scan(needed={name.partition(".")[0] for name in self._loaded})
+            for top in {module.partition(".")[0] for module, _ in _attributes.changes if module in self._loaded}:
+                self._add(top)
+        return {name for name, files in self._modules.items() if files and name not in LIBRARIES}
 
     def _keep(self, words: set[str]) -> None:
         """Adds the deleted names that code with these words may use."""
@@ -137,9 +154,9 @@ class Kit:
         self.has_changed |= settings != self._settings
         self._settings = settings
         tops = {name.partition(".")[0] for name, module in self._loaded.items() if before.get(name) is not module}
-        if self._cell != _cell():
+        if self.cell != _cell():
             # A module that only calls import may have been edited, and the notebook could not reload it.
-            self._cell = _cell()
+            self.cell = _cell()
             tops |= {name for name in self._modules.keys() - LIBRARIES if self._has_other_code(name)}
         if self._reloads != _sources.reloads:
             self._reloads = _sources.reloads
@@ -230,6 +247,7 @@ class Kit:
         places = {str(place): name for name, own in self._places.items() if name not in LIBRARIES for place in own}
         about = {
             "machine": _disks.machine(),
+            "user": os.getuid() if sys.platform != "win32" else None,
             "prefix": sys.prefix,
             "argv": list(map(str, sys.argv if self._sends_arguments else sys.argv[:1])),
             "path": path,
@@ -249,7 +267,7 @@ class Kit:
             files[f"lib/{name}"] = start.encode()
         own = [place for name, places in self._places.items() if name not in LIBRARIES for place in places]
         files.update({f"metadata/{path}": content for path, content in _installed.metadata_for(own).items()})
-        files["caller"] = self._caller()
+        files.update(caller=self._caller(), setup=self.setup)
         for name in self._origins.keys() & self._loaded.keys():
             if not _sources.is_watched(name):
                 self._specs[name] = _spec_of(name)
@@ -329,8 +347,11 @@ def _places_of(name: str) -> list[Path]:
     """The file or the directories of a module, if it has to travel."""
     try:
         spec = None if name == "__main__" else importlib.util.find_spec(name)
-    except (ImportError, ValueError):
+    except ImportError:
         return []
+    except ValueError:
+        # The module has replaced itself with an object that has no `__spec__`.
+        spec = PathFinder.find_spec(name)
     if spec is None:
         return []
     found = spec.submodule_search_locations or ([str(spec.origin)] if spec.has_location else [])

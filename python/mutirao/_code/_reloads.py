@@ -11,15 +11,13 @@ import contextlib
 import dis
 import functools
 import importlib.util
-import io
 import marshal
 import re
 from collections.abc import Callable, Collection, Iterator
 from types import ModuleType
 from typing import Any
 
-import cloudpickle
-
+from .._pickling import _pickler
 from . import _edits, _sources
 from ._sources import Source
 
@@ -59,10 +57,21 @@ def usable(names: set[str], words: set[str]) -> set[str]:
     return names if words & _BY_ANY_NAME else names & words
 
 
+@contextlib.contextmanager
+def taken_out(names: dict[str, Any], name: str) -> Iterator[object]:
+    """For pickling a global by value. cloudpickle would only name a definition that it finds in its module."""
+    value = names[name]
+    names[name] = None if callable(value) else value
+    try:
+        yield value
+    finally:
+        names[name] = value
+
+
 def code_for(module: str, names: Collection[str], notice: Callable[[object], None]) -> bytes:
     """Marshalled code that gives these names their values. One that cannot travel stays undefined."""
 
-    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    class Pickler(_pickler.Pickler):
         def reducer_override(self, value: object) -> Any:
             notice(value)
             return super().reducer_override(value)
@@ -70,14 +79,8 @@ def code_for(module: str, names: Collection[str], notice: Callable[[object], Non
     present = _sources.globals_of(module)
     text = ""
     for name in sorted(present.keys() & names):
-        # cloudpickle would only name a definition that it finds in its module.
-        value = present.pop(name)
-        try:
-            with contextlib.suppress(Exception):
-                Pickler(file := io.BytesIO(), protocol=5).dump(value)
-                text += _RESTORE.format(name, file.getvalue())
-        finally:
-            present[name] = value
+        with contextlib.suppress(Exception), taken_out(present, name) as value:
+            text += _RESTORE.format(name, _pickler.dump(value, Pickler))
     return marshal.dumps(compile(text, "<deleted names>", "exec"))
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+from collections.abc import Callable
 from importlib.machinery import SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
@@ -47,15 +48,18 @@ reloads = 0
 has_missed_patches = "IPython.extensions.deduperreload.deduperreload" in sys.modules
 
 
-def install() -> None:
+def install(follow: Callable[[str, CodeType], CodeType]) -> None:
+    """`follow` gets the name of each own module that is imported, and a copy of its code, which it returns."""
     get_code = SourceFileLoader.get_code
 
     def get_and_remember(loader: SourceFileLoader, fullname: str) -> CodeType | None:
         code = get_code(loader, fullname)
-        if _is_own(fullname, loader.path):
+        if code and _is_own(fullname, loader.path):
+            copy = follow(fullname, code.replace())
             with contextlib.suppress(OSError):
                 # A subclass may have rewritten the code, for a tool that the workers lack.
                 remember(fullname, loader.path, Source(loader.path, code if type(loader) is SourceFileLoader else None))
+            return copy
         return code
 
     SourceFileLoader.get_code = get_and_remember  # type: ignore[method-assign, assignment]

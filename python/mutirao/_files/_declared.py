@@ -18,6 +18,7 @@ from .._cluster._bridge import Bridge, Fields
 from .._cluster._keywords import with_keywords
 from .._console import note
 from .._errors import ClusterError, JobError, NoWorkerError
+from .._worker._workdir import is_of_machine
 from . import _own_path
 from ._missing import some_of
 
@@ -34,8 +35,16 @@ _SAVES_ALL = "project=True saves all changes"
 
 
 class Files:
+    _manifest: tuple[str, dict[str, str]] | None = None
+
     def __init__(
-        self, bridge: Bridge, inputs: list[str], datasets: list[str], output_dir: str | None, checkpoint: list[str]
+        self,
+        bridge: Bridge,
+        inputs: list[str],
+        datasets: list[str],
+        output_dir: str | None,
+        checkpoint: list[str],
+        update: bool,
     ) -> None:
         """Sends the files. Raises `OSError` if one is missing, and `ClusterError` if they cannot be sent."""
         self.has_inputs = bool(inputs) or not all(map(os.path.isabs, datasets))
@@ -55,6 +64,7 @@ class Files:
         self._declared.update(filter(None, [output_dir]))
         self.relocated = functools.lru_cache(1024)(self._relocate)
         self._project = {"BASE": self.base, "INPUT": inputs, "DATASET": datasets, "OUTPUT_DIR": self.output_dir}
+        self._update = update
         self._due = 0.0
         self._has_told = False
         for path in (*inputs, *datasets):
@@ -87,7 +97,8 @@ class Files:
     def _send(self, stamps: dict[str, object]) -> None:
         self._stamps = stamps
         # Its answer names the set, and has the `PARAMS` for the datasets.
-        self.uploaded = self._bridge.ask({"TASK": "UPLOAD", "PATHS": [], "PROJECT": self._project})
+        project = {**self._project, "UPDATE": self._update}
+        self.uploaded = self._bridge.ask({"TASK": "UPLOAD", "PATHS": [], "PROJECT": project})
 
     def _look(self) -> dict[str, object]:
         begun = time.monotonic()
@@ -125,6 +136,16 @@ class Files:
         answer = self.uploaded.result() if self.uploaded.done() else {}
         return f"{self.has_directory} {answer.get('DIGEST') or secrets.token_hex(16)}"
 
+    def manifest(self) -> dict[str, str] | None:
+        """With `update=True`, the entries for which `digest` stands, if they are known. See `_inputs`."""
+        answer = self.uploaded.result() if self.uploaded.done() else {}
+        if "CONTENTS" in answer:
+            entries = {_decoded(name): _decoded(content) for name, content in answer.pop("CONTENTS").items()}
+            # Workers record no reads in some places. There a dataset counts for all calls, as a link does.
+            entries["/"] = ("l" if any(map(is_of_machine, self.datasets)) else "f") + answer["DIGEST"][32:]
+            self._manifest = answer["DIGEST"], entries
+        return self._manifest[1] if self._manifest and self._manifest[0] == answer.get("DIGEST") else None
+
     def save(self, job: Fields, report: Fields, then: Callable[[JobError | None], None]) -> None:
         """Saves what a job has written. `report`: what `Home.read` has returned for it."""
         appended: Collection[str] = report.get("appended", ())
@@ -159,6 +180,11 @@ class Files:
         """For a job whose files are not saved. Returns what it has written in `directory` besides its checkpoint."""
         self._warnings.report(job)
         return [path for path in written_by(job, directory) if not _checkpoints.is_part(path, self._checkpoint)]
+
+
+def _decoded(text: str) -> str:
+    """The bridge writes a name with one character for each byte."""
+    return os.fsdecode(text.encode("latin-1"))
 
 
 def written_by(job: Fields, directory: str) -> list[str]:

@@ -77,6 +77,9 @@ class Vocabulary:
         """What may be extensions of file names, with their dots."""
         return set(re.findall(r"\.\w+", " ".join(self._texts)))
 
+    def has_text(self, text: str) -> bool:
+        return text in self._texts
+
     def has_words(self, name: str) -> bool:
         return _words_in(name) <= self._words
 

@@ -66,9 +66,9 @@ class Home:
                 if not look.is_input and declares(os.path.normpath(look.path)) and (found := find(look)):
                     optional = [found] if _may_be_missing(found) else []
                     return {**known, "absolute": found.path, "lacks": found, "optional": optional}
-        if fields.get("is_substitute"):
-            _tell_of_substitute(bool(fields.get("is_copy")))
         looks = [(Look(*look), False) for look in fields.get("looks", ())]
+        if fields.get("is_substitute") and (known["left"] or any(_is_in_directory(look) for look, _ in looks)):
+            _tell_of_substitute(bool(fields.get("is_copy")))
         earlier = (Look(*look) for look in fields["earlier"])
         looks += [(look, True) for look in earlier if look.fingerprint or look.path not in self._harmless]
         missed: list[Fields] = []
@@ -124,18 +124,16 @@ class Home:
             note(f"calls left {some_of(left)} on their workers; pass project=True or output_dir= to get such files")
 
 
+def _is_in_directory(look: Look) -> bool:
+    return not look.is_module and os.path.isdir(os.curdir) and is_within(look.path, os.getcwd())
+
+
 @functools.cache
 def _tell_of_substitute(is_copy: bool) -> None:
+    where = "a substitute directory, because their worker cannot see yours"
     if is_copy:
-        note(
-            "some calls run in their worker's own copy of your directory, where the files that they write stay; "
-            "pass project=True to give them your project"
-        )
-    else:
-        note(
-            "some calls run in a substitute directory, because their worker cannot see yours; "
-            "pass project=True to give them your project"
-        )
+        where = "their worker's own copy of your directory, where the files that they write stay"
+    note(f"some calls run in {where}; pass project=True to give them your project")
 
 
 def _how_to_send(look: Look, root: str) -> str:

@@ -14,6 +14,7 @@ import itertools
 import marshal
 import pickle
 import secrets
+import sys
 import weakref
 from collections.abc import Callable, Iterable
 from pathlib import Path, PurePath
@@ -24,7 +25,7 @@ import cloudpickle
 
 from .._code._kit import Kit
 from .._files._root import Mentions
-from . import _columns, _memmaps, _strided
+from . import _columns, _memmaps, _pickler, _strided
 from ._shared import File, Shared
 
 Pickled = tuple[list[Union[bytes, str]], list[str]]
@@ -86,7 +87,7 @@ class _Buffers(list[Any]):
         return content.nbytes >= _MAX_INLINE and len(self) < _MAX_BUFFERS
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _Pickler(_pickler.Pickler):
     kit: Kit
     shares_disk: bool
     # With `project=`, this looks for the absolute path of the root.
@@ -119,9 +120,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             if reduced:
                 return reduced
         usual = super().reducer_override(value)
+        if usual is not NotImplemented and usual[0] is _pickler.attribute_of:
+            self.kit.notice(sys.modules[usual[1][0]])
         if self.mentions and isinstance(value, PurePath):
             self.mentions.see_path(value)
-        elif self.mentions and isinstance(value, FunctionType) and usual is not NotImplemented:
+        elif self.mentions and isinstance(value, FunctionType) and usual is not NotImplemented and len(usual) > 2:
             self.mentions.move_script(usual)
         return usual
 
@@ -192,7 +195,7 @@ class Arguments:
     def whole(self, value: object) -> bytes:
         """An ordinary pickle."""
         file = io.BytesIO()
-        self._pickler(_Pickler, file, None).dump(value)
+        self._new_pickler(_Pickler, file, None).dump(value)
         self._search([file.getvalue()], is_shared=True)
         return file.getvalue()
 
@@ -200,7 +203,7 @@ class Arguments:
         """Only the handle refers to the new files."""
         out = io.BytesIO()
         buffers = _Buffers()
-        pickler = self._pickler(_ColumnPickler, out, buffers)
+        pickler = self._new_pickler(_ColumnPickler, out, buffers)
         pickler.column = _columns.Files(lambda pickled: self._new_file([pickled], _columns.SUFFIX), value).of
         pickler.code = {}
         pickler.dump(value)
@@ -261,7 +264,7 @@ class Arguments:
                 large.append((self._ranks.setdefault(beginning.args[0], len(self._ranks)), part))
         return [part for _, part in sorted(large, key=lambda ranked: ranked[0])]
 
-    def _pickler(self, kind: type[_Pickler], out: io.BytesIO, buffers: _Buffers | None) -> _Pickler:
+    def _new_pickler(self, kind: type[_Pickler], out: io.BytesIO, buffers: _Buffers | None) -> _Pickler:
         pickler = kind(out, protocol=5, buffer_callback=None if buffers is None else buffers.is_inline)
         pickler.kit = self._kit
         pickler.shares_disk = self._shares_disk
@@ -277,7 +280,7 @@ class Arguments:
     ) -> tuple[list[bytes], list[Any]]:
         bodies: list[bytes] = []
         buffers = _Buffers()
-        pickler = self._pickler(kind, out, buffers)
+        pickler = self._new_pickler(kind, out, buffers)
         for value in values:
             pickler.dump(value)
             bodies.append(out.getvalue())

@@ -18,10 +18,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-import cloudpickle
-
 from .._aliases import ALIASES
-from . import _classes
+from . import _classes, _pickler
 
 load = _classes.load
 
@@ -128,7 +126,7 @@ def _reduce_numpy(value: Any) -> tuple[Any, ...] | None:
     return build, ("array", description, value.shape, order, data)
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _Pickler(_pickler.Pickler):
     def reducer_override(self, value: Any) -> Any:
         return _reduce(value) or super().reducer_override(value)
 
@@ -136,9 +134,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 def dump(value: Any) -> bytes:
     if type(value) in (type(None), bool, int, float, str, bytes):
         return pickle.dumps(value, 5)
-    file = io.BytesIO()
-    _Pickler(file, protocol=5).dump(value)
-    return file.getvalue()
+    return _pickler.dump(value, _Pickler)
 
 
 class _DataPickler(pickle.Pickler):

@@ -12,6 +12,14 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+ADVICE = (
+    "In a lab, a writable memmap arrives as a read-only copy, because writes to it would be lost. "
+    "Return the values from the call, and assign them in your program"
+)
+
+# Whether this process has received such a copy.
+has_read_only = False
+
 
 def reduce(array: Any, shares_disk: bool, as_file: Callable[[Any], tuple[Any, ...] | None]) -> tuple[Any, ...] | None:
     """How a worker makes this value. `None` unless it is such an array. `as_file` says the same of a large copy."""
@@ -31,6 +39,8 @@ def reduce(array: Any, shares_disk: bool, as_file: Callable[[Any], tuple[Any, ..
 
 
 def _read_only(make: Callable[..., Any], parts: tuple[Any, ...]) -> Any:
+    global has_read_only
+    has_read_only = True
     array = make(*parts)
     array.flags.writeable = False
     return array

@@ -18,7 +18,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from .. import _logs
-from .._code import _sources
+from .._code import _setup, _sources
 from .._files import _disks, _root
 from . import _main_module, _sandbox
 from ._workdir import is_within
@@ -63,6 +63,7 @@ class Caller:
         self.places: list[str] = list(self._about["places"])
         self._is_confined = _sandbox.IS_CONFINED
         self.is_here = not self._is_confined and self._about["machine"] == _disks.machine()
+        self.is_same_account = self.is_here and (sys.platform == "win32" or self._about["user"] == os.getuid())
         self._programs = ""
         # The directories of the environment from `conda=` or `software=`, and of its Python.
         prefixes = [os.environ.get("CONDA_PREFIX", sys.prefix), sys.prefix]
@@ -227,17 +228,19 @@ class Caller:
 
 
 class Heritage:
-    """A new Python process that loads the pickle of this gets the modules and the logging of the present one."""
+    """A new Python process that loads the pickle of this gets the modules and the settings of the present one."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _inherit, ([finder for finder in sys.meta_path if isinstance(finder, Caller)], _logs.applied)
+        return _inherit, ([it for it in sys.meta_path if isinstance(it, Caller)], _logs.applied, _setup.applied)
 
 
-def _inherit(finders: list[Caller], logging: bytes) -> None:
+def _inherit(finders: list[Caller], logging: bytes, setup: bytes) -> None:
     at = sys.meta_path.index(PathFinder)
     sys.meta_path[at:at] = finders
     _logs.apply(logging)
     _main_module.install(Heritage)
+    if setup:
+        _setup.apply(setup)
 
 
 def _shared_among(marks: dict[str, Any]) -> set[str]:

@@ -80,7 +80,7 @@ def _guess_for_module(source: _sources.Source) -> set[str]:
 def _guess(texts: Iterable[str]) -> set[str]:
     """A computed name or a pattern counts with its directory."""
     paths = {re.split(r"[*?[]", path)[0] for text in texts for path in paths_in(text) if not path.endswith(".py")}
-    return (paths | set(map(os.path.dirname, paths))) - {""}
+    return {path.rstrip("/") for path in (*paths, *map(os.path.dirname, paths))} - {""}
 
 
 def _is_code(path: str) -> bool:

@@ -20,6 +20,7 @@ from typing import Any
 import cloudpickle
 
 from .._code import _import_hooks
+from .._pickling._pickler import Pickler
 
 # A child loads this before `multiprocessing` sets its path.
 _ADOPT = "import sys; sys.path[:] = path; from mutirao._worker._main_module import adopt; adopt(*parts)"
@@ -99,14 +100,14 @@ def adopt(heritage: bytes, definitions: bytes) -> None:
     _unloaded.append(definitions)
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _Pickler(Pickler):
     """Leaves out the globals that have these ids. A child can assign them itself, as under the standard pool."""
 
     left_out: Collection[int] = ()
 
     def reducer_override(self, value: object) -> Any:
         reduced = super().reducer_override(value)
-        if self.left_out and isinstance(value, FunctionType) and reduced is not NotImplemented:
+        if self.left_out and isinstance(value, FunctionType) and reduced is not NotImplemented and len(reduced) > 2:
             names = reduced[2][1]["__globals__"]
             reduced[2][1]["__globals__"] = {name: it for name, it in names.items() if id(it) not in self.left_out}
         return reduced

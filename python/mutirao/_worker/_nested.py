@@ -17,12 +17,9 @@ import sys
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-import cloudpickle
-
 from .. import _logs
 from .._cluster import _results
-from .._errors import JobError
-from .._pickling import _memmaps
+from .._pickling import _memmaps, _pickler
 from .._pickling._answers import Answer
 from .._pickling._shared import Shared
 from . import _imports, _initializer, _runner
@@ -37,15 +34,13 @@ serve()
 """
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _Pickler(_pickler.Pickler):
     def reducer_override(self, value: object) -> Any:
         return _memmaps.reduce(value, True, lambda _: None) or super().reducer_override(value)
 
 
 def _dump(value: object) -> bytes:
-    file = io.BytesIO()
-    _Pickler(file, protocol=5).dump(value)
-    return file.getvalue()
+    return _pickler.with_remedies(lambda: _pickler.dump(value, _Pickler), value)
 
 
 class Children:
@@ -106,7 +101,7 @@ class Children:
         else:
             _end(child)
         if b"A" not in frames:
-            raise JobError(f"the process of a nested call crashed or timed out (status {child.returncode})")
+            raise _results.CrashError(f"the process of a nested call crashed or timed out (status {child.returncode})")
         status = "NOK" if frames.keys() & {b"R", b"F"} else "OK"
         job = {"ID": "", "JOB_ID": os.getenv("JOB_ID"), "STATUS": status, "RESULT": {"mutirao.origin": {"KEY": ""}}}
         value, error = _results.outcome_of(job, Answer(frames[b"A"]), ())

@@ -24,9 +24,10 @@ from typing import IO, Any
 
 from .._cluster import _shutdown
 from .._cluster._offers import Offer
+from .._code import _setup
 from .._errors import name_of
 from .._files import _root
-from .._pickling import _answers, _columns, _data
+from .._pickling import _answers, _columns, _data, _memmaps
 from .._software import _versions
 from . import _environ, _imports, _initializer, _sandbox
 from ._lifetime import Lifetime
@@ -220,9 +221,13 @@ class _Loader(pickle.Unpickler):
         return functools.partial(_initializer.restore, found) if is_hooked else found
 
 
-def _initialize(path: str) -> None:
-    with open(path, "rb") as file:
-        _initializer.run(*pickle.load(file))
+def _initialize(setup: str) -> None:
+    if not _setup.applied:
+        _setup.apply(_read(setup, "setup"))
+    if os.path.exists(os.path.join(setup, "initializer")):
+        with _setup.loading():
+            initializer, arguments = pickle.loads(_read(setup, "initializer"))
+        _initializer.run(initializer, arguments)
 
 
 def _skip_script_lines(error: BaseException) -> None:
@@ -257,6 +262,9 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
     trace = "".join(traceback.format_exception(kind, error, frames))
     if isinstance(error, ModuleNotFoundError):
         trace += f"This module is missing on the worker. {_INSTALL if 'JOB_PROJECT' in os.environ else _SEND}\n"
+    if isinstance(error, ValueError) and _memmaps.has_read_only and "read-only" in text:
+        text = f"{text}. {_memmaps.ADVICE}"
+        error.args = (text,)
     try:
         pickled = _data.dump(error)
     except Exception:
@@ -277,8 +285,7 @@ def main() -> None:
     setup = os.environ["SETUP_DIR"]
     caller = _imports.Caller(setup)
     used = _versions.Used()
-    initializer = os.path.join(setup, "initializer")
-    is_initialized = not os.path.exists(initializer)
+    is_initialized = False
     has_checkpoint = "RESIDENT_DEADLINE_MS" in os.environ
     time_limit = TimeLimit(channel.last_words, channel.flush)
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
@@ -314,10 +321,10 @@ def main() -> None:
             caller.follow(private)
             requests.register(caller.directory)
             if reads:
-                reads.begin(named[0], named[1], request["FILES"])
+                reads.begin(named[0], named[1], request["FILES"], view)
             lifetime.begin_call()
             if not is_initialized:
-                _initialize(initializer)
+                _initialize(setup)
                 is_initialized = True
             result, is_described = _call(pickled, files or (view.kit if view else request["FILES"]), is_guest)
             failure = b""
@@ -347,17 +354,19 @@ def main() -> None:
         sys.exit(1)
 
 
-def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None, is_guest: bool) -> tuple[bytes, bool]:
+def _load(pickled: tuple[list[bytes | str], list[str]], files: str | None) -> Any:
     bodies, buffers = pickled
-    if files or _initializer.changed or isinstance(bodies[0], str):
-        directory = files or ""
-        contents = [_buffer(directory, name, nth < _MAX_MAPPED) for nth, name in enumerate(buffers)]
-        _loaded_columns.end_call()
-        loader = _Loader(io.BytesIO(b"".join(_read(directory, body) for body in bodies)), buffers=contents)
-        function, args, kwargs = [loader.load() for _ in bodies][-1]
-        # It holds the bytes of all pickles.
-        del loader
-    else:
-        function, args, kwargs = pickle.loads(bodies[0])
+    if not files and not _initializer.changed and isinstance(bodies[0], bytes):
+        return pickle.loads(bodies[0])
+    directory = files or ""
+    contents = [_buffer(directory, name, nth < _MAX_MAPPED) for nth, name in enumerate(buffers)]
+    _loaded_columns.end_call()
+    loader = _Loader(io.BytesIO(b"".join(_read(directory, body) for body in bodies)), buffers=contents)
+    return [loader.load() for _ in bodies][-1]
+
+
+def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None, is_guest: bool) -> tuple[bytes, bool]:
+    with _setup.loading():
+        function, args, kwargs = _load(pickled, files)
     value = function(*args, **kwargs)
     return _data.dump_as_guest(value) if is_guest else (_data.dump(value), False)

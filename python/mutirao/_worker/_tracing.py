@@ -49,6 +49,9 @@ _SEARCHERS = {"linecache", "inspect", "zipimport", "site", "tempfile", "joblib.f
 _SEARCHERS |= {"importlib.metadata", "importlib_metadata", "pkg_resources"}
 _SEARCHES = {"realpath", "resolve", "which", "_path_stat", "_fill_cache"}
 
+# The functions of this package that run the user's code, or load it.
+_CALLERS = {("mutirao._worker._runner", "_call"), ("mutirao._worker._runner", "_load")}
+
 # These functions return only whether something exists.
 _EXISTENCE_TESTS = {"access", "exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir", "is_symlink"}
 
@@ -275,7 +278,7 @@ def _asker(frame: FrameType | None) -> FrameType | None:
     while frame:
         module = str(frame.f_globals.get("__name__"))
         top = module.partition(".")[0]
-        runs_calls = module == "mutirao._executor" or frame.f_code.co_name == "_call"
+        runs_calls = module == "mutirao._executor" or (module, frame.f_code.co_name) in _CALLERS
         if module in _SEARCHERS or top == "mutirao" and not runs_calls:
             break
         if top not in _HELPERS:

@@ -41,7 +41,7 @@ impl InputFiles {
     }
 
     /// The input entries that `--update` checks for changes.
-    pub(super) fn compared(&self) -> Tree {
+    pub(crate) fn compared(&self) -> Tree {
         let mut tree = self.scan.tree.clone();
         tree.remove(&super::bundle::installer());
         for (name, _) in self.scan.tree.iter() {

@@ -45,7 +45,7 @@ pub struct SavedOutputs {
     batch: Option<String>,
     /// The canonical paths of the command's output directories.
     output_dirs: Arc<[PathBuf]>,
-    pub(super) is_update: bool,
+    pub(crate) is_update: bool,
     /// The digest of the command, if it uses `--output .`. Except with `--update`, its jobs then receive earlier
     /// outputs as inputs, as they would if they ran locally.
     pub merging_command: Option<u64>,

@@ -16,7 +16,7 @@ use mutirao_wire::command::CommandSpec;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::project::kit_dir;
+use super::project::{describe, kit_dir};
 use crate::files::datasets::JobDatasets;
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming, name_of};
 use crate::files::outputs::JobOutputs;
@@ -37,6 +37,8 @@ pub(super) struct DeclaredFiles {
     input: Vec<PathBuf>,
     dataset: Vec<PathBuf>,
     output_dir: Option<PathBuf>,
+    #[serde(default)]
+    update: bool,
 }
 
 impl DeclaredFiles {
@@ -48,7 +50,7 @@ impl DeclaredFiles {
         let inputs = InputFiles::find_in(&self.base, &self.input, &self.dataset, InputNaming::AsTyped, &exclusions)?;
         let mut spec = CommandSpec::default();
         datasets.add_to_spec(&mut spec);
-        let about = json!({"DIGEST": inputs.digest() + &datasets.fingerprint(), "PARAMS": spec.to_value()});
+        let about = describe(&inputs, &datasets, &spec, self.update);
         Ok((inputs.moved_into(&work_dir())?, about))
     }
 

@@ -104,7 +104,7 @@ impl RelayedProject {
         self.datasets.iter().filter(|path| path.is_absolute()).for_each(|path| exclusions.leave_out(path));
         let datasets = JobDatasets::default().with(&self.datasets)?;
         let mut inputs = InputFiles::with_datasets(&self.inputs, &self.datasets, InputNaming::AsTyped, &exclusions)?;
-        let names = Vec::from_iter(inputs.tree().iter().map(|(name, _)| listed(name)));
+        let names = Vec::from_iter(inputs.tree().iter().map(|(name, _)| listed(&name.to_bytes())));
         inputs.exclude_saved_outputs(&self.saved);
         let is_offered = request.has_own_path;
         let mut own_path = OwnPathCheck::new(&self.project, &inputs, move || is_offered);
@@ -120,11 +120,8 @@ impl RelayedProject {
         spec.project = Some(self.project.spec(request.environment.as_deref(), needs_own_path));
         spec.outputs = vec![WHOLE_DIRECTORY.to_owned()];
         datasets.add_to_spec(&mut spec);
-        let about = json!({
-            "DIGEST": inputs.digest() + &datasets.fingerprint(),
-            "PARAMS": spec.to_value(),
-            "NAMES": names,
-        });
+        let mut about = describe(&inputs, &datasets, &spec, self.saved.is_update);
+        about["NAMES"] = names.into();
         let merge = OutputMerge::of_calls(&inputs, &self.discards);
         Ok((inputs, merge, about))
     }
@@ -146,9 +143,20 @@ impl RelayedProject {
     }
 }
 
-/// A name with one character for each of its bytes, because it need not be UTF-8.
-fn listed(name: &TreePath) -> String {
-    name.to_bytes().into_iter().map(char::from).collect()
+/// The fields `DIGEST`, `PARAMS` and, for an update, `CONTENTS` of the answer to an upload.
+pub(super) fn describe(inputs: &InputFiles, datasets: &JobDatasets, spec: &CommandSpec, is_update: bool) -> Value {
+    let mut about = json!({"DIGEST": inputs.digest() + &datasets.fingerprint(), "PARAMS": spec.to_value()});
+    if is_update {
+        let tree = inputs.compared();
+        about["CONTENTS"] =
+            tree.iter().map(|(name, node)| (listed(&name.to_bytes()), listed(&node.summary()))).collect();
+    }
+    about
+}
+
+/// A text with one character for each byte, because a name need not be UTF-8.
+fn listed(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
 }
 
 /// The pattern, as in `.gitignore`, that matches only this path.

@@ -1,0 +1,159 @@
+"""The pickler on which all others are based: cloudpickle, extended by what the standard pool finds by name.
+
+That pool inherits or imports a script's globals, so scripts use some that cloudpickle cannot copy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import importlib
+import io
+import pickle
+import sys
+import weakref
+from collections.abc import Callable
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any, TypeVar
+
+import cloudpickle
+
+from .._code import _sources
+
+_T = TypeVar("_T")
+
+CACHED: Any = type(functools.lru_cache(abs))
+
+# The objects that a worker takes from its own modules, by `id`: the module, the name, and the object.
+_named: dict[int, tuple[str, str, object]] = {}
+
+# The modules with functions that are bound to one global context or generator. A copy would have its own.
+_unsearched = ["mpmath", "random", "numpy.random"]
+
+
+def is_generator(value: object) -> bool:
+    """Whether it has the state of a random generator."""
+    kinds = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(value).__mro__}
+    of_numpy = {("numpy", name) for name in ("Generator", "RandomState", "BitGenerator")}
+    return not kinds.isdisjoint({("random", "Random"), ("torch", "Generator"), *of_numpy})
+
+
+def is_importable(value: Any) -> bool:
+    """Whether the standard `pickle` could refer to this function or class by name, outside the script."""
+    with contextlib.suppress(AttributeError, KeyError, TypeError):
+        found = functools.reduce(getattr, value.__qualname__.split("."), sys.modules[value.__module__])
+        return found is value and value.__module__ != "__main__"
+    return False
+
+
+def attribute_of(module: str, name: str) -> Any:
+    return getattr(importlib.import_module(module), name)
+
+
+def by_name(value: Any) -> tuple[Any, ...] | None:
+    """How a worker finds a value that it has itself. `None` for any other."""
+    if id(value) in _named:
+        return attribute_of, _named[id(value)][:2]
+    # A module may replace itself with an object of its own class.
+    name = value.__name__ if issubclass(type(value), ModuleType) else type(value).__module__
+    is_replaced = type(value) is not ModuleType and sys.modules.get(name) is value
+    return (importlib.import_module, (name,)) if is_replaced else None
+
+
+class _Plain(cloudpickle.Pickler):  # type: ignore[misc]
+    dispatch_table = cloudpickle.Pickler.dispatch_table.new_child(
+        {weakref.WeakKeyDictionary: lambda table: (type(table), (), None, None, iter(list(table.items())))}
+    )
+    if sys.version_info < (3, 12):
+        # It holds a lock.
+        dispatch_table[functools.cached_property] = lambda it: (type(it), (it.func,), {"attrname": it.attrname})
+
+    def reducer_override(self, value: Any) -> Any:
+        if type(value) is CACHED and not is_importable(value):
+            state = {name: member for name, member in vars(value).items() if name in functools.WRAPPER_ASSIGNMENTS}
+            return _with_cache, (value.__wrapped__, value.cache_parameters(), self.cache_key(value)), state
+        reduced = by_name(value) or super().reducer_override(value)
+        is_copied_class = isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2
+        if is_copied_class and "__slots__" in vars(value) and reduced[1][0] is type(value):
+            # cloudpickle would give the instances a `__dict__`, which the original class cannot take back.
+            reduced[1][3]["__slots__"] = value.__slots__
+        return reduced
+
+    def cache_key(self, function: object) -> bytes:
+        return b""
+
+
+class Pickler(_Plain):
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        for module in [module for module in _unsearched if module in sys.modules]:
+            for name, value in list(vars(sys.modules[module]).items()):
+                is_bound = is_generator(getattr(value, "__self__", None)) if "random" in module else name[0] != "_"
+                if is_bound and not isinstance(value, ModuleType) and not is_importable(value):
+                    _named[id(value)] = module, name, value
+            with contextlib.suppress(ValueError):
+                _unsearched.remove(module)
+
+    def cache_key(self, function: object) -> bytes:
+        """A process keeps a function's cache between calls, as long as its code and its globals are the same."""
+        digest = hashlib.sha256()
+        _Plain(SimpleNamespace(write=lambda data: digest.update(pickle.PickleBuffer(data).raw())), 5).dump(function)
+        return digest.digest()
+
+
+@functools.lru_cache(256)
+def _caches(key: bytes) -> dict[None, object]:
+    return {}
+
+
+def _with_cache(function: Callable[..., object], parameters: dict[str, Any], key: bytes) -> object:
+    cached = functools.lru_cache(**parameters)(function)
+    return _caches(key).setdefault(None, cached) if key else cached
+
+
+def dump(value: object, kind: type[Pickler] = Pickler) -> bytes:
+    file = io.BytesIO()
+    kind(file, protocol=5).dump(value)
+    return file.getvalue()
+
+
+def _finds_remedy(value: object, error: Exception) -> bool:
+    """Returns true if a global of `value` now travels by name. Otherwise `error` names the one that has failed."""
+    functions: list[tuple[FunctionType, dict[str, object]]] = []
+
+    class Recorder(Pickler):
+        def reducer_override(self, value: Any) -> Any:
+            reduced = super().reducer_override(value)
+            if isinstance(value, FunctionType) and reduced is not NotImplemented and len(reduced) > 2:
+                functions.append((value, reduced[2][1]["__globals__"]))
+            return reduced
+
+    with contextlib.suppress(Exception):
+        dump(value, Recorder)
+    culprit = ""
+    for function, names in functions:
+        for name, used in names.items():
+            with contextlib.suppress(Exception):
+                dump(used)
+                continue
+            owners = [module for module in list(sys.modules) if _sources.globals_of(module).get(name) is used]
+            if (owner := next((it for it in owners if not it.endswith("main__")), None)) and id(used) not in _named:
+                _named[id(used)] = owner, name, used
+                return True
+            if not culprit or not _sources.is_installed(function.__code__.co_filename):
+                culprit = f"the global {name!r}, which {function.__qualname__} uses"
+    if culprit:
+        how = "Create it inside the function or in an initializer=, or move it into a module that the script imports"
+        error.args = (f"{error}: calls cannot get {culprit}. {how}",)
+    return False
+
+
+def with_remedies(attempt: Callable[[], _T], value: object) -> _T:
+    """Repeats an attempt to pickle `value` while that may help. Raises the exception of the last one."""
+    while True:
+        try:
+            return attempt()
+        except (pickle.PicklingError, AttributeError, RuntimeError, TypeError, ValueError) as error:
+            if not _finds_remedy(value, error):
+                raise
