@@ -448,12 +448,14 @@ class Executor(concurrent.futures.Executor):
                     self._uploads.begin_with(project.uploaded)
                 whole = fn, args, kwargs
                 pickled, files = with_remedies(lambda: self._arguments.call(whole, parts), whole)
+                mentions = self._arguments.mentions
+                call.names_root = bool(mentions and mentions.is_in_call)
                 self._setup.follow()
-                if project and (mentions := self._arguments.mentions):
+                if project and mentions:
                     for text in self._kit.sources() if self._kit.has_changed else ():
                         mentions.see_shared(text)
                     call.snapshot = project.uploaded
-                    call.names_root = mentions.is_in_call or mentions.is_in_shared
+                    call.names_root |= mentions.is_in_shared
                 self._follow_kit()
                 named: object = None
                 if self._identities and isinstance(self._calls, ResumedCalls):
@@ -596,9 +598,8 @@ def _in_order(owner: Calls, calls: dict[int, Call], unsent: Iterator[Call], unti
                 return
             calls[place].exception(None if until is None else until - time.monotonic())
             calls.update(enumerate(itertools.islice(unsent, 1), place + len(calls)))
-            # The result is to be freed as soon as the program drops it.
-            while isinstance(owner, Calls) and calls[place].held_during == owner.bridge.handled:
-                time.sleep(0)
+            if isinstance(owner, Calls):
+                owner.wait_until_released(calls[place])
             yield calls.pop(place).result()
     finally:
         owner.give_up(list(calls.values()))

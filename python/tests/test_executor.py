@@ -358,7 +358,7 @@ def test_without_a_cluster_it_starts_one_that_ends_with_the_program(tmp_path):
         if how:
             process.send_signal(how)
         _, errors = process.communicate("", PATIENCE)
-        assert answer == "5" and "cluster" not in errors
+        assert answer == "5" and "private cluster" not in errors
         until("its processes have ended", lambda: has_ended(resident))  # noqa: B023
         until("its files are deleted", lambda: not list(temporary.glob("mutirao-local-*" if how else "*")))  # noqa: B023
 

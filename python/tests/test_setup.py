@@ -5,7 +5,9 @@ import subprocess
 import sys
 import textwrap
 import threading
+import time
 import uuid
+import warnings
 from pathlib import Path
 
 import mutirao
@@ -118,6 +120,18 @@ def test_a_plain_call_prints_nothing_and_a_timeout_only_the_stack_of_the_user(ru
     assert printed == "8"
     title, _, frame = notes.strip().splitlines()
     assert title.startswith("Timeout") and frame.endswith("in slow")
+
+
+def test_the_option_for_warnings_of_the_workers_still_counts(cluster):
+    with mutirao.Executor(env={"PYTHONWARNINGS": "error::UserWarning"}) as pool:
+        assert type(pool.submit(warnings.warn, "careful").exception()) is UserWarning
+
+
+def test_a_map_ends_with_an_error_if_the_connection_does(cluster):
+    with mutirao.Executor() as pool, pytest.raises(mutirao.ClusterError):
+        results = pool.map(time.sleep, [600])
+        pool._calls.bridge._process.terminate()
+        next(results)
 
 
 def test_a_callback_may_wait_for_another_call(cluster):

@@ -270,6 +270,8 @@ class Digest(_pickler.Pickler):
             return "type variable", value.__name__
         if type(value) is _pickler.CACHED and not _pickler.is_importable(value):
             return "cached", vars(value)["__wrapped__"]
+        if copy := _pickler.copy_of_wrapper(value):
+            return "wrapper", copy[1:]
         if _is_unordered(value) and self._revises():
             state = None if type(value) is weakref.WeakSet else value.__reduce__()[2]
             return "set", type(value), set(value), state

@@ -48,7 +48,7 @@ class Bridge:
         self.local: _local.Cluster | None = None
         # How often another master has taken over the new calls.
         self.moves = 0
-        # How many lines the thread that reads has finished with. It is -2 after the last one.
+        # How many lines the thread that reads has finished with.
         self.handled = 0
         self._options = [f"--batch={batch}"] if batch else []
         if keeps_jobs:
@@ -192,7 +192,6 @@ class Bridge:
                 on_answer(fields)
             del on_answer, fields
             self.handled += 1
-        self.handled = -2
         self.end()
         self._answers.close()
         self._process.wait()
@@ -202,6 +201,7 @@ class Bridge:
         while self._open:
             with contextlib.suppress(KeyError):
                 self._open.popitem()[1]({"ERROR": "BROKEN", "DETAIL": self._failure})
+            self.handled += 1
 
     def end(self) -> None:
         """Cancels the jobs that are still awaited, unless it keeps jobs. It does not wait."""

@@ -16,6 +16,7 @@ import os
 import secrets
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection, Hashable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -174,16 +175,18 @@ class Calls:
         return workers
 
     def note_if_shared(self, text: str) -> None:
-        """For a remark that concerns only a master with neighbours."""
-        self._untold += 1
+        """For a remark that concerns only a master that knows other masters, or may not say whether it does."""
 
-        def tell(answer: Fields) -> None:
-            if answer.get("NEIGHBOURS") != []:
+        def tell(nodes: Fields, loans: Fields) -> None:
+            has_peers = any(node.get("ROLE") != "worker" for node in nodes.get("NODES", [{}]))
+            if has_peers or loans.get("NEIGHBOURS") != []:
                 note(text)
             self._untold -= 1
             self._go_on()
 
-        self.bridge.send({"TASK": "LOANS", "GUESTS": True}, tell)
+        self._untold += 1
+        request = {"TASK": "LOANS", "GUESTS": True}
+        self.bridge.send({"TASK": "NODES"}, lambda nodes: self.bridge.send(request, functools.partial(tell, nodes)))
 
     def own_slots(self) -> int:
         return sum(worker["SLOTS"] for worker in self.workers())
@@ -307,8 +310,7 @@ class Calls:
                 call.has_own_process = True
                 self._repeat(call, _missing.with_resident(job, key=secrets.token_hex(8), idle_ms=0))
             else:
-                refusal = _missing.refusal(lacks, error, may_repeat, self.home.root, "absolute" in report)
-                self._finish(call, None, refusal)
+                self._finish(call, None, _missing.refusal(report, error, may_repeat, self.home.root))
 
         def check(state: Fields) -> None:
             if call.key == key and _has_no_worker(state) and state.get("CAUSE") != "FAILS_HERE":
@@ -399,7 +401,8 @@ class Calls:
         if isinstance(error, (ClusterError, JobError, SetupError)) and not error.__cause__ and self._replace(call):
             return
         if report:
-            self.home.add_left(report.get("left", ()))
+            self.home.add_left(set(report.get("left", ())).difference(report.get("appended", ())))
+            self.home.tell_of_appended([] if self.files else report.get("appended", []))
             self.home.tell_of_optional(report.get("optional", []))
         saved = functools.partial(self._saved, call, value, error)
         has_files = "STATUS" in job and call.key in self._open
@@ -427,6 +430,11 @@ class Calls:
                 call.set_result(value) if error is None else call.set_exception(error)
             finally:
                 self._go_on()
+
+    def wait_until_released(self, call: Call) -> None:
+        """Afterwards, the result of a finished call is freed as soon as the program drops it."""
+        while call.held_during == self.bridge.handled and self.bridge.may_wait():
+            time.sleep(0)
 
     def call_back(self, callback: Callable[[Future[Any]], object], call: Future[Any]) -> None:
         if not self.bridge.may_wait():

@@ -81,6 +81,8 @@ class Fingerprint(pickle.Pickler):
             return value.shape, items.tolist() if items.dtype.hasobject else pickle.PickleBuffer(items.view("u1"))
         if library == "pandas" and kind.__name__.endswith("BlockManager"):
             return [block.values for block in value.blocks], list(map(id, value.axes))
+        if library == "pandas" and kind.__name__.endswith(("Array", "Categorical")):
+            return [getattr(value, name, None) for name in ("_ndarray", "_pa_array", "_data", "_mask")]
         file = _sources.globals_of(kind.__module__).get("__file__")
         is_own = library == "__main__" or bool(file and not _sources.is_installed(file))
         is_standard = not file or _sources.is_standard(file)
@@ -109,9 +111,9 @@ def values_in(module: str) -> dict[str, object]:
     names = _sources.globals_of(module) or getattr(sys.modules.get(module), "__dict__", {})
     values = {name: it for name, it in list(names.items()) if it is not sys.modules.get(f"{module}.{name}", values_in)}
     for owner, kind in list(values.items()):
-        if issubclass(type(kind), type) and (kind.__module__, kind.__qualname__) == (module, owner):
+        if issubclass(type(kind), type) and (vars(kind).get("__module__"), kind.__qualname__) == (module, owner):
             values.update({f"{owner}.{name}": value for name, value in list(vars(kind).items())})
-    return {name: value for name, value in values.items() if not re.search(r"(^|\.)_\w*_$", name)}
+    return {name: value for name, value in values.items() if not re.search(r"(^|\.)_\w*_$", str(name))}
 
 
 def _running() -> Iterator[tuple[str, CodeType]]:

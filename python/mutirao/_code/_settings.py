@@ -45,6 +45,9 @@ _SETTERS = {
 # A filter of `warnings`, with the module and the name of its category.
 Filter = tuple[str, Any, str, str, Any, int]
 
+# The filters of `PYTHONWARNINGS`, which the caller may have set only for its workers.
+_OF_OPTIONS = warnings.filters[: len(sys.warnoptions)]
+
 _compiled = functools.cache(functools.partial(compile, filename="<setting>", mode="eval"))
 
 
@@ -53,7 +56,8 @@ def changed() -> dict[tuple[str, str], object]:
     found = {}
     for module in _DEFAULTS.keys() & sys.modules.keys():
         for expression, default in _DEFAULTS[module].items():
-            with contextlib.suppress(NameError):
+            # The module may be of another version, or not completely imported.
+            with contextlib.suppress(Exception):
                 value = eval(_compiled(expression), {}, _sources.globals_of(module))
                 # IPython's completer raises the limit for itself.
                 is_of_jedi = "jedi" in sys.modules and (expression, value) == ("getrecursionlimit()", 3000)
@@ -87,10 +91,12 @@ class _ByName(type):
 
 def set_filters(rules: list[Filter]) -> None:
     warnings.resetwarnings()
+    present: Any = warnings.filters
     for action, text, module, name, *rest in rules:
         kind = _sources.globals_of(module).get(name)
         kind = kind or _ByName(name.rpartition(".")[2], (Warning,), {"__module__": module})
-        warnings.filters.append((action, text, kind, *rest))  # type: ignore[attr-defined]
+        present.append((action, text, kind, *rest))
+    present[:0] = [rule for rule in _OF_OPTIONS if rule not in present]
 
 
 @contextlib.contextmanager

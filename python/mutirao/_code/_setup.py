@@ -12,6 +12,7 @@ import importlib
 import pickle
 import sys
 from collections.abc import Callable
+from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .._console import note
@@ -107,6 +108,9 @@ class Setup:
                 continue
             values = _attributes.values_in(module)
             names = _sources.globals_of(module)
+            if isinstance(values.get(name), Executor):
+                # It is how the program runs its calls, not what they use.
+                continue
             try:
                 with _reloads.taken_out(names if name in names else {name: values.get(name)}, name) as value:
                     _pickler.with_remedies(functools.partial(_pickler.dump, value, _WithoutGenerators), value)

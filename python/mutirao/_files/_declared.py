@@ -20,7 +20,7 @@ from .._console import note
 from .._errors import ClusterError, JobError, NoWorkerError
 from .._worker._workdir import is_of_machine
 from . import _own_path
-from ._missing import some_of
+from ._missing import HOW_TO_APPEND, some_of
 
 if TYPE_CHECKING:
     from .._cluster._calls import Call
@@ -161,7 +161,7 @@ class Files:
                 note(f"a call wrote {some_of(left)} outside its directory and output_dir=; {_SAVES_ALL}")
             problem = answer.get("DETAIL")
             if common := set(appended).intersection(answer.get("REPEATED", ())):
-                problem = f"several calls append to {some_of(common)}, and each has its own copy; use different names"
+                problem = f"several calls append to {some_of(common)}, and each has its own copy; {HOW_TO_APPEND}"
             then(JobError(f"the files of job {job['JOB_ID']} are incomplete: {problem}") if problem else None)
 
         self._warnings.report(job)

@@ -28,6 +28,11 @@ from ._copies import fingerprint_of
 # The most files that one executor names as missed.
 _MAX_WARNINGS = 20
 
+HOW_TO_APPEND = (
+    "calls can append to one file only on a disk that their workers share, so use its absolute path there, a database "
+    "server, or a file for each call"
+)
+
 
 class Home:
     """What the calls of one executor have missed and left."""
@@ -67,7 +72,8 @@ class Home:
                     optional = [found] if _may_be_missing(found) else []
                     return {**known, "absolute": found.path, "lacks": found, "optional": optional}
         looks = [(Look(*look), False) for look in fields.get("looks", ())]
-        if fields.get("is_substitute") and (known["left"] or any(_is_in_directory(look) for look, _ in looks)):
+        uses_directory = known["left"] or any(_is_in_directory(look) for look, _ in looks)
+        if fields.get("is_substitute") and uses_directory and not known["appended"]:
             _tell_of_substitute(bool(fields.get("is_copy")))
         earlier = (Look(*look) for look in fields["earlier"])
         looks += [(look, True) for look in earlier if look.fingerprint or look.path not in self._harmless]
@@ -94,6 +100,11 @@ class Home:
         for look in looks:
             how = "" if not _is_data(look.path) else f"; if it matters, {_how_to_send(look, self.root)}"
             self._warn(look.path, f"a call looked for {some_of([look.path])}, and ran without it{how}")
+
+    def tell_of_appended(self, paths: list[str]) -> None:
+        """For files that a call has left on its worker, and that may be a common journal."""
+        for path in paths:
+            self._warn(path, f"each worker has its own {some_of([path])}, which stays there; {HOW_TO_APPEND}")
 
     def _warn(self, subject: str, text: str) -> None:
         if subject not in self._warned and len(self._warned) < _MAX_WARNINGS:
@@ -247,15 +258,16 @@ def with_resident(job: Fields, **members: object) -> Fields:
     return {**job, "PARAMS": {**job["PARAMS"], "resident": {**job["PARAMS"]["resident"], **members}}}
 
 
-def refusal(
-    lacks: Look, error: BaseException | None, may_repeat: bool, root: str, is_declared: bool
-) -> BaseException:
+def refusal(report: Fields, error: BaseException | None, may_repeat: bool, root: str) -> BaseException:
     """The exception of a call that cannot go home. `except` still catches an `OSError` or `ImportError` of its own."""
+    lacks: Look = report["lacks"]
     why = "no worker that shares your directory can run it" if may_repeat else "attempts=1 forbids a second run"
     if lacks.is_input:
         why = "with input=, dataset= or output_dir= it runs in a directory that has only its inputs"
     how = _how_to_send(lacks, root)
-    if is_declared:
+    if not lacks.is_input and lacks.path in map(os.path.normpath, report.get("appended", ())):
+        how = HOW_TO_APPEND
+    if "absolute" in report:
         how = "calls have it, but no worker can show it at its absolute path, so use a relative one"
     text = f"the call could not find {lacks.path!r}, and {why}; {how}"
     if root and lacks.is_input:

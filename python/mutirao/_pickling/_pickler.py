@@ -12,6 +12,7 @@ import importlib
 import io
 import pickle
 import sys
+import threading
 import weakref
 from collections.abc import Callable
 from types import FunctionType, ModuleType, SimpleNamespace
@@ -24,6 +25,8 @@ from .._code import _sources
 _T = TypeVar("_T")
 
 CACHED: Any = type(functools.lru_cache(abs))
+
+_LOCKS: dict[type, object] = {type(make()): make for make in (threading.Lock, threading.RLock, threading.Condition)}
 
 # The objects that a worker takes from its own modules, by `id`: the module, the name, and the object.
 _named: dict[int, tuple[str, str, object]] = {}
@@ -61,6 +64,28 @@ def by_name(value: Any) -> tuple[Any, ...] | None:
     return (importlib.import_module, (name,)) if is_replaced else None
 
 
+class _NewLock:
+    def __init__(self, lock: object, others: dict[int, _NewLock]) -> None:
+        self._lock = lock
+        self._others = others
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A condition may use one of the other locks.
+        inner = self._others.get(id(getattr(self._lock, "_lock", None)))
+        return _LOCKS[type(self._lock)], (inner,) if inner else ()
+
+
+def copy_of_wrapper(value: Any) -> tuple[Any, ...] | None:
+    """For a decorator's object, as of cachetools, that would only name the script's function. It gets new locks."""
+    state = vars(value) if callable(value) and type(value) is not FunctionType and type(value).__dictoffset__ else {}
+    is_wrapper = "__wrapped__" in state and state.get("__module__") == "__main__"
+    if not is_wrapper or value.__new__ is not object.__new__ or not isinstance(value.__reduce_ex__(5), str):
+        return None
+    locks: dict[int, _NewLock] = {}
+    locks.update({id(member): _NewLock(member, locks) for member in state.values() if type(member) in _LOCKS})
+    return object.__new__, (type(value),), {name: locks.get(id(member), member) for name, member in state.items()}
+
+
 class _Plain(cloudpickle.Pickler):  # type: ignore[misc]
     dispatch_table = cloudpickle.Pickler.dispatch_table.new_child(
         {weakref.WeakKeyDictionary: lambda table: (type(table), (), None, None, iter(list(table.items())))}
@@ -73,7 +98,7 @@ class _Plain(cloudpickle.Pickler):  # type: ignore[misc]
         if type(value) is CACHED and not is_importable(value):
             state = {name: member for name, member in vars(value).items() if name in functools.WRAPPER_ASSIGNMENTS}
             return _with_cache, (value.__wrapped__, value.cache_parameters(), self.cache_key(value)), state
-        reduced = by_name(value) or super().reducer_override(value)
+        reduced = by_name(value) or copy_of_wrapper(value) or super().reducer_override(value)
         is_copied_class = isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2
         if is_copied_class and "__slots__" in vars(value) and reduced[1][0] is type(value):
             # cloudpickle would give the instances a `__dict__`, which the original class cannot take back.
@@ -121,9 +146,11 @@ def dump(value: object, kind: type[Pickler] = Pickler) -> bytes:
 def _finds_remedy(value: object, error: Exception) -> bool:
     """Returns true if a global of `value` now travels by name. Otherwise `error` names the one that has failed."""
     functions: list[tuple[FunctionType, dict[str, object]]] = []
+    modules: set[str] = set()
 
     class Recorder(Pickler):
         def reducer_override(self, value: Any) -> Any:
+            modules.add(type(value).__module__)
             reduced = super().reducer_override(value)
             if isinstance(value, FunctionType) and reduced is not NotImplemented and len(reduced) > 2:
                 functions.append((value, reduced[2][1]["__globals__"]))
@@ -138,13 +165,17 @@ def _finds_remedy(value: object, error: Exception) -> bool:
                 dump(used)
                 continue
             owners = [module for module in list(sys.modules) if _sources.globals_of(module).get(name) is used]
-            if (owner := next((it for it in owners if not it.endswith("main__")), None)) and id(used) not in _named:
+            owner = next((module for module in owners if not module.endswith("main__")), None)
+            # Another one of these would not connect the calls with the program.
+            if owner and id(used) not in _named and not type(used).__module__.startswith("multiprocessing."):
                 _named[id(used)] = owner, name, used
                 return True
             if not culprit or not _sources.is_installed(function.__code__.co_filename):
                 culprit = f"the global {name!r}, which {function.__qualname__} uses"
+    how = "Create it inside the function or in an initializer=, or move it into a module that the script imports"
+    if modules & {"multiprocessing.synchronize", "multiprocessing.queues", "multiprocessing.sharedctypes"}:
+        culprit, how = culprit or "it", "Use the locks, queues and values of a multiprocessing.Manager"
     if culprit:
-        how = "Create it inside the function or in an initializer=, or move it into a module that the script imports"
         error.args = (f"{error}: calls cannot get {culprit}. {how}",)
     return False
 

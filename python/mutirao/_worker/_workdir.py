@@ -276,6 +276,7 @@ class Place:
                     report["appended"].append(os.path.relpath(path, self._root).replace(os.sep, "/"))
             elif looks and (is_inside or looks[0].path != path) and looks[0].path[0] != "~" and os.path.lexists(path):
                 report["left"].append(looks[0].path)
+                report["appended"] += [looks[0].path] if action == "append" and not self._is_own else []
             elif self._is_own and not self._is_home:
                 report["written"] += self._looks_at(os.path.dirname(path), False)
             return
