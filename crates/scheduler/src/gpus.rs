@@ -1,10 +1,12 @@
 //! Chooses a job's GPUs on a worker that describes them, and avoids those on which the job's workload fails.
 //!
-//! Jobs with `GPU_MEMORY` are packed onto few GPUs, which leaves the others for jobs that need whole ones. Each GPU is
-//! a [`Site`] of its own for the jobs that take exactly one. The failures of other jobs are blamed on the whole worker.
+//! Jobs with `GPU_MEMORY` are packed onto few GPUs, also across workers, which leaves the others for jobs that need
+//! whole ones. Each GPU is a [`Site`] of its own for the jobs that take exactly one. The failures of other jobs are
+//! blamed on the whole worker.
 
 use mutirao_farm::farm::{FarmWorker, WorkerKey};
 use mutirao_queue::queue::{Job, Queue, UndecidedFailure};
+use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::free_gpus::GpuSet;
 use mutirao_state_machine::free_resources::FreeResources;
@@ -69,28 +71,64 @@ impl JobRequirements<'_> {
     }
 }
 
+/// How well a GPU suits a job. The least is the best, and earlier fields weigh more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct GpuRank {
+    /// The job may have been allowed to overtake reservations, so their GPUs are only its last choice.
+    is_reserved: bool,
+    failures: u32,
+    /// The job asks for the GPU's nominal size, and would get a little less.
+    is_short: bool,
+    /// A sharing job would take a GPU that has no job yet.
+    is_unshared: bool,
+    is_busy: bool,
+    /// The bytes that are free, for a sharing job.
+    free: u64,
+}
+
 impl Matcher<'_> {
     /// The GPUs for a job that is about to start on a worker. Empty if it needs none, or the worker describes none.
     pub(crate) fn choose_gpus(&self, job: JobNumber, worker: WorkerKey) -> GpuSet {
         let worker = self.farm.worker(worker).filter(|worker| !worker.gpus().is_empty());
-        let Some(((worker, required), class)) =
-            worker.zip(self.requirements_of_job(job)).zip(self.queue.job(job).map(Job::class))
-        else {
-            return GpuSet::default();
-        };
+        let chosen = worker.and_then(|worker| Some(self.best_gpus(job, worker, &self.requirements_of_job(job)?)));
+        chosen.into_iter().flatten().map(|(_, unit)| unit).collect()
+    }
+
+    /// Of these workers, on all of which a sharing job fits, the one that leaves most GPUs whole. Of equal ones, it is
+    /// the first.
+    pub(crate) fn tightest<'w>(
+        &self,
+        job: JobNumber,
+        required: &JobRequirements<'_>,
+        workers: impl Iterator<Item = &'w FarmWorker>,
+    ) -> Option<&'w FarmWorker> {
+        workers.min_by_key(|worker| {
+            let ranks = self.best_gpus(job, worker, required).into_iter().map(|(rank, _)| rank);
+            (worker.is_borrowed(), ranks.max())
+        })
+    }
+
+    /// As many of a worker's GPUs as the job needs, the best first.
+    fn best_gpus(&self, job: JobNumber, worker: &FarmWorker, required: &JobRequirements<'_>) -> Vec<(GpuRank, u32)> {
+        let Some(class) = self.queue.job(job).map(Job::class) else { return Vec::new() };
         let needs = required.needs;
         let free = required.usable(worker, worker.free_resources());
-        // The job may have been allowed to overtake reservations, so their GPUs are only its last choice.
         let unreserved = self.reservations.before(job, worker.key()).fold(free, |free, it| it.subtract(free));
         let unreserved: GpuSet = unreserved.gpus.fitting(needs).map(|(unit, _)| unit).collect();
         let health = &self.workloads[class].health;
-        let mut fitting = Vec::from_iter(free.gpus.fitting(needs));
-        fitting.sort_by_cached_key(|&(unit, gpu)| {
-            let failures = health.failure_on(&site_of(worker, (unit, gpu))).map_or(0, |failure| failure.streak);
-            let packing = needs.gpu_memory().map(|_| (!free.gpus.taken().contains(unit), free.gpus.memory(unit)));
-            (!unreserved.contains(unit), failures, gpu.is_busy, packing)
-        });
-        fitting.into_iter().take(needs.gpu_count() as usize).map(|(unit, _)| unit).collect()
+        let share = needs.gpu_memory();
+        let rank = |(unit, gpu): (u32, &Gpu)| GpuRank {
+            is_reserved: !unreserved.contains(unit),
+            failures: health.failure_on(&site_of(worker, (unit, gpu))).map_or(0, |failure| failure.streak),
+            is_short: share.is_some_and(|bytes| bytes > free.gpus.memory(unit)),
+            is_unshared: share.is_some() && !free.gpus.taken().contains(unit),
+            is_busy: gpu.is_busy,
+            free: share.map_or(0, |_| free.gpus.memory(unit)),
+        };
+        let mut ranked = Vec::from_iter(free.gpus.fitting(needs).map(|gpu| (rank(gpu), gpu.0)));
+        ranked.order();
+        ranked.truncate(needs.gpu_count() as usize);
+        ranked
     }
 
     /// A clause that explains why no worker could ever meet these needs, if GPUs are the reason.

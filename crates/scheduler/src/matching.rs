@@ -319,7 +319,10 @@ impl<'a> Matcher<'a> {
             );
             Constraint::ALL.into_iter().all(|it| is_implied(it) || self.meets(it, worker, required, &reserved))
         };
-        let others = || self.farm.idle_workers(required.service, required.method).find(fits);
-        self.farm.worker(best).filter(fits).or_else(others).map(FarmWorker::key)
+        let others = || self.farm.idle_workers(required.service, required.method).filter(fits);
+        if required.needs.gpu_memory().is_some() {
+            return self.tightest(job, required, others()).map(FarmWorker::key);
+        }
+        self.farm.worker(best).filter(fits).or_else(|| others().next()).map(FarmWorker::key)
     }
 }

@@ -107,7 +107,7 @@ impl<'a> FreeGpus<'a> {
             card.is_offered()
                 && !self.closed.contains(*unit)
                 && (is_unused || may_share)
-                && gpu_memory.is_none_or(|bytes| bytes <= self.memory(*unit))
+                && gpu_memory.is_none_or(|bytes| bytes <= self.memory(*unit) || is_unused && card.is_sized_like(bytes))
         })
     }
 

@@ -57,6 +57,44 @@ fn small_jobs_share_a_gpu_and_leave_the_other_whole() {
 }
 
 #[test]
+fn small_jobs_are_packed_across_workers_and_onto_a_gpu_that_looks_busy() {
+    let mut bench = Bench::with_cards(&json!([{"MEMORY": 40}]));
+    let has = json!({"MEMORY": 100, "GPUS": [{"MEMORY": 40}]});
+    bench.receive(
+        LinkId(77),
+        &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 8, "SERVICES": ["x"], "HAS": has}),
+    );
+    for name in ["a", "b", "c"] {
+        assert_eq!(bench.submit(name, json!({"GPU_MEMORY": 10})), [name]);
+    }
+    assert_eq!(bench.submit("whole", json!({"NEEDS": ["gpu"]})), ["whole"]);
+
+    let mut bench = Bench::with_cards(&json!([{"MEMORY": 40}, {"MEMORY": 40}]));
+    bench.submit("a", json!({"GPU_MEMORY": 10}));
+    bench.measure(&json!([{"MEMORY": 40, "OUTSIDE": 2, "BUSY": true}, {"MEMORY": 40}]));
+    bench.submit("b", json!({"GPU_MEMORY": 10}));
+    assert_eq!([bench.gpus_of("a"), bench.gpus_of("b")], [[0], [0]]);
+}
+
+#[test]
+fn a_request_for_the_nominal_size_gets_a_whole_gpu_unless_a_larger_one_is_free() {
+    let card = json!({"MEMORY": 950, "NOMINAL": 1000, "OUTSIDE": 10});
+    let mut bench = Bench::with_cards(&json!([card, {"MEMORY": 1500}]));
+    for (name, unit) in [("a", 1), ("b", 0)] {
+        bench.submit(name, json!({"GPU_MEMORY": 1000}));
+        assert_eq!(bench.gpus_of(name), [unit]);
+    }
+    bench.submit("small", json!({"GPU_MEMORY": 1}));
+    assert_eq!(bench.gpus_of("small"), [1]);
+
+    let mut bench = Bench::with_cards(&json!([card]));
+    assert!(bench.submit("too-large", json!({"GPU_MEMORY": 1001})).is_empty());
+    bench.submit("small", json!({"GPU_MEMORY": 1}));
+    assert!(bench.submit("nominal", json!({"GPU_MEMORY": 1000})).is_empty());
+    assert_eq!(bench.end("small"), ["nominal"]);
+}
+
+#[test]
 fn a_gpu_that_others_use_gets_only_jobs_that_fit_beside_them() {
     let mut bench = Bench::with_cards(&json!([{"MEMORY": 24, "OUTSIDE": 16, "BUSY": true}, {"FAULT": "lost"}]));
     assert!(bench.submit("whole", json!({"NEEDS": ["gpu"]})).is_empty());

@@ -28,6 +28,9 @@ use usage::{OutsideUse, OwnProcesses, UsageHistory};
 use crate::SlurmAllocation;
 use crate::resources::{self, DEVICE_ORDER, DEVICES, DeviceIds};
 
+/// Where WSL has `nvidia-smi`. That is not on the `PATH` of an SSH session.
+const WSL_TOOLS: &str = "/usr/lib/wsl/lib";
+
 /// What the machine's owner allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct GpuPolicy {
@@ -92,7 +95,8 @@ impl GpuOffer {
 
     fn find_tool(&self) -> Option<std::path::PathBuf> {
         let name = format!("nvidia-smi{}", env::consts::EXE_SUFFIX);
-        env::split_paths(&self.search_path).map(|dir| dir.join(&name)).find(|path| path.is_absolute() && path.is_file())
+        let dirs = env::split_paths(&self.search_path).chain([WSL_TOOLS.into()]);
+        dirs.map(|dir| dir.join(&name)).find(|path| path.is_absolute() && path.is_file())
     }
 
     /// The id by which jobs know a card. A declared card keeps the UUID by which its owner has named it.
@@ -179,6 +183,7 @@ impl GpuMeter {
                 uuid: Some(reading.uuid.clone()).filter(|uuid| !uuid.is_empty()),
                 model: Some(reading.model.clone()).filter(|model| !model.is_empty()),
                 memory: reading.memory.map(|memory| memory.total),
+                nominal: reading.memory.map(|memory| nominal_size(memory.total)),
                 used: reading.memory.map(|memory| memory.used).and_then(|used| is_current.then_some(used)),
                 load: if is_current { reading.load } else { None },
                 outside: if offer.policy.uses_busy { 0 } else { outside.memory },
@@ -240,6 +245,12 @@ impl GpuMeter {
             .extend(broken.filter_map(|card| Some(format!("GPU {} is broken: {}", card.index, card.fault.as_ref()?))));
         GpuMeasurement { notes, warnings, ..GpuMeasurement::default() }
     }
+}
+
+/// The size under which a card with this much memory is sold. Firmware takes a little, and error correction a sixteenth.
+fn nominal_size(total: u64) -> u64 {
+    let round = total.next_multiple_of(8 << 30);
+    if round - total <= round / 14 { round } else { total.next_multiple_of(1 << 30) }
 }
 
 /// Compares two cards by UUID, or by index if one has none.

@@ -37,6 +37,9 @@ const DESKTOP_PROGRAMS: [&str; 9] = [
     "Xwayland",
 ];
 
+/// Programs that show that a card serves a desktop. The tool may report its display as inactive, as with Wayland.
+const BROWSERS: [&str; 8] = ["brave", "chrome", "chromium", "firefox", "firefox-bin", "firefox-esr", "msedge", "opera"];
+
 /// The tool is killed after this time. Without persistence mode, a healthy one can take seconds for each card.
 const KILL_AFTER: Duration = Duration::from_secs(60);
 const MAX_OUTPUT_BYTES: usize = 1 << 20;
@@ -176,8 +179,11 @@ fn read_machine(program: &Path) -> Result<MachineReading, GpuToolError> {
     let mut reading = parse_cards(&query(program, "--query-gpu", CARD_FIELDS)?)?;
     // If this query fails, the processes' memory still counts as used.
     let processes = query(program, "--query-compute-apps", PROCESS_FIELDS)?;
-    for (uuid, process) in processes.text.lines().filter_map(|line| parse_process(&processes.fields, line)) {
-        reading.cards.iter_mut().filter(|card| card.uuid == uuid).for_each(|card| card.processes.push(process));
+    for (uuid, process, is_browser) in processes.text.lines().filter_map(|it| parse_process(&processes.fields, it)) {
+        for card in reading.cards.iter_mut().filter(|card| card.uuid == uuid) {
+            card.processes.push(process);
+            card.has_display |= is_browser;
+        }
     }
     Ok(reading)
 }
@@ -316,11 +322,13 @@ fn parse_card(fields: &[&str], line: &str) -> Option<CardReading> {
     })
 }
 
-fn parse_process<'a>(fields: &[&str], line: &'a str) -> Option<(&'a str, CardProcess)> {
+/// Returns the UUID of its card, the process, and whether that is a browser or another program built on Chromium.
+fn parse_process<'a>(fields: &[&str], line: &'a str) -> Option<(&'a str, CardProcess, bool)> {
     let [uuid, pid, memory, command] = values_of(fields, line, ["gpu_uuid", "pid", "used_gpu_memory", "process_name"])?;
     let program = command.split(' ').next().and_then(|path| path.rsplit('/').next());
     let is_desktop = program.is_some_and(|name| DESKTOP_PROGRAMS.contains(&name));
-    Some((uuid, CardProcess { pid: pid.parse().unwrap_or(0), memory: mebibytes(memory), is_desktop }))
+    let is_browser = program.is_some_and(|name| BROWSERS.contains(&name)) || command.contains("--type=gpu-process");
+    Some((uuid, CardProcess { pid: pid.parse().unwrap_or(0), memory: mebibytes(memory), is_desktop }, is_browser))
 }
 
 fn mebibytes(text: &str) -> Option<u64> {

@@ -126,6 +126,20 @@ fn a_card_that_is_lost_from_the_start_recovers() {
 }
 
 #[test]
+fn a_card_has_the_nominal_size_under_which_it_is_sold() {
+    for (mebibytes, sold) in [(11_264, 11), (12_282, 12), (15_360, 16), (23_028, 24), (46_068, 48), (81_559, 80)] {
+        assert_eq!(nominal_size(mebibytes << 20), sold << 30);
+    }
+}
+
+#[test]
+fn a_browser_is_not_use_unless_it_takes_much_also_where_the_display_seems_inactive() {
+    let stand_in = StandIn::new("A|24000\nA|24000");
+    stand_in.write("apps", "0 0 90 /opt/google/chrome/chrome --type=gpu-process\n1 0 900 /usr/lib/firefox/firefox\n");
+    assert_eq!(summary(&GpuMeter::default().measure(&stand_in.offer(None, None), PATIENCE)), "0 1*");
+}
+
+#[test]
 fn a_remote_desktop_takes_memory_but_is_not_use() {
     let stand_in = StandIn::new("A|24000\nA|24000");
     stand_in.write("apps", "0 0 504 /usr/libexec/gnome-remote-desktop-daemon\n1 0 504 /opt/a,b/python3\n");

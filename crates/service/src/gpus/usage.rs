@@ -113,6 +113,9 @@ pub(super) struct UsageHistory {
     baseline: u64,
     /// Whether the tool has ever listed one of our processes, which shows that it uses our process ids.
     lists_own_processes: bool,
+    /// The bytes of our listed processes, and the outside bytes, at the last reading.
+    identified: u64,
+    outside: u64,
 }
 
 /// The use of a card that the scheduler does not know from its reservations.
@@ -157,10 +160,14 @@ impl UsageHistory {
             // Windows lists every program with a window, and never its memory.
             process.memory.map_or(!card.has_display && cfg!(unix), |bytes| bytes > ignored_process)
         });
-        OutsideUse {
-            memory: memory.total.saturating_sub(memory.free).saturating_sub((identified + presumed).min(reserved)),
-            is_busy: computes || anonymous - presumed > ignored_memory,
-        }
+        // The processes are listed after the card's totals. What a job has allocated in between is missing from those,
+        // and subtracting it would hide the memory of others.
+        let taken = memory.total.saturating_sub(memory.free);
+        let at_least = visible + taken.saturating_sub(memory.used) + identified.saturating_sub(reserved);
+        let earlier = if identified > self.identified { self.outside } else { 0 };
+        self.identified = identified;
+        self.outside = taken.saturating_sub((identified + presumed).min(reserved)).max(at_least).max(earlier);
+        OutsideUse { memory: self.outside, is_busy: computes || anonymous - presumed > ignored_memory }
     }
 }
 
@@ -204,6 +211,7 @@ mod tests {
             false,
             &[
                 (Some(8000), 0, &[(COLLEAGUE, 400)], 400, true),
+                (Some(8000), 0, &[(OURS, 5000)], 400, false),
                 (Some(8000), 0, &[(OURS, 5000)], 0, false),
                 (Some(8000), 0, &[(OURS, 9000)], 1000, false),
                 (Some(8000), 0, &[(OURS, 1000), (HIDDEN, 700)], 700, true),
@@ -212,6 +220,23 @@ mod tests {
                 (None, 600, &[(COLLEAGUE, 30)], 630, false),
             ],
         );
+    }
+
+    #[test]
+    fn what_a_job_allocates_between_the_two_queries_hides_nobody_else() {
+        let own = || OwnCommand { devices: vec!["0".into()], share: Some(10_000), pids: vec![OURS] };
+        let own = [OwnProcesses { commands: vec![own()], services: vec![] }];
+        let process = |pid| CardProcess { pid, memory: Some(9000), is_desktop: false };
+        let card = |processes: &[CardProcess]| CardReading {
+            memory: Some(CardMemory { total: 24_000, used: 9000, free: 14_500 }),
+            processes: processes.to_vec(),
+            ..CardReading::default()
+        };
+        let evaluate = |history: &mut UsageHistory, card| history.evaluate(&card, "0", &own, |_| true).memory;
+        assert_eq!(evaluate(&mut UsageHistory::default(), card(&[process(COLLEAGUE), process(OURS)])), 9500);
+        // A program that only draws is not listed.
+        let mut history = UsageHistory { lists_own_processes: true, ..UsageHistory::default() };
+        assert_eq!([card(&[]), card(&[process(OURS)])].map(|card| evaluate(&mut history, card)), [9500; 2]);
     }
 
     #[test]

@@ -25,6 +25,8 @@ declare! {
         pub model: Option<String> = "MODEL",
         /// `MEMORY` in bytes. A GPU without it takes no job with `GPU_MEMORY`.
         pub memory: Option<u64> = "MEMORY",
+        /// `NOMINAL`: the size in bytes under which the GPU is sold. A job that asks for about that much gets all of it.
+        pub nominal: Option<u64> = "NOMINAL",
         /// `USED`: the bytes that all processes use together.
         pub used: Option<u64> = "USED",
         /// `LOAD`: the utilisation in percent.
@@ -60,9 +62,14 @@ impl Gpu {
         self.fault.is_none() && !self.has_app
     }
 
+    /// Whether a request for these bytes means the whole GPU: the driver keeps a little, so they are never all free.
+    pub fn is_sized_like(&self, bytes: u64) -> bool {
+        self.memory.zip(self.nominal).is_some_and(|(memory, nominal)| (memory - memory / 32..=nominal).contains(&bytes))
+    }
+
     /// Whether the same jobs fit on both GPUs.
     pub fn has_capacity_of(&self, other: &Gpu) -> bool {
         let capacity = |gpu: &Gpu| (gpu.is_offered(), gpu.memory, gpu.outside, gpu.is_busy, gpu.is_exclusive);
-        capacity(self) == capacity(other)
+        capacity(self) == capacity(other) && self.nominal == other.nominal
     }
 }
