@@ -45,6 +45,7 @@ fn jobs_share_the_card_that_no_colleague_fills_and_every_display_shows_it() {
 
     ana.ok("echo mismatch > bin/mode");
     ana.until("node doctor | grep 'GPU 2 of pc-worker gets no jobs: .* version mismatch'");
+    ana.until("node top | grep 'pc-worker cannot use 2 of 2 GPUs: .* version mismatch'");
     ana.fails("node doctor --strict", "nvidia-smi fails: Failed to initialize NVML");
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
+use mutirao_wire::gpus::UNMEASURED;
 use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::{bytes_text, counted};
@@ -14,7 +15,7 @@ use mutirao_wire::{ElectAnswer, FailingWorker, JobRecord, quote};
 
 use super::health::{self, DiskTrouble, FindingLevel, HealthDisplay};
 use super::survey::SurveyFindings;
-use super::{ClusterState, LOST, LabMember, LabPresence, MasterOverview, OperatorAlert, key_of};
+use super::{ClusterState, LOST, LabMember, LabPresence, MasterOverview, OperatorAlert, WorkerOverview, key_of};
 
 /// The maximum number of alerts of each kind.
 const MAX_ALERTS_PER_KIND: usize = 10;
@@ -69,6 +70,9 @@ pub(super) fn add(state: &mut ClusterState, surveys: &[(String, &SurveyFindings)
     }
     found.extend(lost_members(state, &missed_voters));
     found.extend(lab_alerts(lab));
+    found.extend(
+        state.workers.iter().filter_map(|(key, it)| Some((AlertKind::Worker, format!("{key} gpus"), failed_gpus(it)?))),
+    );
     found.extend(failing_work(state));
     let mut counts = [0; AlertKind::Queue as usize + 1];
     for (kind, subject, item) in found {
@@ -134,6 +138,13 @@ fn disk(master: &MasterOverview, findings: &SurveyFindings) -> Option<OperatorAl
 fn failing_worker(FailingWorker { name, reason, .. }: &FailingWorker) -> OperatorAlert {
     let text = format!("Worker {}", quote(reason.trim_start_matches("worker "), 500));
     alert(text, "Fix the worker, then run", command_for("member", "resume", name), String::new())
+}
+
+fn failed_gpus(worker: &WorkerOverview) -> Option<OperatorAlert> {
+    let failed = Vec::from_iter(worker.gpus.values().filter(|gpu| !["", UNMEASURED].contains(&gpu.fault.as_str())));
+    let why = &failed.first()?.fault;
+    let text = format!("Worker {} cannot use {} of {} GPUs: {why}", worker.name, failed.len(), worker.gpus.len());
+    Some(alert(text, "After a driver update or a lost card, reboot that machine. See", "doctor".into(), String::new()))
 }
 
 fn expiry(lifetime: &CredentialLifetime, now: u64) -> Option<OperatorAlert> {

@@ -22,6 +22,8 @@ pub enum Topic {
     Worker,
     Disk,
     Batch,
+    /// All GPUs of one worker.
+    Gpus,
 }
 
 /// One thing that a hook watches.

@@ -1,5 +1,5 @@
-//! The event hook: runs the command of `--on-event` when a batch has finished, a machine has gone or returned, or a
-//! disk is nearly full.
+//! The event hook: runs the command of `--on-event` when a batch has finished, a machine has gone or returned, a GPU
+//! has failed, or a disk is nearly full.
 //!
 //! A thread looks at the master about once a second, `policy` decides what to report and when, and `command` runs on a
 //! second thread, once at a time. The event loop never waits for either. An event is delivered at least once: one whose
@@ -127,6 +127,7 @@ fn observe(reactor: &mut Reactor, expected: Vec<ServerId>) -> Option<Observation
         } else {
             seen.present.push(machine(Topic::Worker, id, Some(name)));
             seen.disks.extend(resources.map(|it| disk(id, name, it.low_disk)));
+            seen.gpus.extend(resources.map(|it| (id.to_string(), name.to_owned(), it.gpus.clone())));
         }
     }
     seen.present.extend(node.lent_workers().map(|id| machine(Topic::Worker, id, None)));

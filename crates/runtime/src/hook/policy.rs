@@ -1,8 +1,8 @@
 //! Decides what an event hook reports, and when. It has no clock and does no I/O.
 //!
-//! It compares the current state of each *subject* (a machine, a disk or a batch) with what was last reported about it.
-//! Nothing is queued, so a change that is undone in time is never reported, and the last state always is. Three rules
-//! delay a report:
+//! It compares the current state of each *subject* (a machine, its disk or GPUs, or a batch) with what was last
+//! reported about it. Nothing is queued, so a change that is undone in time is never reported, and the last state
+//! always is. Three rules delay a report:
 //!
 //! - A change must last for a while, so that restarts and upgrades go unnoticed.
 //! - A subject that keeps having problems waits longer each time.
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_store::hook::{StoredSubject, Topic};
+use mutirao_wire::gpus::{Gpu, UNMEASURED};
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{BatchView, EventKind};
@@ -59,6 +60,8 @@ pub(super) struct Observation {
     pub(super) excused: Vec<String>,
     /// The id and name of each node that reports on its disk, with the free bytes if that is nearly full.
     pub(super) disks: Vec<(String, String, Option<u64>)>,
+    /// The id and name of each worker, with its GPUs.
+    pub(super) gpus: Vec<(String, String, Vec<Gpu>)>,
     pub(super) batches: Vec<BatchView>,
 }
 
@@ -176,15 +179,38 @@ impl HookPolicy {
             subject.name = name;
             subject.update(Report { kind, is_problem: free.is_some(), json }, now + SETTLE_TIME);
         }
+        self.observe_gpus(seen.gpus, now);
         self.observe_batches(&seen.batches, now);
         let excused = SortedSet::from_iter(seen.excused);
         let is_full = self.subjects.len() > MAX_SUBJECTS;
         self.subjects.retain(|(topic, id), subject| match topic {
             Topic::Batch => true,
             _ if is_full && subject.pending.is_none() => false,
-            Topic::Disk => subject.pending.is_some() || subject.has_problem || subject.problems.count > 0,
+            Topic::Disk | Topic::Gpus => subject.pending.is_some() || subject.has_problem || subject.problems.count > 0,
             Topic::Master | Topic::Worker => !excused.contains(id),
         });
+    }
+
+    fn observe_gpus(&mut self, workers: Vec<(String, String, Vec<Gpu>)>, now: Time) {
+        for (id, name, gpus) in workers {
+            // A worker that has just started, or cannot load the driver, does not show that its GPUs work again.
+            if gpus.is_empty() || gpus.iter().any(|gpu| gpu.fault.as_deref() == Some(UNMEASURED)) {
+                continue;
+            }
+            let faults =
+                (0..).zip(&gpus).filter_map(|(unit, gpu)| Some((gpu.index.unwrap_or(unit), gpu.fault.as_ref()?)));
+            let (failed, faults): (Vec<u32>, Vec<&String>) = faults.unzip();
+            let (kind, detail) = match faults.first() {
+                Some(why) => {
+                    ("GPU_FAILED", format!("{name} cannot use {} of {} GPUs: {why}", failed.len(), gpus.len()))
+                }
+                None => ("GPU_WELL", format!("the GPUs of {name} work again")),
+            };
+            let json = json!({"NAME": name, "SERVER_ID": id, "DETAIL": detail, "GPUS": failed});
+            let subject = self.subjects.entry((Topic::Gpus, id)).or_default();
+            subject.name = name;
+            subject.update(Report { kind, is_problem: !failed.is_empty(), json }, now + SETTLE_TIME);
+        }
     }
 
     fn observe_machines(&mut self, present: Vec<Machine>, left: &[String], now: Time) {

@@ -18,7 +18,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 use std::{env, mem};
 
-use mutirao_wire::gpus::{GPU, Gpu, MAX_GPUS};
+use mutirao_wire::gpus::{GPU, Gpu, MAX_GPUS, UNMEASURED};
 use mutirao_wire::needs::WorkerResources;
 pub use nvidia_smi::GpuToolError;
 use nvidia_smi::{CardReading, MachineReading, NvidiaSmi};
@@ -152,7 +152,7 @@ impl GpuMeter {
     pub fn before_measurement(offer: &GpuOffer) -> Vec<Gpu> {
         let count = offer.find_tool().and(offer.declared).unwrap_or(0) as usize;
         let count = if count <= MAX_GPUS { count } else { 0 };
-        vec![Gpu { fault: Some("it is being measured".to_owned()), ..Gpu::default() }; count]
+        vec![Gpu { fault: Some(UNMEASURED.to_owned()), ..Gpu::default() }; count]
     }
 
     /// Measures the cards, and returns within `patience`.

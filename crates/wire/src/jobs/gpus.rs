@@ -12,6 +12,9 @@ pub const GPU: &str = "gpu";
 /// The most GPUs that a worker describes. If it has more, they are only counted, like any named resource.
 pub const MAX_GPUS: usize = 32;
 
+/// The `FAULT` of a declared GPU until its first measurement. It is no failure.
+pub const UNMEASURED: &str = "it is being measured";
+
 declare! {
     /// One GPU of a worker. Its position in the worker's list is its *unit*. Values that are unknown are omitted, so a
     /// GPU that was only declared may have none.

@@ -147,3 +147,19 @@ fn a_failing_command_is_retried_a_few_times_and_holds_up_no_other_kind() {
     trial.run_until(900, |_| batches([("b".into(), json!({"OK": 1}))]));
     assert_eq!(trial.log, ["100 WORKER_LOST a", "102 BATCH_ENDED b", "160 WORKER_LOST a"]);
 }
+
+#[test]
+fn a_failed_gpu_is_reported_once_and_is_not_well_until_it_is_measured_again() {
+    let mut trial = Trial::new(Vec::new());
+    trial.run_until(400, |at| {
+        let card = |fault: Option<&str>| vec![Gpu { fault: fault.map(str::to_owned), ..Gpu::default() }];
+        let gpus = match at {
+            0..20 | 200..220 => card(Some(UNMEASURED)),
+            50..100 => card(Some("it is lost")),
+            100..200 => Vec::new(),
+            _ => card(None),
+        };
+        Observation { gpus: vec![("w".into(), "w".into(), gpus)], ..Observation::default() }
+    });
+    assert_eq!(trial.log, ["60 GPU_FAILED w", "230 GPU_WELL w"]);
+}
