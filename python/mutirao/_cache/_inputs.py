@@ -101,7 +101,8 @@ class Uses:
         return [Access("input", name, how) for how, name in new]
 
     def _bounded(self, how: str, name: str) -> tuple[str, str]:
-        self._counts[directory := posixpath.dirname(name)] += 1
+        directory = posixpath.dirname(name)
+        self._counts[directory] += 1
         if how == "content" and self._counts[directory] > _MAX_IN_DIRECTORY:
             how, name = "each", directory
         self._counts[IN_PLACE] += (how, name) not in self._reported
