@@ -4,6 +4,7 @@ import glob
 import os
 import sqlite3
 import subprocess
+import time
 import uuid
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import mutirao
 import pytest
 from mutirao._cache import _inputs
 from mutirao._cache._journal import Access
+from nodes import until
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -91,6 +93,30 @@ def test_what_a_process_has_read_counts_for_its_later_calls(options):
     Path("data/b.txt").write_text("new")
     after = tokens(options, chosen)
     assert after["a"] == before["a"] and after["b"][0] == "new"
+
+
+def test_an_unfinished_call_is_not_taken_over_with_other_inputs(options, tmp_path_factory):
+    gate = tmp_path_factory.mktemp("gate") / "open"
+
+    def work(gate):
+        while not os.path.exists(gate):
+            time.sleep(0.02)
+        return os.environ["JOB_ID"]
+
+    options.update(input="data")
+    with mutirao.Executor(**options) as pool:
+        first = pool.submit(work, str(gate))
+        until("it runs", first.running)
+        key = first.key
+        pool._calls.give_up([first])
+    keys = []
+    for text in "old", "new":
+        Path("data/a.txt").write_text(text)
+        with mutirao.Executor(**options) as pool:
+            keys.append((call := pool.submit(work, str(gate))).key)
+            pool._calls.give_up([call])
+    gate.touch()
+    assert keys[0] == key != keys[1]
 
 
 def test_a_process_without_a_journal_names_directories_instead_of_many_files(tmp_path):

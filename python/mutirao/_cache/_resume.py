@@ -1,10 +1,10 @@
 """The calls of an executor with `update=True`, which take over the jobs of earlier runs.
 
-A job's `IDENTITY` is `CALLER-CALL-NUMBER-LIMITS`, where `NUMBER` tells equal calls apart. With declared files, `LIMITS`
-begins with a digest of those, because only a finished job tells which it has used. Keys stay random. A call that
-finds its job in the master's records is submitted with that job's key, so the master answers with that job, or makes
-a new one if it has dropped it meanwhile. The answer then passes the same checks as any other. A call may
-take over a job of this program in the same way; `_claims` decides when.
+A job's `IDENTITY` is `CALLER-CALL-NUMBER-LIMITS`, where `NUMBER` tells equal calls apart. With declared files, the end
+of `CALL` stands for those, and a finished job is found without it, because its record tells which it has used. Keys
+stay random. A call that finds its job in the master's records is submitted with that job's key, so the master answers
+with that job, or makes a new one if it has dropped it meanwhile. The answer then passes the same checks as any other. A
+call may take over a job of this program in the same way; `_claims` decides when.
 
 A program submits its calls bit by bit, so an earlier job may be wanted at any time. Results are therefore left to
 expire, and unfinished jobs are stopped only for the sake of new calls.
@@ -41,6 +41,10 @@ from ._journal import Project
 
 # After so many seconds without a call, the program is taken to have submitted all that it wants for now.
 _QUIET_AFTER = 2
+
+# So many digits of a call's digest find its job. With a manifest, the rest is this mark and `Identity.inputs`.
+_STEM = 22
+_HAS_MANIFEST = "ffff"
 
 _LIMITS = ("SLOTS", "MEMORY", "NEEDS", "TIMEOUT_MS", "ATTEMPTS", "LOCAL")
 # These count only if they are given, so that the identities of stored calls keep their values.
@@ -108,8 +112,9 @@ class ResumedCalls(Calls):
 
     def _remember(self, job: Fields) -> None:
         """Of two jobs for one call, the later one has repeated the other at home."""
-        identity = job["IDENTITY"].rpartition("-")[0]
-        self.has_jobs_without_manifest |= not _inputs_of(job)
+        caller, digest, number = [*job["IDENTITY"].split("-"), ""][:3]
+        identity = f"{caller}-{digest[:_STEM]}-{number}"
+        self.has_jobs_without_manifest |= not _end_of(job).startswith(_HAS_MANIFEST)
         if job["STATUS"] in ("OK", *_UNFINISHED) or identity not in self._earlier:
             self._earlier[identity] = job
         if job["STATUS"] in _UNFINISHED and not _is_awaited(job["KEY"]):
@@ -131,7 +136,8 @@ class ResumedCalls(Calls):
         limits = digest_of([*map(options.get, _LIMITS), *given])[:8]
         if cell := _cells.place():
             self._supersede(identity.digest, cell)
-        stem = f"{self._caller}-{identity.digest}"
+        stem = f"{self._caller}-{identity.digest[:_STEM]}"
+        end = _HAS_MANIFEST + identity.inputs if identity.inputs else identity.digest[_STEM:]
 
         def is_stored(number: int) -> bool:
             return self._earlier.get(f"{stem}-{number}", {}).get("STATUS") == "OK"
@@ -139,12 +145,12 @@ class ResumedCalls(Calls):
         with self._lock:
             self._submitted_at = time.monotonic()
             claim = self._claim_of[call] = self._claims.add(call, identity.digest, cell, is_stored)
-            call.identity = f"{stem}-{claim.number}-{identity.inputs}{limits}"
+            call.identity = f"{stem}{end}-{claim.number}-{limits}"
             self._abandoned.discard((claim.digest, claim.number))
             self._has_given_up = bool(self._abandoned)
             names = [f"{stem}-{claim.number}", *map(self._former_job, identity.former)]
             job = claim.job or next((self._earlier.pop(name) for name in names if name in self._earlier), None)
-            if job and job["STATUS"] != "OK" and _inputs_of(job) not in ("", identity.inputs):
+            if job and job["STATUS"] != "OK" and _end_of(job) not in (end, *(it[_STEM:] for it in identity.former)):
                 job = claim.job = None
             self._has_new_calls |= job is None
             self._reasons[call.identity] = _NO_RESULT if job else self.variables.change or _NEW
@@ -162,7 +168,7 @@ class ResumedCalls(Calls):
     def _former_job(self, digest: str) -> str:
         """Counts a call as an earlier release did, and returns the identity that it had there, without its limits."""
         self._former_counts[digest] += 1
-        return f"{self._caller}-{digest}-{self._former_counts[digest]}"
+        return f"{self._caller}-{digest[:_STEM]}-{self._former_counts[digest]}"
 
     def _supersede(self, digest: str, cell: str) -> None:
         """Frees the jobs of a failed cell that runs again. It may also have made a new executor."""
@@ -370,8 +376,8 @@ class ResumedCalls(Calls):
         super()._clean_up()
 
 
-def _inputs_of(job: Fields) -> str:
-    return str(job["IDENTITY"].rpartition("-")[2][:-8])
+def _end_of(job: Fields) -> str:
+    return str(job["IDENTITY"].split("-")[1][_STEM:])
 
 
 def _is_awaited(key: str) -> bool:

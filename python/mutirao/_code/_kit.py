@@ -2,11 +2,11 @@
 
 ```text
 lib/        run.py and prepare.py, with mutirao, cloudpickle, and joblib if the calls use it
+lib/setup   what the program has changed in its modules and in libraries; see `_setup`
 modules/    the modules that the calls use, unless they are installed or part of Python
 metadata/   what `importlib.metadata` knows of those, such as an editable package
 wheels/     the packages, and pip.zip to install them
 caller      its arguments and paths, and where each module comes from; `_imports` reads it
-setup       what the program has changed in those modules and in libraries; see `_setup`
 initializer
 ```
 """
@@ -267,7 +267,7 @@ class Kit:
             files[f"lib/{name}"] = start.encode()
         own = [place for name, places in self._places.items() if name not in LIBRARIES for place in places]
         files.update({f"metadata/{path}": content for path, content in _installed.metadata_for(own).items()})
-        files.update(caller=self._caller(), setup=self.setup)
+        files.update({"caller": self._caller(), "lib/setup": self.setup})
         for name in self._origins.keys() & self._loaded.keys():
             if not _sources.is_watched(name):
                 self._specs[name] = _spec_of(name)

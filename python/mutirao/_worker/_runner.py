@@ -223,7 +223,7 @@ class _Loader(pickle.Unpickler):
 
 def _initialize(setup: str) -> None:
     if not _setup.applied:
-        _setup.apply(_read(setup, "setup"))
+        _setup.apply(_read(setup, "lib/setup"))
     if os.path.exists(os.path.join(setup, "initializer")):
         with _setup.loading():
             initializer, arguments = pickle.loads(_read(setup, "initializer"))
