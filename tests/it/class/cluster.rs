@@ -147,7 +147,8 @@ fn planted_bugs_are_caught_and_explained() {
         let has_all_parts = [sentence, "hint", "--seed 3"].iter().all(|part| section.contains(part));
         assert!(has_all_parts && code == Some(1), "{edits:?}: {code:?}\n{report}");
         let page = fs::read_to_string(directory.path().join("check-3.html")).unwrap();
-        assert!(page.contains("<details open>") && page.contains("COORDINATOR"), "{edits:?}");
+        // Each message between the nodes has this key. A leader's only announcement may come before the others listen.
+        assert!(page.contains("<details open>") && page.contains("RANK"), "{edits:?}");
     };
     thread::scope(|scope| BUGS.map(|bug| scope.spawn(move || catch(bug))).len());
 }
