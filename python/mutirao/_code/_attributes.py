@@ -194,7 +194,8 @@ def _unlike_source(module: str, values: dict[str, object]) -> Iterator[str]:
     is_changed = r"(?:(?:\[.*\]|\.\w+)*\s*[-+*/|]?=(?!=)|\.(?:update|append|extend|add|pop|clear|remove)\()"
     assigned = set(re.findall(rf"(?<!self)\.(\w+)(?={is_changed})", program))
     assigned.update(re.findall(rf"\b(\w+)(?=[.[])(?={is_changed})", program))
-    assigned.update(re.findall(r"setattr\(.*?['\"](\w+)", program))
+    replaced = {*re.findall(r"setattr\(.*?['\"](\w+)", program), *re.findall(r"(?<!self)\.(\w+)\s*=(?!=)", program)}
+    assigned.update(replaced)
     with contextlib.suppress(SyntaxError, ValueError):
         tree = ast.parse(text)
         # How often the import mentions each name, and which names functions may assign.
@@ -207,6 +208,9 @@ def _unlike_source(module: str, values: dict[str, object]) -> Iterator[str]:
                 target = ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target)
                 literals.update({target: ast.literal_eval(node.value or "")} if counts[target] == 1 else {})
         for name, value in values.items():
+            # A line such as `sys.path.append(...)` names a module that is still what the import statement has bound.
+            if issubclass(type(value), ModuleType) and name not in replaced:
+                continue
             if name in literals:
                 is_plain = name in assigned or not _fingerprints[module][name].opaque
                 if is_plain and (type(value) is not type(literals[name]) or _differs(value, literals[name])):
