@@ -168,7 +168,8 @@ pub enum TreeNode {
 }
 
 impl TreeNode {
-    /// What counts for [`Tree::digest`]: `d`, `f` with the content and the executable bit, or `l` with the target.
+    /// The bytes that [`Tree::digest`] hashes: `d` for a directory, `f` with a file's content and executable bit,
+    /// or `l` with a link's target.
     pub fn summary(&self) -> Vec<u8> {
         match self {
             TreeNode::Directory => b"d".to_vec(),

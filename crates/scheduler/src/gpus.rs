@@ -71,7 +71,7 @@ impl JobRequirements<'_> {
     }
 }
 
-/// How well a GPU suits a job. The least is the best, and earlier fields weigh more.
+/// The sort key for choosing a job's GPU. The lowest rank wins, and the fields are compared in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct GpuRank {
     /// The job may have been allowed to overtake reservations, so their GPUs are only its last choice.

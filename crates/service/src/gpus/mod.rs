@@ -28,7 +28,7 @@ use usage::{OutsideUse, OwnProcesses, UsageHistory};
 use crate::SlurmAllocation;
 use crate::resources::{self, DEVICE_ORDER, DEVICES, DeviceIds};
 
-/// Where WSL has `nvidia-smi`. That is not on the `PATH` of an SSH session.
+/// The directory of `nvidia-smi` under WSL, which is missing from the `PATH` of an SSH session.
 const WSL_TOOLS: &str = "/usr/lib/wsl/lib";
 
 /// What the machine's owner allows.
@@ -247,7 +247,8 @@ impl GpuMeter {
     }
 }
 
-/// The size under which a card with this much memory is sold. Firmware takes a little, and error correction a sixteenth.
+/// The advertised size of a card that reports this much memory. Cards report less, because firmware reserves a little
+/// and error correction takes a sixteenth.
 fn nominal_size(total: u64) -> u64 {
     let round = total.next_multiple_of(8 << 30);
     if round - total <= round / 14 { round } else { total.next_multiple_of(1 << 30) }

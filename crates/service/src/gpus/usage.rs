@@ -234,7 +234,7 @@ mod tests {
         };
         let evaluate = |history: &mut UsageHistory, card| history.evaluate(&card, "0", &own, |_| true).memory;
         assert_eq!(evaluate(&mut UsageHistory::default(), card(&[process(COLLEAGUE), process(OURS)])), 9500);
-        // A program that only draws is not listed.
+        // A program that uses the GPU only for graphics is missing from the list of processes.
         let mut history = UsageHistory { lists_own_processes: true, ..UsageHistory::default() };
         assert_eq!([card(&[]), card(&[process(OURS)])].map(|card| evaluate(&mut history, card)), [9500; 2]);
     }

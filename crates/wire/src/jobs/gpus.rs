@@ -12,7 +12,7 @@ pub const GPU: &str = "gpu";
 /// The most GPUs that a worker describes. If it has more, they are only counted, like any named resource.
 pub const MAX_GPUS: usize = 32;
 
-/// The `FAULT` of a declared GPU until its first measurement. It is no failure.
+/// The `FAULT` that a declared GPU reports until its first measurement. It does not mean that the GPU has failed.
 pub const UNMEASURED: &str = "it is being measured";
 
 declare! {

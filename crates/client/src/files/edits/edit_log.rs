@@ -63,7 +63,7 @@ pub(super) struct EditJob {
     /// What had changed when a later run kept the job, as in a message.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub outdated_by: BTreeSet<String>,
-    /// Whether a later run has begun to take its changes back. If that was killed, files may be missing.
+    /// Whether a later run has begun to undo these changes. Files may be missing if that run was killed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_taken_back: bool,
 }
