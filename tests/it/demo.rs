@@ -426,5 +426,6 @@ fn invalid_options_are_refused_before_anything_is_started() {
     fs::write(full.path().join("x"), "").expect("a file");
     exits(2, &mut command(["cluster", "--keep-dir", full.path().to_str().expect("plain letters")]));
     let taken = crate::support::NodeProcess::start(&[]);
-    exits(3, &mut command(["cluster", "--port", &taken.port.to_string()]));
+    let (printed, error) = exits(3, &mut command(["cluster", "--port", &taken.port.to_string()]));
+    assert!(printed.is_empty() && error.contains(&format!("m1: port {} is in use", taken.port)), "{printed}{error}");
 }

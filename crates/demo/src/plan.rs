@@ -245,6 +245,14 @@ impl ClusterPlan {
         }
     }
 
+    /// The first master whose port another program has, with that port.
+    pub(super) fn taken_port(&self) -> Option<(NodeIndex, u16)> {
+        let is_taken = |port| {
+            TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        };
+        self.masters().zip(self.ports.iter().copied()).find(|(_, port)| is_taken(*port))
+    }
+
     /// Whether to retry with other ports if one turns out to be taken.
     pub(super) fn can_retry_ports(&self) -> bool {
         self.base_port.is_none()

@@ -138,6 +138,11 @@ pub(super) fn run(mut plan: ClusterPlan, presenter: &mut dyn Presenter, signals:
     }
     for tries in 1.. {
         let outcome = plan.choose_ports().map_err(|error| ClusterError::Failed(error.to_string())).and_then(|()| {
+            // Workers and jobs would otherwise go to whoever has the port, until the master has failed to take it.
+            if let Some((master, port)) = plan.taken_port() {
+                let name = plan.name(master);
+                return Err(ClusterError::PortTaken(format!("{name}: port {port} is in use; choose another --port")));
+            }
             let dir = ClusterDir::new(plan.keep_dir.as_deref()).map_err(ClusterError::Failed)?;
             ClusterRunner::new(&plan, dir.path.clone(), &mut *presenter).run(signals)
         });
