@@ -1,7 +1,7 @@
 //! Prints what a [`Collector`] collects, for `node each` and `node batch results`: each job's output in one piece, and
 //! on standard error its failure, and a summary at the end.
 
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 
 use indicatif::ProgressBar;
 use mutirao_batch::collect::{Collector, Delivery, FinishedJob, Rerun};
@@ -78,6 +78,8 @@ impl ResultPrinter<'_> {
         bar.suspend(|| {
             let outputs = open();
             let is_saved = collector.save(job, &outputs).map_err(|error| report_error(collector, error)).is_ok();
+            // One write keeps the notes of other threads from coming between a job's errors and its status.
+            let mut errors = BufWriter::new(io::stderr());
             if request.json {
                 writeln!(io::stdout(), "{}", request.style().value(&json_line(job)))?;
                 if collector.saver.dir.is_none() && job.result.is_some_and(is_truncated) {
@@ -89,16 +91,18 @@ impl ResultPrinter<'_> {
                 // Keep an error of standard output apart from a failed download, which concerns only this job.
                 let mut out_error = None;
                 let out = |bytes: &[u8]| io::stdout().write_all(bytes).map_err(|it| out_error.insert(it).kind().into());
-                let printed = copy(Stream::Out, &mut write_with(out)).and(copy(Stream::Err, &mut io::stderr()));
+                let printed = copy(Stream::Out, &mut write_with(out)).and(copy(Stream::Err, &mut errors));
                 out_error.map_or_else(|| io::stdout().flush(), Err)?;
                 // One error for a job is enough, because both probably have the same cause.
                 if is_saved && let Err(error) = printed {
+                    let _: io::Result<()> = errors.flush();
                     report_error(collector, error);
                 }
             }
             if !job.status.is_ok() && collector.failures.record(job, is_repeated) {
                 let status = job.with_reason(status_words::label(job.status.as_str(), stderr::is_terminal()));
-                eprintln!("{}", one_line(&format!("{} {status} ({})", job.id, job.info.text)));
+                let line = one_line(&format!("{} {status} ({})", job.id, job.info.text)).to_string() + "\n";
+                let _: io::Result<()> = errors.write_all(line.as_bytes());
             }
             Ok(())
         })
