@@ -21,6 +21,7 @@ use mutirao_wire::{
 };
 
 use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable, gather};
+use crate::cli::job::show::gpu_remarks_on;
 use crate::cli::lock::lease;
 use crate::cli::member::group;
 use crate::cli::names::{self, Access, Noun, Work};
@@ -63,6 +64,7 @@ fn explain(args: &WhyArgs, what: &str, style: OutputStyle) -> CliResult {
     let mut node = args.to.open();
     let found = if args.scope.local { explain_object(&mut node, what) } else { explain_anywhere(&mut node, what) };
     let found = found.map(|found| with_batch_and_app(&mut node, what, found));
+    let found = found.map(|found| if args.json { found } else { with_gpus(&mut node, what, found) });
     let output = match found.map(|found| with_lab(&mut node, what, found, args.json)) {
         Ok(found) if found.is_empty() => {
             if what == names::LAST
@@ -142,6 +144,16 @@ fn with_batch_and_app(channel: &mut Connection, what: &str, mut found: Vec<Expla
             eprintln!("note: apps could not be searched: {error}")
         }
         Err(_) => {}
+    }
+    found
+}
+
+/// Adds to a job's explanation the GPUs that were hidden from it, or that it has used without asking.
+fn with_gpus(channel: &mut Connection, what: &str, mut found: Vec<Explanation>) -> Vec<Explanation> {
+    if let Some(why) = found.iter_mut().find(|it| it.kind == "job").and_then(|it| it.why.as_mut()) {
+        let jobs = [JobId::new(what).map(JobRef::Id), parse_key(what).ok().map(JobRef::Key)];
+        let remarks = jobs.iter().flatten().map(|job| gpu_remarks_on(channel, job)).find(|it| !it.is_empty());
+        why.extend(remarks.iter().flatten().map(|remark| format!("\n  {remark}")));
     }
     found
 }

@@ -37,7 +37,7 @@ fn jobs_share_the_card_that_no_colleague_fills_and_every_display_shows_it() {
     assert_eq!(ana.ok("cat started"), ["2 PCI_BUS_ID 10737418240"; 2].join("\n"));
     ana.ok("node member ls | grep -E ' 1 .* 19.5 GiB of 24.0 GiB +97% +used by others'");
     ana.ok(r#"node member ls --json | grep '"RESERVED":21474836480'"#);
-    ana.until(&format!("node top | grep -E 'GPU 2 .* 18.3 GiB of 24.0 GiB shared, runs .*{job}'"));
+    ana.until(&format!("node top | grep -E 'GPU 2 .* 18.3 GiB of 24.0 GiB shared by .*, runs .*{job}'"));
 
     let whole = ana.ok("node submit --needs gpu -- sh -c 'echo $NEEDS_GPU > ~/whole' | cut -d ' ' -f 1");
     ana.ok(&format!("node job show {whole} | grep QUEUED; node up --use-busy-gpus"));
@@ -47,6 +47,40 @@ fn jobs_share_the_card_that_no_colleague_fills_and_every_display_shows_it() {
     ana.until("node doctor | grep 'GPU 2 of pc-worker gets no jobs: .* version mismatch'");
     ana.until("node top | grep 'pc-worker cannot use 2 of 2 GPUs: .* version mismatch'");
     ana.fails("node doctor --strict", "nvidia-smi fails: Failed to initialize NVML");
+}
+
+#[test]
+fn a_job_without_a_gpu_sees_no_held_card_and_is_told_so() {
+    let ana = Account::new();
+    add_gpus(&ana, "Big|24576\nBig|24576");
+    fs::write(ana.path("train.sh"), TRAIN).unwrap();
+    ana.ok("node up --host 127.0.0.1 --port 0 --slots 3 --grace 1");
+    let devices = "node submit --wait -- sh -c 'echo ${CUDA_VISIBLE_DEVICES-all}' 2>&1 | grep -v '^job '";
+    assert_eq!(ana.ok(devices), "all");
+
+    ana.ok("node submit --needs gpu -- sh ~/train.sh");
+    ana.until("test -s started");
+    let printed = ana.ok(devices);
+    assert!(printed.starts_with("1\n") && printed.contains("hidden GPU 0 "), "{printed}");
+    ana.ok("node why last | grep 'hidden GPU 0 .* --needs gpu'; node job show last 2>&1 | grep 'warning: .* hidden GPU 0 '");
+    assert_eq!(ana.ok(&devices.replace("--wait", "--wait --env CUDA_VISIBLE_DEVICES=0")), "0");
+
+    ana.ok("node submit --env NEEDS_GPU=1 -- sh ~/train.sh");
+    ana.until("node why last | grep 'use GPU 1 without asking.* --needs gpu'");
+    ana.ok("node job show last 2>&1 | grep 'warning: .* use GPU 1 '");
+    ana.ok("rm started; node job show --wait last 2>&1 | grep 'warning: .* use GPU 1 '");
+}
+
+#[test]
+fn a_free_card_starts_its_job_beside_a_sweep_that_fills_the_default_slots() {
+    let ana = Account::new();
+    add_gpus(&ana, "Big|24576");
+    ana.ok("node up --host 127.0.0.1 --port 0 --grace 1");
+    let cores = std::thread::available_parallelism().unwrap();
+    ana.ok(&format!("node each --detach 'echo {{}} >> ~/sweep; sleep 600' ::: 0..{cores}"));
+    ana.until(&format!("test $(wc -l < sweep) = {cores} && node member ls | grep Big"));
+    assert_eq!(ana.ok("node submit --wait --needs gpu -- printenv NEEDS_GPU"), "0");
+    assert_eq!(ana.ok("wc -l < sweep"), cores.to_string());
 }
 
 #[test]

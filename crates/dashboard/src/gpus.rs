@@ -1,6 +1,6 @@
 //! Describes a worker's GPUs in the same way for the dashboard, `top`, `member ls`, `doctor` and the metrics.
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::facts::ListedResources;
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::text::bytes_text;
@@ -21,16 +21,19 @@ pub struct GpuOverview {
     pub load: Option<u32>,
     /// `unavailable`, `used by others`, `shared`, `taken` or `free`.
     pub status: String,
-    /// Why the card is unavailable.
+    /// Why the card is unavailable, or may have failed.
     pub fault: String,
     /// The ids of the jobs on the card.
     pub jobs: Vec<String>,
+    /// The users whose jobs these are, each once. A neighbour's jobs, and those outside a lab, have none.
+    pub users: Vec<String>,
 }
 
 impl GpuOverview {
     /// Describes a worker's cards, by their position in its list.
     pub fn all(gpus: &[Gpu]) -> SortedMap<u32, GpuOverview> {
-        (0..).zip(gpus).map(|(unit, gpu)| (unit, GpuOverview::new(unit, gpu))).collect()
+        let listed = (0..).zip(gpus).filter(|(_, gpu)| !gpu.is_forgotten);
+        listed.map(|(unit, gpu)| (unit, GpuOverview::new(unit, gpu))).collect()
     }
 
     /// The cards of each of the `count` workers in the pages of an answer to `WORKERS`.
@@ -65,8 +68,9 @@ impl GpuOverview {
             reserved: shares.fold(0, u64::saturating_add),
             load: gpu.load,
             status: status.to_owned(),
-            fault: gpu.fault.clone().unwrap_or_default(),
+            fault: gpu.fault.clone().or_else(|| gpu.warning.clone()).unwrap_or_default(),
             jobs: gpu.jobs.iter().map(|job| job.attempt.job_id.to_string()).collect(),
+            users: SortedSet::from_iter(gpu.jobs.iter().filter_map(|job| job.user.clone())).into_iter().collect(),
         }
     }
 

@@ -392,8 +392,9 @@ pub(crate) fn lost_outputs(jobs: u64) -> DoctorFinding {
 }
 
 pub(crate) fn unavailable_gpu(worker: &str, gpu: &GpuOverview) -> DoctorFinding {
+    let state = if gpu.status == "unavailable" { "gets no jobs" } else { "may have failed" };
     warning(
-        format!("GPU {} of {worker} gets no jobs: {}", gpu.index, gpu.fault),
+        format!("GPU {} of {worker} {state}: {}", gpu.index, gpu.fault),
         "run nvidia-smi on that machine; after a driver update or a lost card, reboot it",
     )
 }

@@ -86,6 +86,7 @@ pub fn launch(
     // Disable Python's buffering of output to a pipe. A value set by the worker or the app takes precedence.
     command.env("PYTHONUNBUFFERED", env::var_os("PYTHONUNBUFFERED").unwrap_or("1".into()));
     command.envs(spec.env.pairs()).envs(launch.variables.iter().cloned()).env("PORT", port.to_string());
+    launch.grant.iter().for_each(mutirao_service::gpus::record_holder);
     command.envs(launch.grant.iter().flat_map(|grant| mutirao_service::allotment_variables(Some(grant))));
     let (output, writer) = tree::pipe()?;
     let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];

@@ -82,7 +82,7 @@ impl Scheduler {
     ) -> PlacementDecision {
         self.constraints.prune_reservations(queue, farm);
         // 1. A starved job, which has been passed over too often, goes first. Otherwise fair share and priority choose
-        // among the jobs that fit, and large jobs that are passed over get reservations.
+        // among the jobs that fit, those with a GPU first, and large jobs that are passed over get reservations.
         let starved = self.constraints.starved_turn(queue, farm);
         let Some(turn) = starved.or_else(|| self.constraints.next_turn(queue, farm)) else {
             return self.make_room(queue, farm, others, now);
@@ -174,11 +174,15 @@ impl Constraints {
         }
         let mut large = self.matcher(queue, farm).large_heads();
         loop {
-            let next = self.matcher(queue, farm).next_startable();
+            let matcher = self.matcher(queue, farm);
+            let next = matcher.next_startable().map(|next| matcher.gpu_turn(next.job).unwrap_or(next));
             let mut has_reserved = false;
             large.retain(|job| {
-                let is_ahead =
-                    next.is_none_or(|next| *job != next.job && self.fair_share.precedes(queue, *job, next.job));
+                let precedes = |next| {
+                    self.fair_share.precedes(queue, *job, next)
+                        || self.matcher(queue, farm).has_gpu_precedence(*job, next)
+                };
+                let is_ahead = next.is_none_or(|next| *job != next.job && precedes(next.job));
                 has_reserved |= is_ahead && self.reserve(queue, farm, *job);
                 !is_ahead
             });

@@ -3,6 +3,8 @@
 //! Jobs with `GPU_MEMORY` are packed onto few GPUs, also across workers, which leaves the others for jobs that need
 //! whole ones. Each GPU is a [`Site`] of its own for the jobs that take exactly one. The failures of other jobs are
 //! blamed on the whole worker.
+//!
+//! A job whose GPU is free gets a slot before the jobs that need none, because the GPU would otherwise idle.
 
 use mutirao_farm::farm::{FarmWorker, WorkerKey};
 use mutirao_queue::queue::{Job, Queue, UndecidedFailure};
@@ -13,6 +15,7 @@ use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::{Needs, ServerId};
 
+use crate::fair_share::FairSharePick;
 use crate::matching::{JobRequirements, Matcher, WorkerFilter};
 use crate::worker_health::Site;
 
@@ -87,6 +90,30 @@ struct GpuRank {
 }
 
 impl Matcher<'_> {
+    /// Whether the waiting `job` needs a GPU, and so comes before the waiting `other` once that is free, whatever fair
+    /// share says.
+    pub(crate) fn has_gpu_precedence(&self, job: JobNumber, other: JobNumber) -> bool {
+        let needs_gpu = |job: &Job| self.queue.classes().needs(job.class()).gpu_count() > 0;
+        self.queue.job(job).zip(self.queue.job(other)).is_some_and(|(one, two)| {
+            needs_gpu(one)
+                && !needs_gpu(two)
+                && one.priority() >= two.priority()
+                && !self.starvation.has_yielded_enough(other)
+        })
+    }
+
+    /// The job that starts instead of `turn`, if one with a GPU has precedence.
+    #[inline]
+    pub(crate) fn gpu_turn(&self, turn: JobNumber) -> Option<FairSharePick<WorkerKey>> {
+        if !self.queue.classes().has_large_needs() {
+            return None;
+        }
+        let heads = self.queue.ready().heads().filter(|(_, job)| self.has_gpu_precedence(*job, turn));
+        let startable =
+            heads.filter_map(|(_, job)| Some(((self.queue.job(job)?.urgency(), job), (job, self.find_worker(job)?))));
+        self.fair_share.pick(self.queue, startable)
+    }
+
     /// The GPUs for a job that is about to start on a worker. Empty if it needs none, or the worker describes none.
     pub(crate) fn choose_gpus(&self, job: JobNumber, worker: WorkerKey) -> GpuSet {
         let worker = self.farm.worker(worker).filter(|worker| !worker.gpus().is_empty());
@@ -139,7 +166,8 @@ impl Matcher<'_> {
         {
             return None;
         }
-        if let Some((worker, fault)) = gpus().find_map(|(worker, gpu)| Some((worker, gpu.fault.as_ref()?))) {
+        let mut listed = gpus().filter(|(_, gpu)| !gpu.is_forgotten);
+        if let Some((worker, fault)) = listed.find_map(|(worker, gpu)| Some((worker, gpu.fault.as_ref()?))) {
             return Some(format!("a GPU of worker {} is unusable: {fault}", worker.name()));
         }
         let bytes = needs.gpu_memory()?;

@@ -143,8 +143,8 @@ pub(crate) struct Constraints {
 impl Constraints {
     #[inline]
     pub(crate) fn matcher<'a>(&'a self, queue: &'a Queue, farm: &'a Farm) -> Matcher<'a> {
-        let Constraints { workloads, reservations, fair_share, .. } = self;
-        Matcher { queue, farm, workloads, reservations, fair_share }
+        let Constraints { workloads, reservations, fair_share, starvation } = self;
+        Matcher { queue, farm, workloads, reservations, fair_share, starvation }
     }
 }
 
@@ -156,6 +156,7 @@ pub struct Matcher<'a> {
     pub(crate) workloads: &'a Workloads,
     pub(crate) reservations: &'a Reservations,
     pub(crate) fair_share: &'a FairShare,
+    pub(crate) starvation: &'a Starvation,
 }
 
 impl<'a> Matcher<'a> {
@@ -255,6 +256,13 @@ impl<'a> Matcher<'a> {
         excluded.filter(move |worker| self.violations(stage, worker, required).count() == 1)
     }
 
+    /// The workers that have a free slot of a kind that the jobs may take.
+    pub(crate) fn workers_with_slot(&self, required: &JobRequirements<'a>) -> impl Iterator<Item = &'a FarmWorker> {
+        let needs_gpu = required.needs.gpu_count() > 0;
+        let idle = self.farm.idle_workers(required.service, required.method);
+        idle.filter(move |worker| needs_gpu || worker.gpus().is_empty() || worker.free_resources().slots() > 0)
+    }
+
     pub(crate) fn suitable(&self, required: &JobRequirements<'_>) -> impl Iterator<Item = &'a FarmWorker> {
         self.farm.workers().filter(|worker| self.reaches(Stage::Suitable, worker, required))
     }
@@ -285,7 +293,8 @@ impl<'a> Matcher<'a> {
     /// The best worker on which a waiting job fits now. Call [`Farm::reindex_dirty`] first.
     #[inline]
     pub(crate) fn find_worker(&self, job: JobNumber) -> Option<WorkerKey> {
-        self.pick(job, &self.requirements_of_job(job)?, &|held| self.fair_share.overtakes(self.queue, job, held))
+        let overtakes = |held| self.fair_share.overtakes(self.queue, job, held) && !self.has_gpu_precedence(held, job);
+        self.pick(job, &self.requirements_of_job(job)?, &overtakes)
     }
 
     /// Like [`Matcher::find_worker`], but with `accepts` in place of the job's filter, and using no reserved capacity.
@@ -308,7 +317,8 @@ impl<'a> Matcher<'a> {
         overtakes: &dyn Fn(JobNumber) -> bool,
     ) -> Option<WorkerKey> {
         let best = self.farm.pick(required.service, required.method)?;
-        if required.is_plain() && self.reservations.is_empty() && !self.farm.is_desktop(best) {
+        let is_ordinary = |worker: &FarmWorker| !worker.is_desktop() && worker.gpus().is_empty();
+        if required.is_plain() && self.reservations.is_empty() && self.farm.worker(best).is_some_and(is_ordinary) {
             return Some(best);
         }
         // The farm's index has checked the service and the connection, and free capacity implies a sufficient size.
@@ -323,6 +333,10 @@ impl<'a> Matcher<'a> {
         if required.needs.gpu_memory().is_some() {
             return self.tightest(job, required, others()).map(FarmWorker::key);
         }
-        self.farm.worker(best).filter(fits).or_else(|| others().next()).map(FarmWorker::key)
+        // Workers with GPUs come last only among those with the same services.
+        let first = self.farm.worker(best).filter(fits).or_else(|| others().next())?;
+        let takes_gpu_worker = required.needs.gpu_count() == 0 && !first.gpus().is_empty();
+        let better = if takes_gpu_worker { others().find(|worker| worker.gpus().is_empty()) } else { None };
+        Some(better.unwrap_or(first).key())
     }
 }

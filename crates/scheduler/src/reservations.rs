@@ -85,8 +85,8 @@ impl Constraints {
         if is_full || self.reservations.worker_of(job).is_some() || matcher.find_worker(job).is_some() {
             return false;
         }
-        let best = farm
-            .idle_workers(required.service, required.method)
+        let best = matcher
+            .workers_with_slot(&required)
             .filter(|worker| matcher.is_worth_reserving(worker, &required))
             .min_by_key(|worker| (self.reservations.on(worker.key()).count(), worker.load()));
         let Some(worker) = best.map(FarmWorker::key) else { return false };
@@ -153,6 +153,13 @@ impl Matcher<'_> {
         let needs = required.needs;
         let frees_memory = worker.needs_of(guest).memory().is_some();
         if worker.is_uploading(guest) || !frees_memory && !self.has_memory_for(worker, required, &[]) {
+            return false;
+        }
+        // A guest in a GPU slot frees nothing for a job without a GPU.
+        let frees_only_gpu_slot = worker.needs_of(guest).gpu_count() > 0
+            && worker.total_resources().gpu_slots() > 0
+            && worker.free_without(std::slice::from_ref(guest)).slots() == 0;
+        if frees_only_gpu_slot && needs.gpu_count() == 0 && !(frees_memory && needs.memory().is_some()) {
             return false;
         }
         if !needs.is_large() {

@@ -3,6 +3,8 @@
 //! A user's turns may all go to younger jobs that fit anywhere, while an older one loses every contest for something
 //! scarce: a GPU, a large worker, or a place in a queue with a limit. After [`MAX_BYPASSES`] such starts, the older job
 //! is *starved*, unless a similar one is running. It then precedes all other jobs. Only one job is starved at a time.
+//!
+//! Jobs with a GPU precede those without, but each of those yields to at most [`MAX_BYPASSES`] of them.
 
 use mutirao_farm::farm::{Farm, WorkerKey};
 use mutirao_queue::queue::Queue;
@@ -20,6 +22,8 @@ const MAX_BYPASSES: u64 = 32;
 pub(crate) struct Starvation {
     /// How often the heads of ready queues have been passed over.
     bypasses: SortedMap<JobNumber, u64>,
+    /// How many jobs with a GPU have started while these heads, which need none, were waiting.
+    yields: SortedMap<JobNumber, u64>,
     pub(crate) starved: Option<JobNumber>,
 }
 
@@ -29,6 +33,9 @@ impl Constraints {
     #[inline]
     pub(crate) fn charge<W>(&mut self, queue: &Queue, turn: &FairSharePick<W>) {
         self.starvation.starved.take_if(|job| *job == turn.job);
+        if queue.classes().has_large_needs() {
+            self.starvation.count_yields(queue, turn.job);
+        }
         if FairShare::applies(queue) {
             self.fair_share.charge(queue, turn);
             self.starvation.count_bypasses(queue, turn.job);
@@ -61,6 +68,21 @@ impl Constraints {
 }
 
 impl Starvation {
+    /// Whether a job without a GPU no longer gives way to jobs with one.
+    pub(crate) fn has_yielded_enough(&self, job: JobNumber) -> bool {
+        self.yields.get(&job).is_some_and(|count| *count >= MAX_BYPASSES)
+    }
+
+    fn count_yields(&mut self, queue: &Queue, started: JobNumber) {
+        let needs_gpu = |class| queue.classes().needs(class).gpu_count() > 0;
+        if queue.job(started).is_some_and(|job| needs_gpu(job.class())) {
+            self.yields.retain(|job, _| queue.is_queued(*job));
+            for (_, job) in queue.ready().heads().filter(|(class, _)| !needs_gpu(*class)) {
+                *self.yields.entry(job).or_default() += 1;
+            }
+        }
+    }
+
     fn count_bypasses(&mut self, queue: &Queue, started: JobNumber) {
         let shares = queue.shares();
         let Some((user, started_in)) = queue.job(started).map(|job| shares.key(job.class())) else { return };

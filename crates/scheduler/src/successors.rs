@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_farm::farm::{Farm, SuccessorOrigin};
+use mutirao_farm::farm::{Farm, FarmWorker, SuccessorOrigin};
 use mutirao_loans::slots::SlotLoans;
 use mutirao_queue::queue::{Job, JobClassId, Queue};
 use mutirao_sorted::SortedMap;
@@ -195,7 +195,11 @@ impl Matcher<'_> {
                 Some(lender) => is_borrowable(class, lender),
                 None => self.could_take(Some(&series.worker), &self.requirements(class)),
             };
-            let is_first = starved == Some(rival) || !FairShare::keeps_slot(self.queue, job, rival);
+            let has_free_gpu =
+                |worker: &FarmWorker| worker.free_resources().gpus.fits(self.queue.classes().needs(class));
+            let is_first = starved == Some(rival)
+                || !FairShare::keeps_slot(self.queue, job, rival)
+                || self.has_gpu_precedence(rival, job) && self.farm.get(&series.worker).is_some_and(has_free_gpu);
             is_first && self.queue.shares().may_start(rival) && could_run()
         };
         fits && !self.queue.ready().heads().any(beats)

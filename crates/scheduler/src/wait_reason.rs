@@ -134,7 +134,7 @@ impl<'a> Matcher<'a> {
         let required = &self.requirements_of_job(job)?;
         let mut excluded = self.excluded_by(constraint, required);
         let is_busy = || self.could_take(None, required);
-        let idle = || self.farm.idle_workers(required.service, required.method);
+        let idle = || self.workers_with_slot(required);
         match constraint {
             Constraint::Lifetime if required.time.needs_unlimited => Some(WaitReason::Outlasted),
             Constraint::Lifetime => {
@@ -232,7 +232,7 @@ impl<'a> Matcher<'a> {
         } else if reserved_on.is_some() || required.needs.is_large() {
             Some(WaitReason::NeedsInUse { reserved_on })
         } else {
-            let mut idle = self.farm.idle_workers(required.service, required.method);
+            let mut idle = self.workers_with_slot(required);
             idle.any(|worker| worker.resources().is_none()).then_some(WaitReason::TooOld { is_busy: true })
         }
     }

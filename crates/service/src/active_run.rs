@@ -11,6 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use mutirao_process::tree::ProcessTree;
+use mutirao_sorted::SortedSet;
 use mutirao_state_machine::{Outcome, Run};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::human_duration;
@@ -100,6 +101,8 @@ pub(super) struct ActiveRun {
     pool: ServicePool,
     /// The processes of the run's command, once they have started.
     tree: Mutex<Option<Weak<ProcessTree>>>,
+    /// The numbers of the GPUs on which those processes were seen, although the run has none.
+    used_gpus: Mutex<SortedSet<u32>>,
     /// The process that [`crate::Service::send_ahead`] has given the job, until somebody reads its answer.
     sent: Mutex<Option<Box<SentJob>>>,
     /// The permission to store the run's result in the cache. Set only after a cache miss.
@@ -196,6 +199,7 @@ impl ActiveRun {
             is_inner: false,
             pool: runs.pool.clone(),
             tree: Mutex::default(),
+            used_gpus: Mutex::default(),
             sent: Mutex::default(),
             ticket: OnceLock::new(),
             report,
@@ -321,8 +325,13 @@ impl ActiveRun {
     }
 
     /// Records the process tree that is now executing the run.
-    pub(super) fn set_tree(&self, tree: &Arc<ProcessTree>) {
+    pub(super) fn set_tree(self: &Arc<ActiveRun>, tree: &Arc<ProcessTree>) {
         *self.tree.lock().expect("no holder of this lock panics") = Some(Arc::downgrade(tree));
+        crate::gpus::unrequested::watch(self);
+    }
+
+    pub(super) fn used_gpus(&self) -> MutexGuard<'_, SortedSet<u32>> {
+        self.used_gpus.lock().expect("no holder of this lock panics")
     }
 
     pub(super) fn tree(&self) -> Option<Weak<ProcessTree>> {

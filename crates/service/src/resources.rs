@@ -15,7 +15,7 @@ pub(super) const DEVICE_ORDER: &str = "CUDA_DEVICE_ORDER";
 pub(super) const SLOTS_VARIABLE: &str = "JOB_SLOTS";
 pub(super) const GPU_MEMORY_VARIABLE: &str = "JOB_GPU_MEMORY";
 
-const BUS_ORDER: &str = "PCI_BUS_ID";
+pub(super) const BUS_ORDER: &str = "PCI_BUS_ID";
 
 /// The names of one unit of a counted resource. They differ only for a GPU whose index CUDA might read differently.
 #[derive(Clone, Debug)]
@@ -35,10 +35,10 @@ impl DeviceIds {
 /// The ids of each unit of `gpu`, in bus order, if the cards are measured. Like the variables that select the cards, it
 /// belongs to the whole process.
 static MEASURED_DEVICES: Mutex<Vec<DeviceIds>> = Mutex::new(Vec::new());
-/// Whether even programs that were granted no GPU number the cards in bus order.
-static USES_BUS_ORDER: AtomicBool = AtomicBool::new(false);
+/// Whether the worker's owner has agreed to detection.
+static ARE_GPUS_DETECTED: AtomicBool = AtomicBool::new(false);
 
-fn measured_devices() -> MutexGuard<'static, Vec<DeviceIds>> {
+pub(super) fn measured_devices() -> MutexGuard<'static, Vec<DeviceIds>> {
     MEASURED_DEVICES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -46,13 +46,17 @@ pub(super) fn set_measured_devices(devices: Vec<DeviceIds>) {
     *measured_devices() = devices;
 }
 
-pub(super) fn set_bus_order(is_used: bool) {
-    USES_BUS_ORDER.store(is_used, Ordering::Relaxed);
+pub(super) fn set_gpus_detected(are_detected: bool) {
+    ARE_GPUS_DETECTED.store(are_detected, Ordering::Relaxed);
+}
+
+pub(super) fn are_gpus_detected() -> bool {
+    ARE_GPUS_DETECTED.load(Ordering::Relaxed)
 }
 
 /// Makes a command number the cards as `nvidia-smi` does, if they are detected and the owner has chosen no order.
 pub(super) fn apply_device_order(command: &mut Command) {
-    if USES_BUS_ORDER.load(Ordering::Relaxed) && env::var_os(DEVICE_ORDER).is_none() {
+    if are_gpus_detected() && env::var_os(DEVICE_ORDER).is_none() {
         command.env(DEVICE_ORDER, BUS_ORDER);
     }
 }

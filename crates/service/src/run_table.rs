@@ -86,6 +86,7 @@ impl RunTable {
     pub(super) fn set_grant(&self, run: RunId, grant: &Arc<ResourceGrant>) {
         let mut grants = self.grants.lock().expect("no holder of this lock panics");
         grants.retain(|(_, grant)| grant.strong_count() > 0);
+        crate::gpus::record_holder(grant);
         grants.push((run, Arc::downgrade(grant)));
     }
 

@@ -91,6 +91,16 @@ impl<'a> FreeGpus<'a> {
         self.taken
     }
 
+    /// Whether some GPU has no job, and may get one.
+    pub(crate) fn has_untaken(&self) -> bool {
+        self.cards().any(|(unit, card)| card.is_offered() && !self.taken.contains(unit) && !self.closed.contains(unit))
+    }
+
+    /// Whether a job would have its GPUs to itself.
+    pub(crate) fn is_taken_whole_by(&self, needs: &Needs) -> bool {
+        needs.gpu_memory().is_none() || !self.allows_sharing
+    }
+
     /// The bytes that a further sharing job could reserve on a GPU, if it is not taken whole.
     pub fn memory(&self, unit: u32) -> u64 {
         let Some(card) = self.cards.get(unit as usize) else { return 0 };

@@ -1,5 +1,9 @@
 //! The free resources of one worker. The master, a lender and the worker itself all use this to decide whether a job or
 //! an app instance fits.
+//!
+//! A worker with the default number of slots has an extra *GPU slot* for each GPU, which jobs with a GPU take first.
+//! Sharing jobs may have taken the slot of a GPU that they leave free, so a job that takes its GPUs whole needs no free
+//! slot for them. The excess then keeps the next free slots from other jobs.
 
 use mutirao_conventions::software::is_later_glibc;
 use mutirao_wire::Needs;
@@ -14,6 +18,8 @@ pub struct FreeResources<'a> {
     /// The worker's total resources. `None` for an older or third-party worker, which can only run jobs without needs.
     total: Option<&'a WorkerResources>,
     slots: u32,
+    /// The free GPU slots. `None` if the worker has none.
+    gpu_slots: Option<u32>,
     memory: u64,
     /// The free amount of each named resource, in the order in which the worker lists them.
     named: [u32; MAX_WORKER_RESOURCES],
@@ -27,6 +33,7 @@ impl<'a> FreeResources<'a> {
         let mut remaining = FreeResources {
             total: resources,
             slots,
+            gpu_slots: None,
             memory: resources.map_or(0, |resources| resources.memory),
             named: [0; MAX_WORKER_RESOURCES],
             gpus: FreeGpus::new(resources.map_or(&[], |resources| &resources.gpus)),
@@ -39,9 +46,41 @@ impl<'a> FreeResources<'a> {
         remaining
     }
 
-    /// The free slots.
+    /// Adds the GPU slots, if the worker has any. They are for jobs, so app instances are subtracted before.
+    #[must_use]
+    pub fn with_gpu_slots(self) -> FreeResources<'a> {
+        let has_any = self.total.is_some_and(|resources| resources.has_gpu_slots) && self.gpus.are_described();
+        FreeResources { gpu_slots: has_any.then(|| self.gpus.cards().count() as u32), ..self }
+    }
+
+    /// The free slots that any job may take.
     pub fn slots(&self) -> u32 {
         self.slots
+    }
+
+    /// The free GPU slots.
+    pub fn gpu_slots(&self) -> u32 {
+        self.gpu_slots.unwrap_or(0)
+    }
+
+    /// Whether any job has a slot, if only one with a GPU.
+    pub fn has_slot(&self) -> bool {
+        self.slots > 0 || self.gpu_slots.is_some_and(|free| free > 0 || self.gpus.has_untaken())
+    }
+
+    fn has_slots_for(&self, needs: &Needs) -> bool {
+        let extra = match (self.gpu_slots, needs.gpu_count()) {
+            (None, _) | (_, 0) => 0,
+            (Some(free), count) if self.gpus.is_taken_whole_by(needs) => free.max(count),
+            (Some(free), _) => free,
+        };
+        needs.slots() <= self.slots.saturating_add(extra)
+    }
+
+    fn take_slots_for(&mut self, needs: &Needs) {
+        let extra = if needs.gpu_count() > 0 { self.gpu_slots().min(needs.slots()) } else { 0 };
+        self.gpu_slots = self.gpu_slots.map(|free| free - extra);
+        self.take_slots(needs.slots() - extra);
     }
 
     /// The worker's total resources, if it reports them.
@@ -96,7 +135,7 @@ impl<'a> FreeResources<'a> {
     /// Whether a job with these needs fits in the free resources.
     pub fn fits(&self, needs: &Needs) -> bool {
         let is_new_enough = needs.is_plain() || self.total.is_some();
-        is_new_enough && needs.slots() <= self.slots && self.has_memory(needs) && self.has_named(needs)
+        is_new_enough && self.has_slots_for(needs) && self.has_memory(needs) && self.has_named(needs)
     }
 
     /// Subtracts a job's needs, saturating at zero. It gets the first GPUs that fit.
@@ -107,7 +146,7 @@ impl<'a> FreeResources<'a> {
     /// Like [`FreeResources::take`], for a job that has these GPUs.
     pub fn take_on(&mut self, needs: &Needs, gpus: GpuSet) {
         self.gpus.take(needs, gpus);
-        self.take_slots(needs.slots());
+        self.take_slots_for(needs);
         self.take_memory(needs);
         self.take_named(needs);
     }
@@ -135,21 +174,27 @@ impl<'a> FreeResources<'a> {
     /// Reserves resources for a job that does not fit yet. Named resources are always reserved, memory only once the
     /// named resources are free, and slots only once the memory is free too. This way no slot sits idle while the job
     /// waits for a GPU, and the job never loses what it has already reserved.
+    ///
+    /// A sharing job that lacks only its one slot reserves no GPU, because a job that takes it whole could start at once.
     pub fn reserve(&mut self, needs: &Needs) {
+        let lacks_only_slot =
+            self.gpu_slots.is_some() && needs.slots() == 1 && !self.has_slots_for(needs) && self.gpus.fits(needs);
         if self.has_named(needs) {
             if self.has_memory(needs) {
-                self.take_slots(needs.slots());
+                self.take_slots_for(needs);
             }
             self.take_memory(needs);
         }
         self.take_named(needs);
-        self.gpus.reserve(needs);
+        if !lacks_only_slot {
+            self.gpus.reserve(needs);
+        }
     }
 
     /// Whether finishing a job that holds `taken` would free a resource that is missing for `needs`.
     pub fn is_helped_by(&self, needs: &Needs, taken: &Needs) -> bool {
         let frees = |at| self.demands(taken).flatten().any(|(it, count)| it == at && count > 0);
-        needs.slots() > self.slots
+        !self.has_slots_for(needs)
             || !self.has_memory(needs) && taken.memory().is_some()
             || !self.gpus.fits(needs) && taken.gpu_count() > 0
             || self.demands(needs).flatten().any(|(at, count)| count > self.named[at] && frees(at))
@@ -203,6 +248,18 @@ mod tests {
     fn a_later_c_library_meets_the_need_for_an_earlier_one() {
         let fits = |needed| FreeResources::new(1, Some(&worker_resources(0, &["glibc-2-28"]))).fits(&named(needed));
         assert_eq!(["glibc-2-5", "glibc-2-28", "glibc-2-34"].map(fits), [true, true, false]);
+    }
+
+    #[test]
+    fn gpu_slots_are_only_for_jobs_with_a_gpu_and_a_whole_gpu_never_lacks_one() {
+        let gpus = vec![mutirao_wire::gpus::Gpu { memory: Some(40), ..Default::default() }; 2];
+        let resources = WorkerResources { gpus, has_gpu_slots: true, ..worker_resources(0, &["gpu=2"]) };
+        let shared = Needs::default().with_gpu_memory(10);
+        let mut free = FreeResources::new(1, Some(&resources)).with_gpu_slots();
+        let jobs = [Needs::default(), Needs::default(), shared.clone(), shared.clone(), shared, named("gpu")];
+        let started = jobs.map(|needs| free.fits(&needs).then(|| free.take(&needs)).is_some());
+        assert_eq!(started, [true, false, true, true, false, true]);
+        assert!(!free.has_slot());
     }
 
     #[test]

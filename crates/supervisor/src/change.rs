@@ -178,6 +178,7 @@ impl MachineChange {
 
     /// Saves the new configuration. A worker that must restart first waits for its jobs, unless `stops_jobs` is set.
     pub fn store(&self, stops_jobs: bool, is_in_foreground: bool) -> LabResult<LogOffset> {
+        gpus::forget_lost(&self.home, &self.before);
         let MachineChange { home, before, after, .. } = self;
         if !before.is_up {
             // Wait for any supervisor that is still exiting after an interrupted `down`.

@@ -3,15 +3,18 @@
 
 use std::ffi::OsString;
 use std::time::Duration;
+use std::{fs, io};
 
+use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::MemberRole;
 use mutirao_os::PROGRAM;
 use mutirao_service::SlurmAllocation;
-use mutirao_service::gpus::{GpuMeasurement, GpuMeter, GpuOffer, GpuPolicy, GpuToolError};
+use mutirao_service::gpus::{GpuMeasurement, GpuMeter, GpuOffer, GpuPolicy, GpuToolError, KNOWN_CARDS_FILE};
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::text::{bytes_text, counted};
 
+use crate::SUPERVISOR;
 use crate::machine::MachineConfig;
 
 const DETECT_OPTION: &str = "detect-gpus";
@@ -49,6 +52,15 @@ pub fn describe(gpus: &[Gpu]) -> String {
         format!("{}: {}{memory}{fault}", gpu.index.unwrap_or(0), gpu.model.as_deref().unwrap_or("unknown"))
     };
     format!("{} ({})", counted(gpus.len() as u64, "GPU"), Vec::from_iter(gpus.iter().map(card)).join("; "))
+}
+
+/// Makes the worker stop listing the cards that are lost. After a reboot, the first `up` only starts the machine again,
+/// so it keeps them.
+pub(crate) fn forget_lost(home: &LabHome, before: &MachineConfig) {
+    if !before.is_up || home.is_running(SUPERVISOR) {
+        // Most machines have no such file.
+        let _: io::Result<()> = fs::remove_file(before.data_dir(home, MemberRole::Worker).join(KNOWN_CARDS_FILE));
+    }
 }
 
 fn is_new_worker(before: &MachineConfig) -> bool {

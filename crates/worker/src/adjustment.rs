@@ -21,7 +21,7 @@ pub(super) const SHORT_GRACE: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub enum WorkerAdjustment {
     /// New resource limits. Running jobs continue, even if they exceed them. Only `memory`, `named`, `lend_slots`,
-    /// `trusted_circles` and `are_gpus_detected` are copied from `resources`.
+    /// `trusted_circles`, `are_gpus_detected` and `has_gpu_slots` are copied from `resources`.
     Limits { slots: u32, resources: Box<WorkerResources>, grace: Duration },
     /// A new measurement of the GPUs, by unit. If no count of `gpu` was declared, the worker offers all of them.
     Gpus(Vec<mutirao_wire::gpus::Gpu>),
@@ -54,6 +54,7 @@ impl WorkerMachine {
                     own.lend_slots = resources.lend_slots;
                     own.trusted_circles = resources.trusted_circles;
                     own.are_gpus_detected = resources.are_gpus_detected;
+                    own.has_gpu_slots = resources.has_gpu_slots;
                 }
                 self.jobs.reservations.update_gpus();
                 // The caller re-evaluates the lending policy after this change. Suspend eviction until then, or a block

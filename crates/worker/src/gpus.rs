@@ -60,6 +60,7 @@ impl WorkerMachine {
     pub(super) fn report_gpus(&self, resources: &mut WorkerResources) {
         let reservations = &self.jobs.reservations;
         if reservations.gpus.is_empty() {
+            resources.has_gpu_slots = false;
             return;
         }
         let of_apps = reservations.free_for_jobs(0).gpus.taken();
@@ -69,7 +70,7 @@ impl WorkerMachine {
             reservations.admitted().flat_map(|(run, needs, held)| held.units().map(move |unit| (run, needs, unit)));
         for (run, needs, unit) in held.take(MAX_LISTED_JOBS) {
             if let Some((gpu, attempt)) = gpus.get_mut(unit as usize).zip(self.jobs.attempt_of(run)) {
-                gpu.jobs.push(GpuJob { attempt: attempt.clone(), memory: needs.gpu_memory() });
+                gpu.jobs.push(GpuJob { attempt: attempt.clone(), memory: needs.gpu_memory(), user: None });
             }
         }
         let usable = gpus.iter().filter(|gpu| gpu.is_offered() && !(gpu.is_busy && gpu.jobs.is_empty()));

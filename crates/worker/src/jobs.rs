@@ -193,7 +193,7 @@ impl WorkerJobs {
         } else if call {
             (self.calls.len() >= MAX_CALLS)
                 .then(|| format!("this worker is already running {MAX_CALLS} calls, which is the limit"))
-        } else if self.slot_holders() >= self.slots as usize {
+        } else if gpus.is_none() && self.slot_holders() >= self.slots as usize {
             Some(format!("all {}{SLOTS_BUSY}", self.slots))
         } else if gpus.is_none() {
             Some(NO_ROOM.to_owned())
@@ -482,7 +482,11 @@ impl WorkerJobs {
     /// Panics if the internal tables are inconsistent.
     pub(super) fn check_invariants(&self) {
         assert!(self.delivering.iter().all(|run| self.runs.contains_key(run)));
-        assert!(self.slot_holders() <= self.peak_slots as usize, "more attempts are running than there are slots");
+        let with_gpus = self.reservations.admitted().filter(|(_, _, gpus)| !gpus.is_empty()).count();
+        assert!(
+            self.slot_holders() <= self.peak_slots as usize + with_gpus,
+            "more attempts are running than there are slots"
+        );
         assert!(self.calls.len() <= MAX_CALLS);
         let running = self.held.values().filter(|held| matches!(held, HeldAttempt::Running(_))).count();
         assert_eq!(running, self.runs.len());

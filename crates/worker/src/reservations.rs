@@ -115,11 +115,12 @@ impl ResourceReservations {
     #[inline]
     pub(super) fn admit(&self, needs: &Needs, chosen: GpuSet, slots: u32, held: usize) -> Option<GpuSet> {
         if needs.is_plain() && self.runs.is_empty() && self.instances.is_empty() {
-            return Some(GpuSet::default());
+            return (held < slots as usize).then(GpuSet::default);
         }
         let mut available = self.free_after_plain_runs(slots, held);
-        self.admitted().for_each(|(_, needs, gpus)| available.take_on(needs, gpus));
         self.take_instances(&mut available);
+        let mut available = available.with_gpu_slots();
+        self.admitted().for_each(|(_, needs, gpus)| available.take_on(needs, gpus));
         if !chosen.is_empty() {
             available.gpus.restrict_to(chosen);
         }
@@ -169,7 +170,7 @@ impl ResourceReservations {
 
     /// The resources that are not in use now. `held` counts the runs that are not stopped, including waiting ones.
     fn unused(&self, slots: u32, held: usize) -> FreeResources<'_> {
-        let mut available = self.free_after_plain_runs(slots, held);
+        let mut available = self.free_after_plain_runs(slots, held).with_gpu_slots();
         self.grants().for_each(|grant| available.take_on(&grant.needs, gpus_of(grant)));
         self.runs
             .values()

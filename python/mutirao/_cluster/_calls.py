@@ -156,6 +156,10 @@ class Calls:
         self._ended = 0
         # How many notes wait for an answer of the master.
         self._untold = 0
+        self._gpu_remarks = {
+            "HIDDEN_GPUS": 'GPUs that other jobs hold were hidden from a call. If it needs one, pass needs="gpu"',
+            "USED_GPUS": 'a call has used a GPU without asking, so others may get that too. Pass needs="gpu"',
+        }
         self._is_closed = False
         self._is_over = threading.Event()
         self._process = os.getpid()
@@ -448,11 +452,18 @@ class Calls:
         """Returns whether a call whose job has brought no result gets another one."""
         return False
 
+    def _note_gpus(self, job: Fields) -> None:
+        """Says once that a call without a GPU could not see one, and once that it has used one."""
+        differences = job.get("RESULT", {}).get("DIFFERENCES", ())
+        for kind in [kind for kind in self._gpu_remarks if kind in differences]:
+            note(self._gpu_remarks.pop(kind))
+
     def _hear(self, call: Call, job: Fields) -> None:
         # A neighbour can write anything into these, and that must not end the thread that reads.
         with contextlib.suppress(Exception):
             show = call.output.add if "EVENT" in job else call.output.complete
             show(job)
+            self._note_gpus(job)
         if "EVENT" in job:
             return
         if job.get("STATUS") == "CANCELLED":

@@ -23,6 +23,7 @@ pub(super) use mutirao_client::batches::total;
 use mutirao_client::batches::{BatchSummary, jobs_of, unfinished};
 use mutirao_client::command_result::{command_text, last_stderr_line, runs_command};
 use mutirao_client::connection::{Connection, LIVENESS_INTERVAL};
+use mutirao_client::engine::terminal::gpu_remarks;
 use mutirao_client::files::pending::PendingOutputs;
 use mutirao_client::gather::{Gathered, PlacedJobs};
 use mutirao_client::masters::OUTAGE_TIMEOUT;
@@ -502,8 +503,9 @@ pub(super) fn explain(connection: &Connection, name: &ServiceName) -> Option<(St
             if matches!(status, JobStatus::Nok | JobStatus::Buried) && runs_command(&job.view) {
                 text += &format!("\n  command: {}", quote(&command_text(&job), 200));
                 let view = Client::from_connection(connection.duplicate()).status(&job.view.job_id, Duration::ZERO);
-                let line = view.ok().and_then(|view| last_stderr_line(&view.result?));
-                text.extend(line.map(|line| format!("\n  last error: {line}")));
+                let result = view.ok().and_then(|view| view.result);
+                text.extend(result.as_ref().and_then(last_stderr_line).map(|line| format!("\n  last error: {line}")));
+                text.extend(result.iter().flat_map(gpu_remarks).map(|remark| format!("\n  {remark}")));
             }
         }
     }

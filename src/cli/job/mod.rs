@@ -4,4 +4,4 @@ pub(super) mod change;
 mod inspect;
 pub(super) mod ls;
 pub(super) mod retry;
-pub(super) mod show;
+pub(crate) mod show;

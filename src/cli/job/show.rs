@@ -12,6 +12,7 @@ use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
 use mutirao_client::command_result::runs_command;
 use mutirao_client::connection::Connection;
+use mutirao_client::engine::terminal::gpu_remarks;
 use mutirao_client::failover::{ask_about, is_standby};
 use mutirao_client::files::bundle::packages_of;
 use mutirao_client::job_output::{Following, OutputWriter};
@@ -128,6 +129,10 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
             show_provenance(&master, &record);
         }
         show_packages(&master, &record);
+        // The warnings about a job that has ended come with its outputs.
+        if record.view.status == JobStatus::Running {
+            gpu_remarks_on(&mut master, job).iter().for_each(|remark| eprintln!("warning: {remark}"));
+        }
     }
     let saving = OutputSaver {
         merge: None,
@@ -149,6 +154,21 @@ fn show_packages(master: &Connection, record: &JobRecord) {
             Err(error) => eprintln!("note: cannot list the job's conda packages: {error}"),
         }
     }
+}
+
+/// What a job without a GPU has had to do with its worker's GPUs so far. Empty if the master does not answer.
+pub(crate) fn gpu_remarks_on(master: &mut Connection, job: &JobRef) -> Vec<String> {
+    let reply = ask_about(master, job, &status_query(job.clone(), None));
+    let Ok((_, JobAnswer { job, .. })) = reply.and_then(|reply| reply.read(master.address())) else {
+        return Vec::new();
+    };
+    let result = if job.status == JobStatus::Running {
+        let query = literal!(RecordsQuery { output: true, ..RecordsQuery::default() });
+        record_of(master, &job.job_id, query).and_then(|record| record.view.result)
+    } else {
+        job.result
+    };
+    result.iter().flat_map(gpu_remarks).collect()
 }
 
 /// Returns a hint about output buffering, once a command has run long enough that having no output would be surprising.

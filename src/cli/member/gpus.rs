@@ -9,7 +9,7 @@ use crate::cli::output::command_output::OutputStyle;
 use crate::cli::output::table::{self, TableColumns};
 
 const GPUS: TableColumns = TableColumns {
-    titles: &["WORKER", "GPU", "MODEL", "MEMORY", "RESERVED", "LOAD", "STATUS", "JOBS"],
+    titles: &["WORKER", "GPU", "MODEL", "MEMORY", "RESERVED", "LOAD", "STATUS", "USERS", "JOBS"],
     numbers: &[1, 3, 4, 5],
     droppable: &[4, 2],
     coloured: Some((6, colour)),
@@ -43,6 +43,7 @@ pub(super) fn paragraphs<'a>(
                 if gpu.reserved > 0 { bytes_text(gpu.reserved) } else { String::new() },
                 gpu.load.map(|percent| format!("{percent}%")).unwrap_or_default(),
                 gpu.status.clone(),
+                gpu.users.join(" "),
                 gpu.jobs.join(" "),
             ];
             rows.push(cells.map(|cell| one_line(&cell)));

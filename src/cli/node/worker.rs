@@ -338,6 +338,7 @@ impl WorkerArgs {
             GpuPolicy { detects: self.detect_gpus == Some(true), uses_busy: self.use_busy_gpus == Some(true) };
         let memory = options.setup.protocols.resources.memory;
         options.setup.protocols.resources.lend_slots = self.lend_slots;
+        options.setup.protocols.resources.has_gpu_slots = self.slots.is_none() && SlurmAllocation::current().is_none();
         options.setup.protocols.resources.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
         if self.confine != Some(true) {
             options.setup.protocols.resources.variables = mutirao_conventions::variables::variable_checksums();

@@ -268,6 +268,7 @@ impl RowSource {
         let load = gpu.load.map(|percent| format!("{percent}%")).unwrap_or_default();
         let was = if is_current { "" } else { "was " };
         let mut text = format!("{load:>12} {:>21} {was}{}", gpu.memory_text(), gpu.status_text());
+        text.extend((!gpu.users.is_empty()).then(|| format!(" by {}", gpu.users.join(", "))));
         text.extend((!gpu.jobs.is_empty()).then(|| format!(", runs {}", gpu.jobs.join(" "))));
         text.extend((!gpu.model.is_empty()).then(|| format!(", {}", gpu.model)));
         PaneRow {

@@ -3,7 +3,7 @@
 use mutirao_state_machine::free_gpus::GpuSet;
 use mutirao_wire::gpus::{GPU, Gpu, GpuJob, MAX_GPUS};
 use mutirao_wire::needs::WorkerResources;
-use mutirao_wire::{Attempt, ServerId, quote};
+use mutirao_wire::{Attempt, Needs, ServerId, quote};
 
 use super::state_machine::Farm;
 use super::worker::FarmWorker;
@@ -12,8 +12,8 @@ use super::worker::FarmWorker;
 /// those that other programs are using.
 pub(super) fn normalise_report(resources: &mut WorkerResources) {
     resources.gpus.truncate(MAX_GPUS);
-    for Gpu { uuid, model, fault, .. } in &mut resources.gpus {
-        [uuid, model, fault].into_iter().flatten().for_each(|text| *text = quote(text, 80));
+    for Gpu { uuid, model, fault, warning, .. } in &mut resources.gpus {
+        [uuid, model, fault, warning].into_iter().flatten().for_each(|text| *text = quote(text, 80));
     }
     if !resources.gpus.is_empty() {
         resources.named.set_count(GPU, resources.gpus.iter().filter(|gpu| gpu.is_offered()).count());
@@ -24,7 +24,9 @@ pub(super) fn normalise_report(resources: &mut WorkerResources) {
 pub(super) fn update_gpus(old: &mut WorkerResources, new: &WorkerResources) -> bool {
     let is_same = old.gpus.len() == new.gpus.len()
         && old.gpus.iter().zip(&new.gpus).all(|(old, new)| old.has_capacity_of(new))
-        && old.are_gpus_detected == new.are_gpus_detected;
+        && old.are_gpus_detected == new.are_gpus_detected
+        && old.has_gpu_slots == new.has_gpu_slots;
+    old.has_gpu_slots = new.has_gpu_slots;
     old.gpus.clone_from(&new.gpus);
     old.are_gpus_detected = new.are_gpus_detected;
     !is_same
@@ -34,6 +36,12 @@ impl FarmWorker {
     /// The worker's GPUs, by unit. Empty if it does not describe them.
     pub fn gpus(&self) -> &[Gpu] {
         self.resources().map_or(&[], |resources| &resources.gpus)
+    }
+
+    /// Whether jobs with a GPU have extra slots on the worker.
+    #[inline]
+    pub(super) fn has_gpu_slots(&self) -> bool {
+        self.resources().is_some_and(|resources| resources.has_gpu_slots && !resources.gpus.is_empty())
     }
 
     /// The GPUs that an attempt has. If it started before this master did, only the worker's report says which.
@@ -46,11 +54,15 @@ impl FarmWorker {
         reported.map(|(unit, _)| unit).collect()
     }
 
-    /// The worker's GPUs, each with the attempts that have it now.
+    /// The worker's GPUs, each with the attempts that have it now. The farm knows only some of their users.
     pub fn gpus_with_jobs(&self) -> Vec<Gpu> {
         let jobs_on = |unit| {
             let here = self.allocations().filter(|(attempt, _)| self.gpus_of(attempt).contains(unit));
-            here.map(|(attempt, needs)| GpuJob { attempt: attempt.clone(), memory: needs.gpu_memory() }).collect()
+            let job = |(attempt, needs): &(Attempt, Needs)| {
+                let user = self.running.get(attempt).and_then(|running| running.user.as_deref()).map(str::to_owned);
+                GpuJob { attempt: attempt.clone(), memory: needs.gpu_memory(), user }
+            };
+            here.map(job).collect()
         };
         (0..).zip(self.gpus()).map(|(unit, gpu)| Gpu { jobs: jobs_on(unit), ..gpu.clone() }).collect()
     }

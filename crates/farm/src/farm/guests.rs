@@ -38,9 +38,7 @@ impl FarmWorker {
     /// The cores left idle by the machine's owner, minus the slots that are in use or offered to a borrower. `u32::MAX`
     /// if the worker does not report its free cores.
     fn spare_cores(&self) -> u32 {
-        self.free_cores().map_or(u32::MAX, |free| {
-            free.saturating_sub(self.total_resources().slots() - self.free_resources().slots())
-        })
+        self.free_cores().map_or(u32::MAX, |free| free.saturating_sub(self.taken_slots()))
     }
 
     /// Whether the machine would lend a slot again that a guest has just freed. A worker that ends is left out, because

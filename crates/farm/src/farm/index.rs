@@ -18,6 +18,11 @@ pub(super) struct VariantId(u64);
 /// then by key.
 pub(super) type WorkerRank = (u32, u64, WorkerKey);
 
+/// Added to the load of a worker with GPUs, so that jobs which need none go there last.
+pub(super) const HAS_GPUS: u32 = 1 << 20;
+/// Added instead if the worker has room only for jobs with a GPU. It then does not count as idle.
+pub(super) const ONLY_GPU_SLOTS: u32 = 2 * HAS_GPUS;
+
 /// A worker's status as recorded in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct IndexedStatus {
@@ -228,7 +233,7 @@ impl ServiceIndex {
         for entry in entries.filter(|entry| any || entry.offer.has(method)) {
             counts.offering += entry.offering;
             counts.alive += entry.alive;
-            counts.idle += entry.idle.len() as u64;
+            counts.idle += entry.idle.iter().take_while(|(load, ..)| *load < ONLY_GPU_SLOTS).count() as u64;
             counts.quarantined += entry.quarantined;
             counts.draining += entry.draining;
             counts.reserved += entry.reserved;

@@ -30,7 +30,10 @@ impl FarmWorker {
 
     /// The worker's total resources, as if it were idle.
     pub fn total_resources(&self) -> FreeResources<'_> {
-        FreeResources::new(self.native().map_or(1, |native| native.slots), self.resources())
+        let slots = self.native().map_or(1, |native| native.slots);
+        let total = FreeResources::new(slots, self.resources());
+        // A worker that drains reports no slots.
+        if slots > 0 { total.with_gpu_slots() } else { total }
     }
 
     /// The resources that the worker would have if it were idle, beside the other programs on its GPUs.
@@ -49,6 +52,7 @@ impl FarmWorker {
     pub fn free_without(&self, stopped: &[Attempt]) -> FreeResources<'_> {
         let mut free = self.idle_resources();
         let Some(native) = self.native() else { return free };
+        let gpu_slots = free.gpu_slots();
         for (attempt, needs) in self.allocations().filter(|(attempt, _)| !stopped.contains(attempt)) {
             free.take_on(needs, self.gpus_of(attempt));
         }
@@ -56,7 +60,8 @@ impl FarmWorker {
             free.take_on(&needs.with_whole_gpus(), free.gpus.for_guests().first_fit(needs));
         }
         let freed: u32 = stopped.iter().map(|attempt| self.needs_of(attempt).slots()).sum();
-        let slots = native.slots.saturating_sub(self.taken_slots().saturating_sub(freed));
+        let taken = self.taken_slots().saturating_sub(freed).saturating_sub(gpu_slots - free.gpu_slots());
+        let slots = native.slots.saturating_sub(taken);
         free.take_slots(free.slots().saturating_sub(slots));
         free
     }

@@ -18,13 +18,14 @@ use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::{AT_HOST, HAS_PREFIX, NOT_LENT};
 use mutirao_wire::needs::WorkerResources;
+use mutirao_wire::text::counted;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Epoch, JobId, JobOrder, Needs, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState,
     WorkerView, quote,
 };
 
-use super::index::{IndexedStatus, VariantId, WorkerRank};
+use super::index::{HAS_GPUS, IndexedStatus, ONLY_GPU_SLOTS, VariantId, WorkerRank};
 use super::ownership::PendingMove;
 use super::quarantine::WorkerFailureStats;
 use super::{
@@ -349,9 +350,12 @@ impl FarmWorker {
         AttemptLoss::from_worker_death(sent + usize::from(self.has_successors()))
     }
 
-    /// The number of a native worker's slots that are neither in use nor offered to a borrower.
+    /// The number of a native worker's slots that are neither in use nor offered to a borrower, without GPU slots.
     #[inline]
     pub(super) fn free_slots(&self) -> u32 {
+        if self.has_gpu_slots() {
+            return self.free_resources().slots();
+        }
         self.native().map_or(0, |native| native.slots.saturating_sub(self.taken_slots()))
     }
 
@@ -388,7 +392,10 @@ impl FarmWorker {
             return false;
         }
         match &self.kind {
-            WorkerKind::Native(_) => self.is_ready_for_jobs() && self.free_slots() > 0,
+            WorkerKind::Native(_) => {
+                self.is_ready_for_jobs()
+                    && if self.has_gpu_slots() { self.free_resources().has_slot() } else { self.free_slots() > 0 }
+            }
             WorkerKind::ThirdParty(third_party) => match third_party.stage {
                 ThirdPartyStage::Requesting { .. } => true,
                 _ => self.link.is_some() && third_party.pushable_from().is_some_and(|from| from <= now),
@@ -398,7 +405,12 @@ impl FarmWorker {
 
     pub(super) fn index_status(&self, now: Time) -> IndexedStatus {
         let quarantined = self.failure_stats.quarantine().is_some();
-        let rank = (self.busy_slots(), self.last_job_seq, self.key);
+        let handicap = match self.gpus() {
+            [] => 0,
+            _ if self.free_slots() > 0 => HAS_GPUS,
+            _ => ONLY_GPU_SLOTS,
+        };
+        let rank = (self.busy_slots().saturating_add(handicap), self.last_job_seq, self.key);
         let idle = self.can_take_job(now).then_some(rank);
         match &self.kind {
             WorkerKind::Native(native) => {
@@ -527,7 +539,11 @@ impl FarmWorker {
                 (WorkerState::Idle, format!("{} of {} slots are free", native.slots, native.slots))
             }
             WorkerKind::Native(native) => {
-                (WorkerState::Busy, format!("{} of {} slots are busy", self.busy_slots(), native.slots))
+                let extra = self.total_resources().gpu_slots() - self.free_resources().gpu_slots();
+                let busy = self.busy_slots().saturating_sub(extra);
+                let more =
+                    if extra > 0 { format!(", and {}", counted(extra.into(), "GPU slot")) } else { String::new() };
+                (WorkerState::Busy, format!("{busy} of {} slots are busy{more}", native.slots))
             }
             WorkerKind::ThirdParty(third_party) => match third_party.stage {
                 ThirdPartyStage::Working { .. } if self.has_wanted_attempt() => {

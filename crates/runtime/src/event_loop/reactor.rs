@@ -94,6 +94,10 @@ impl Reactor {
         let mut work = Execution::start(settings.services.take(), launcher, &scheduler.mailbox)?;
         #[cfg(target_os = "linux")]
         work.watch_answers(poller.registry(), tokens::ANSWERS)?;
+        // Only `up` makes a worker forget its lost cards, so others do not remember them.
+        if protocols.is_lab {
+            work.gpus = crate::host::gpus::GpuMonitor::remembering(disk.path().as_deref());
+        }
         work.gpus.set_offer(gpu_offer, &scheduler.mailbox)?;
         work.enforcer = protocols
             .lending_policy

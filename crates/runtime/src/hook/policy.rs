@@ -192,19 +192,19 @@ impl HookPolicy {
     }
 
     fn observe_gpus(&mut self, workers: Vec<(String, String, Vec<Gpu>)>, now: Time) {
-        for (id, name, gpus) in workers {
-            // A worker that has just started, or cannot load the driver, does not show that its GPUs work again.
+        for (id, name, mut gpus) in workers {
+            gpus.retain(|gpu| !gpu.is_forgotten);
+            // A worker that has just started does not show that its GPUs work again.
             if gpus.is_empty() || gpus.iter().any(|gpu| gpu.fault.as_deref() == Some(UNMEASURED)) {
                 continue;
             }
-            let faults =
-                (0..).zip(&gpus).filter_map(|(unit, gpu)| Some((gpu.index.unwrap_or(unit), gpu.fault.as_ref()?)));
-            let (failed, faults): (Vec<u32>, Vec<&String>) = faults.unzip();
+            let faults = (0..).zip(&gpus).filter_map(|(unit, gpu)| Some((gpu.index.unwrap_or(unit), gpu.problem()?)));
+            let (failed, faults): (Vec<u32>, Vec<&str>) = faults.unzip();
             let (kind, detail) = match faults.first() {
                 Some(why) => {
                     ("GPU_FAILED", format!("{name} cannot use {} of {} GPUs: {why}", failed.len(), gpus.len()))
                 }
-                None => ("GPU_WELL", format!("the GPUs of {name} work again")),
+                None => ("GPU_WELL", format!("{name} has no failed GPU any more")),
             };
             let json = json!({"NAME": name, "SERVER_ID": id, "DETAIL": detail, "GPUS": failed});
             let subject = self.subjects.entry((Topic::Gpus, id)).or_default();

@@ -1,12 +1,13 @@
 //! A background thread that measures a worker's GPUs and passes the results to the core, so that the event loop never
 //! waits for the vendor's tool.
 
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
 use crossbeam_channel::{RecvTimeoutError, Sender, unbounded};
 use mutirao_core::{CoreInput, WorkerAdjustment};
-use mutirao_service::gpus::{GpuMeasurement, GpuMeter, GpuOffer, GpuToolError};
+use mutirao_service::gpus::{GpuMeasurement, GpuMeter, GpuOffer, GpuToolError, KNOWN_CARDS_FILE};
 use mutirao_wire::gpus::Gpu;
 
 use crate::event_loop::mailbox::MailboxSender;
@@ -20,12 +21,21 @@ const PAUSE_FACTOR: u32 = 5;
 
 /// A handle for the thread, which starts with the first offer. Dropping it stops the thread.
 #[derive(Default)]
-pub(crate) struct GpuMonitor(Option<Sender<Option<GpuOffer>>>);
+pub(crate) struct GpuMonitor {
+    offers: Option<Sender<Option<GpuOffer>>>,
+    /// The file in which the cards are remembered.
+    known_cards: Option<PathBuf>,
+}
 
 impl GpuMonitor {
+    /// A monitor that remembers the cards beside this state directory, if the node has one.
+    pub(crate) fn remembering(state_dir: Option<&Path>) -> GpuMonitor {
+        GpuMonitor { offers: None, known_cards: state_dir.and_then(Path::parent).map(|dir| dir.join(KNOWN_CARDS_FILE)) }
+    }
+
     /// Sets the cards to measure, or none. Fails if the thread cannot be started.
     pub(crate) fn set_offer(&mut self, offer: Option<GpuOffer>, mailbox: &MailboxSender) -> io::Result<()> {
-        if let Some(offers) = &self.0 {
+        if let Some(offers) = &self.offers {
             offer.clone().unwrap_or_default().apply_to_programs();
             return offers.send(offer).map_err(io::Error::other);
         }
@@ -34,9 +44,10 @@ impl GpuMonitor {
         report(mailbox, GpuMeter::before_measurement(first));
         let (offers, changes) = unbounded();
         let mailbox = mailbox.clone();
+        let known_cards = self.known_cards.clone();
         thread::Builder::new().name("gpus".into()).spawn(move || {
             let mut offer = offer;
-            let mut meter = GpuMeter::default();
+            let mut meter = known_cards.map(GpuMeter::remembering).unwrap_or_default();
             let mut logged = Vec::new();
             let mut pace = MeasurementPace::default();
             loop {
@@ -61,7 +72,7 @@ impl GpuMonitor {
                 }
             }
         })?;
-        self.0 = Some(offers);
+        self.offers = Some(offers);
         Ok(())
     }
 }

@@ -20,7 +20,7 @@ const METRICS: [(&str, &str); 7] = [
 pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
     let mut metrics = METRICS.map(|_| Vec::new());
     for (id, name, gpus) in node.gpus() {
-        for (unit, gpu) in (0..).zip(&gpus) {
+        for (unit, gpu) in (0..).zip(&gpus).filter(|(_, gpu)| !gpu.is_forgotten) {
             let GpuOverview { index, model, reserved, .. } = GpuOverview::new(unit, gpu);
             let is_measured = gpu.index.is_some();
             let values = [
@@ -30,7 +30,7 @@ pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
                 gpu.load.map(|percent| Ratio(Permille::of(percent.into(), 100))),
                 Some(Gauge(gpu.jobs.len() as u64)),
                 is_measured.then(|| Gauge(gpu.is_busy.into())),
-                is_measured.then(|| Gauge(gpu.fault.is_none().into())),
+                is_measured.then(|| Gauge((gpu.fault.is_none() && gpu.warning.is_none()).into())),
             ];
             // The UUID keeps two series apart if a card takes over the index of a lost one.
             let card = [index.to_string(), gpu.uuid.clone().unwrap_or_default(), model];

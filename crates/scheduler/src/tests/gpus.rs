@@ -77,6 +77,55 @@ fn small_jobs_are_packed_across_workers_and_onto_a_gpu_that_looks_busy() {
 }
 
 #[test]
+fn jobs_with_a_gpu_get_extra_slots_and_are_still_packed() {
+    let card = json!({"MEMORY": 48});
+    let mut bench = Bench::new(1, &json!({"MEMORY": 100, "GPUS": [card, card], "GPU_SLOTS": true}));
+    assert_eq!(bench.submit("cpu0", json!({})), ["cpu0"]);
+    assert!(bench.submit("cpu1", json!({})).is_empty());
+    assert!(matches!(bench.reason("cpu1"), WaitReason::Busy(_)), "{}", bench.why("cpu1"));
+    for name in ["a", "b"] {
+        bench.submit(name, json!({"GPU_MEMORY": 10}));
+        assert_eq!(bench.gpus_of(name), [0]);
+    }
+    assert!(bench.submit("c", json!({"GPU_MEMORY": 10})).is_empty());
+    assert!(bench.submit("no-memory", json!({"NEEDS": ["gpu"], "MEMORY": 101})).is_empty());
+    assert_eq!(bench.submit("whole", json!({"NEEDS": ["gpu"]})), ["whole"]);
+    assert!(bench.end("whole").is_empty());
+    assert_eq!(bench.end("a"), ["c"]);
+    assert_eq!(bench.end("cpu0"), ["cpu1"]);
+}
+
+#[test]
+fn a_job_with_a_free_gpu_gets_the_next_slots_unless_its_priority_is_lower() {
+    for (priority, slots, first) in [(5, 1, "gpu"), (5, 2, "gpu"), (4, 1, "cpu2")] {
+        let mut bench = Bench::new(2, &json!({"MEMORY": 100, "GPUS": [{}]}));
+        (0..5).for_each(|nth| _ = bench.submit(&format!("cpu{nth}"), json!({"PRIORITY": 5})));
+        assert!(bench.submit("gpu", json!({"NEEDS": ["gpu"], "PRIORITY": priority, "SLOTS": slots})).is_empty());
+        assert_eq!([bench.end("cpu0"), bench.end("cpu1")].concat()[0], first, "priority {priority}, {slots} slots");
+    }
+}
+
+#[test]
+fn a_stream_of_jobs_with_a_gpu_does_not_starve_one_without() {
+    let mut bench = Bench::new(1, &json!({"MEMORY": 100, "GPUS": [{}]}));
+    bench.submit("gpu", json!({"NEEDS": ["gpu"]}));
+    bench.submit("cpu", json!({}));
+    (0..100).for_each(|nth| _ = bench.submit(&format!("gpu{nth}"), json!({"NEEDS": ["gpu"]})));
+    let started = std::iter::successors(Some("gpu".to_owned()), |name| bench.end(name).pop());
+    assert_eq!(started.take_while(|name| name != "cpu").count(), 33);
+}
+
+#[test]
+fn jobs_without_a_gpu_fill_the_other_workers_first() {
+    let mut bench = Bench::with_cards(&json!([{}]));
+    bench.join(LinkId(77), "v", 3, &json!({"MEMORY": 100}));
+    for (nth, fields) in [json!({}), json!({"MEMORY": 1}), json!({}), json!({})].into_iter().enumerate() {
+        bench.submit(&nth.to_string(), fields);
+    }
+    assert_eq!(Vec::from_iter(bench.running.iter().map(|it| it.2 == WORKER)), [false, false, false, true]);
+}
+
+#[test]
 fn a_request_for_the_nominal_size_gets_a_whole_gpu_unless_a_larger_one_is_free() {
     let card = json!({"MEMORY": 950, "NOMINAL": 1000, "OUTSIDE": 10});
     let mut bench = Bench::with_cards(&json!([card, {"MEMORY": 1500}]));

@@ -4,25 +4,33 @@
 //!   nvidia_smi   runs the vendor's tool and parses its answers
 //!   selection    which cards the worker offers
 //!   usage        how much of a card is taken by others than our jobs
+//!   known        the cards that a lab's worker had before it restarted
+//!   unrequested  what jobs without a GPU see and use
 //! ```
 //!
 //! A card keeps its unit for as long as the offer stays the same, and is recognised by its UUID.
 
+mod known;
 mod nvidia_smi;
 mod selection;
 #[cfg(all(test, target_os = "linux"))]
 mod tests;
+pub(crate) mod unrequested;
 mod usage;
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, mem};
 
+pub use known::KNOWN_CARDS_FILE;
+use known::{KnownCard, KnownCards};
 use mutirao_wire::gpus::{GPU, Gpu, MAX_GPUS, UNMEASURED};
 use mutirao_wire::needs::WorkerResources;
 pub use nvidia_smi::GpuToolError;
 use nvidia_smi::{CardReading, MachineReading, NvidiaSmi};
 use selection::GpuSelection;
+pub use unrequested::record_holder;
 use usage::{OutsideUse, OwnProcesses, UsageHistory};
 
 use crate::SlurmAllocation;
@@ -30,6 +38,8 @@ use crate::resources::{self, DEVICE_ORDER, DEVICES, DeviceIds};
 
 /// The directory of `nvidia-smi` under WSL, which is missing from the `PATH` of an SSH session.
 const WSL_TOOLS: &str = "/usr/lib/wsl/lib";
+
+const LOST: &str = "nvidia-smi cannot find it; the card may be lost";
 
 /// What the machine's owner allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -90,10 +100,10 @@ impl GpuOffer {
     /// Makes all programs that this process starts from now on number the cards as `nvidia-smi` does, if the owner has
     /// agreed to detection.
     pub fn apply_to_programs(&self) {
-        resources::set_bus_order(self.policy.detects);
+        resources::set_gpus_detected(self.policy.detects);
     }
 
-    fn find_tool(&self) -> Option<std::path::PathBuf> {
+    fn find_tool(&self) -> Option<PathBuf> {
         let name = format!("nvidia-smi{}", env::consts::EXE_SUFFIX);
         let dirs = env::split_paths(&self.search_path).chain([WSL_TOOLS.into()]);
         dirs.map(|dir| dir.join(&name)).find(|path| path.is_absolute() && path.is_file())
@@ -131,10 +141,13 @@ impl GpuMeasurement {
     }
 }
 
+#[derive(Default)]
 struct TrackedCard {
     reading: CardReading,
     history: UsageHistory,
     outside: OutsideUse,
+    /// The owner has accepted its loss.
+    is_forgotten: bool,
 }
 
 /// Measures the cards of one offer after another, with at most one `nvidia-smi` at a time.
@@ -145,9 +158,18 @@ pub struct GpuMeter {
     cards: Vec<TrackedCard>,
     /// Whether an index might give a job another card than the measured one.
     needs_uuids: bool,
+    known: Option<KnownCards>,
+    /// The cards of an earlier process that no reading has shown yet.
+    missing: Vec<KnownCard>,
 }
 
 impl GpuMeter {
+    /// A meter that lists the cards in this file as unavailable until it finds them, and keeps the file up to date.
+    pub fn remembering(file: PathBuf) -> GpuMeter {
+        let known = KnownCards::load(file);
+        GpuMeter { missing: known.cards.clone(), known: Some(known), ..GpuMeter::default() }
+    }
+
     /// The cards to report until the first measurement, which keep jobs off a card that may turn out to be busy.
     pub fn before_measurement(offer: &GpuOffer) -> Vec<Gpu> {
         let count = offer.find_tool().and(offer.declared).unwrap_or(0) as usize;
@@ -158,7 +180,7 @@ impl GpuMeter {
     /// Measures the cards, and returns within `patience`.
     ///
     /// If the tool fails, the cards keep their last state, so a busy card stays busy and a free one takes jobs. Only
-    /// if it reports an error of the driver do detected cards take none.
+    /// if it reports an error of the driver do detected cards take none. Remembered cards that are missing come last.
     pub fn measure(&mut self, offer: &GpuOffer, patience: Duration) -> GpuMeasurement {
         let previous = mem::replace(&mut self.offer, offer.clone());
         if (previous.declared, previous.policy.detects) != (offer.declared, offer.policy.detects) {
@@ -169,7 +191,12 @@ impl GpuMeter {
             Ok((reading, own)) => result = self.update(&reading, &own),
             Err(error) => result.error = Some(error),
         }
-        for (unit, TrackedCard { reading, outside, .. }) in self.cards.iter().enumerate() {
+        if self.known.as_mut().is_some_and(KnownCards::take_reset) {
+            self.forget_lost(matches!(result.error, Some(GpuToolError::Driver(_))) && !offer.is_declared());
+        }
+        let failure =
+            result.error.as_ref().filter(|it| matches!(it, GpuToolError::Driver(_) | GpuToolError::Unanswered));
+        for (unit, TrackedCard { reading, outside, is_forgotten, .. }) in self.cards.iter().enumerate() {
             let is_current = result.error.is_none() && reading.fault.is_none();
             let driver_error = match &result.error {
                 Some(GpuToolError::Driver(why)) if !offer.is_declared() => Some(why.clone()),
@@ -189,11 +216,61 @@ impl GpuMeter {
                 outside: if offer.policy.uses_busy { 0 } else { outside.memory },
                 is_busy: outside.is_busy && !offer.policy.uses_busy,
                 is_exclusive: reading.is_exclusive,
+                warning: if driver_error.is_none() { failure.map(ToString::to_string) } else { None },
                 fault: driver_error.or_else(|| reading.fault.clone()),
+                is_forgotten: *is_forgotten,
                 ..Gpu::default()
             });
         }
+        result.gpus.extend(self.missing_gpus(result.error.as_ref()));
+        self.remember();
         result
+    }
+
+    /// The entries for the cards that should be there, and have never been measured.
+    fn missing_gpus(&self, error: Option<&GpuToolError>) -> Vec<Gpu> {
+        let (fault, warning) = match (error, self.offer.is_declared()) {
+            (None, _) => (Some(LOST.to_owned()), None),
+            (Some(GpuToolError::Pending), true) => (None, None),
+            (Some(GpuToolError::Pending), false) => (Some(UNMEASURED.to_owned()), None),
+            (Some(error), true) => (None, Some(error.to_string())),
+            (Some(error), false) => (Some(error.to_string()), None),
+        };
+        let unknown = Gpu { fault, warning, ..Gpu::default() };
+        // Without a file, a failing driver is the only sign that the machine has a card.
+        let is_suspected = self.known.is_none() && self.cards.is_empty() && !self.offer.is_declared();
+        if is_suspected && matches!(error, Some(GpuToolError::Driver(_))) {
+            return vec![unknown];
+        }
+        let entry = |KnownCard { index, uuid, model }: KnownCard| Gpu {
+            index: Some(index),
+            uuid: Some(uuid),
+            model: Some(model),
+            ..unknown.clone()
+        };
+        self.missing.iter().cloned().map(entry).collect()
+    }
+
+    /// Stops listing the cards that are gone. Those that jobs may have had keep their units, and so do all others.
+    fn forget_lost(&mut self, are_all_lost: bool) {
+        self.missing.clear();
+        for card in &mut self.cards {
+            card.is_forgotten |= are_all_lost || card.reading.fault.as_deref() == Some(LOST);
+            if card.is_forgotten {
+                card.reading.fault = Some(LOST.to_owned());
+            }
+        }
+    }
+
+    fn remember(&mut self) {
+        let Some(known) = &mut self.known else { return };
+        let listed = self.cards.iter().filter(|card| !card.is_forgotten && !card.reading.uuid.is_empty());
+        let cards = listed.map(|TrackedCard { reading, .. }| KnownCard {
+            index: reading.index,
+            uuid: reading.uuid.clone(),
+            model: reading.model.clone(),
+        });
+        known.save(cards.chain(self.missing.iter().cloned()).collect());
     }
 
     fn read(&mut self, patience: Duration) -> Result<(MachineReading, [OwnProcesses; 2]), GpuToolError> {
@@ -215,9 +292,10 @@ impl GpuMeter {
         if may_grow {
             let is_new = |card: &CardReading| !self.cards.iter().any(|known| may_be_same(&known.reading, card));
             let new = Vec::from_iter(cards.into_iter().filter(is_new));
-            let track = |reading| TrackedCard { reading, history: Default::default(), outside: Default::default() };
-            self.cards.extend(new.into_iter().map(track));
+            self.cards.extend(new.into_iter().map(|reading| TrackedCard { reading, ..TrackedCard::default() }));
         }
+        self.missing.retain(|known| reading.cards.iter().all(|card| card.uuid != known.uuid));
+        unrequested::record_use(&reading.cards);
         self.needs_uuids = !reading.has_cuda_indices();
         let known = Vec::from_iter(self.cards.iter().map(|card| card.reading.uuid.clone()));
         for (unit, card) in self.cards.iter_mut().enumerate() {
@@ -230,11 +308,12 @@ impl GpuMeter {
                 Some(found) if found.is_mig => card.reading.fault = Some("it is in MIG mode".to_owned()),
                 Some(found) => {
                     card.reading = found.clone();
+                    card.is_forgotten = false;
                     let device = self.offer.device_id(unit, found);
                     card.outside = card.history.evaluate(found, &device, own, usage::is_visible);
                 }
                 None => {
-                    card.reading.fault = Some("nvidia-smi cannot find it; the card may be lost".to_owned());
+                    card.reading.fault = Some(LOST.to_owned());
                     self.needs_uuids = true;
                 }
             }

@@ -94,6 +94,38 @@ fn nothing_is_offered_without_consent_or_for_a_mere_property() {
 }
 
 #[test]
+fn a_card_that_is_gone_after_a_restart_is_listed_until_its_file_is_deleted() {
+    let stand_in = StandIn::new("A|24000\nB|24000");
+    let file = stand_in.0.path().join(KNOWN_CARDS_FILE);
+    let list = |meter: &mut GpuMeter, declared| {
+        let gpus = meter.measure(&stand_in.offer(declared, None), PATIENCE).gpus;
+        let state = |gpu: &Gpu| if gpu.fault.is_some() { "!" } else { ["", "?"][usize::from(gpu.problem().is_some())] };
+        let listed = gpus.iter().filter(|gpu| !gpu.is_forgotten);
+        Vec::from_iter(listed.map(|gpu| gpu.model.clone().unwrap_or_default() + state(gpu))).join(" ")
+    };
+    let restarted = || GpuMeter::remembering(file.clone());
+    assert_eq!(list(&mut restarted(), None), "A B");
+    stand_in.write("mode", "no-driver");
+    assert_eq!([list(&mut restarted(), None), list(&mut restarted(), Some(2))], ["A! B!", "A? B?"]);
+    assert_eq!(list(&mut GpuMeter::default(), None), "!");
+
+    stand_in.write("mode", "");
+    stand_in.write("gpus", "A|24000");
+    let mut meter = restarted();
+    assert_eq!([list(&mut meter, None), list(&mut restarted(), None)], ["A B!"; 2]);
+    fs::remove_file(&file).unwrap();
+    assert_eq!([list(&mut meter, None), list(&mut restarted(), None)], ["A"; 2]);
+
+    stand_in.write("gpus", "A|24000\nB|24000");
+    assert_eq!(list(&mut meter, None), "A B");
+    stand_in.write("gpus", "lost\nB|24000");
+    assert_eq!(list(&mut meter, None), "A! B");
+    fs::remove_file(&file).unwrap();
+    assert_eq!([list(&mut meter, None), list(&mut restarted(), None)], ["B"; 2]);
+    assert_eq!(summary(&meter.measure(&stand_in.offer(None, None), PATIENCE)), "0u! 1u");
+}
+
+#[test]
 fn cards_keep_their_units_while_the_driver_fails_and_recovers() {
     for (declared, without_driver) in [(None, "0! 1!"), (Some(2), "0* 1")] {
         let stand_in = StandIn::new("A|24000|9000\nA|24000");

@@ -11,7 +11,7 @@ use super::nvidia_smi::{CardProcess, CardReading};
 use crate::resources::{GPU_MEMORY_VARIABLE, SLOTS_VARIABLE};
 
 /// A process with less memory has no CUDA context of its own. The MPS server is one.
-const SMALLEST_CONTEXT: u64 = 64 << 20;
+pub(super) const SMALLEST_CONTEXT: u64 = 64 << 20;
 /// On a card with a display, browsers and remote desktops also hold compute contexts, of up to this size.
 const DESKTOP_CONTEXT: u64 = 512 << 20;
 /// This much anonymous memory is not use: a login screen, or the reserve that older drivers count as used. A card with

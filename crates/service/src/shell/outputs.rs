@@ -51,6 +51,8 @@ pub(super) struct OutputCollector<'a> {
     streams: [(CapturedStream, Utf8Joiner); 2],
     /// Whether there is output that has not been reported to the master.
     has_unreported: bool,
+    /// How many hidden and used GPUs the reports have named.
+    reported_gpus: usize,
     /// The earliest time for the next progress report.
     next_report: Instant,
 }
@@ -78,6 +80,7 @@ impl<'a> OutputCollector<'a> {
             max_kept: kept,
             streams,
             has_unreported: false,
+            reported_gpus: 0,
             next_report,
         }
     }
@@ -120,6 +123,11 @@ impl<'a> OutputCollector<'a> {
             self.has_unreported = self.context.attempt().is_some() && !self.is_setup;
         }
         let now = Instant::now();
+        let reports_gpus = crate::resources::are_gpus_detected() && self.context.attempt().is_some() && !self.is_setup;
+        if reports_gpus {
+            let count = self.differences.hidden_gpus.len() + self.context.0.used_gpus().len();
+            self.has_unreported |= std::mem::replace(&mut self.reported_gpus, count) != count;
+        }
         let mut is_due = self.has_unreported && now >= self.next_report;
         // Check before every report, so that output which follows a denial is never reported without it.
         if let Some(watch) = &mut self.watch
@@ -137,7 +145,8 @@ impl<'a> OutputCollector<'a> {
             self.has_unreported = false;
         }
         let next_check = self.watch.as_ref().map(|watch| watch.next_check);
-        self.has_unreported.then_some(self.next_report).into_iter().chain(next_check).min()
+        let next_gpu_check = reports_gpus.then(|| now + PROGRESS_INTERVAL);
+        self.has_unreported.then_some(self.next_report).into_iter().chain(next_check).chain(next_gpu_check).min()
     }
 
     /// The result that the job gets if it is cancelled now.
@@ -230,6 +239,8 @@ impl<'a> OutputCollector<'a> {
 
     pub(super) fn result(&self, status: Option<ExitStatus>, end: &TreeExit) -> Value {
         let [(out, _), (err, _)] = &self.streams;
+        let used_gpus = self.context.0.used_gpus().iter().map(u32::to_string).collect();
+        let differences = TerminalDifferences { used_gpus, ..self.differences.clone() };
         truncate_to_fit(self.max_kept, MAX_JSON_BYTES - self.reserved, |max| {
             let mut errors = err.tail.last_bytes(max);
             if self.watch.is_some() {
@@ -242,8 +253,8 @@ impl<'a> OutputCollector<'a> {
             }
             self.add_checkpoint_gaps(&mut result);
             self.add_denial(&mut result);
-            if self.differences != TerminalDifferences::default() {
-                result[DIFFERENCES] = json!(self.differences);
+            if differences != TerminalDifferences::default() {
+                result[DIFFERENCES] = json!(differences);
             }
             if let Some(usage) = end.usage.filter(|_| self.context.attempt().is_some()) {
                 ResourceUsage { cpu: usage.cpu, peak_memory: usage.peak_memory }.add_to(&mut result);

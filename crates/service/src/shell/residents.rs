@@ -245,9 +245,11 @@ fn request_line(
 }
 
 impl ResidentPoolState {
-    /// The index of the most recently used idle process with this key.
+    /// The index of the most recently used idle process with this key that sees the GPUs which a new one would.
     fn find(&self, key: &str) -> Option<usize> {
-        self.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended())
+        let held = crate::gpus::unrequested::held_cards();
+        let sees_same = |it: &ResidentProcess| it.prepared.hidden_cards.as_ref().is_none_or(|hidden| *hidden == held);
+        self.idle.iter().rposition(|it| it.key == key && sees_same(it) && !it.tree.has_ended())
     }
 
     /// Counts a job as being served until the result is dropped.
@@ -514,6 +516,7 @@ impl ResidentProcess {
         let ResidentJob { resident, spec, layout, is_sandboxed, context } = *job;
         let mut outputs = OutputCollector::since(started_at, context);
         outputs.warn(&std::mem::take(&mut self.prepared.warnings));
+        outputs.differences.hidden_gpus.clone_from(&self.prepared.differences.hidden_gpus);
         if let Some(sandbox) = self.prepared.sandbox()
             && let Some(dir) = &spec.caller_dir
         {

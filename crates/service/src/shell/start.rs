@@ -17,6 +17,7 @@ use mutirao_wire::slots::CONFINED_METHOD;
 use mutirao_wire::terminal::{SEND_DIRECTORY, TerminalDifferences};
 
 use super::{ProgramStubs, SandboxDirs, ShellService, command_of, conda, project, slurm, terminal};
+use crate::gpus::unrequested;
 use crate::{Context, Failure, SlurmAllocation, locale, set_pwd, set_unless_given};
 
 /// A command that is ready to start.
@@ -35,6 +36,8 @@ pub(super) struct PreparedCommand {
     pub(super) stubs: Option<ProgramStubs>,
     /// Shows the job's directory at the path of its project.
     pub(super) view: Option<View>,
+    /// The GPU units that are hidden from the command. `None` if something else decides which it sees.
+    pub(super) hidden_cards: Option<Vec<u32>>,
 }
 
 impl PreparedCommand {
@@ -49,6 +52,7 @@ impl PreparedCommand {
             scratch: Vec::new(),
             stubs: None,
             view: None,
+            hidden_cards: None,
         }
     }
 
@@ -135,6 +139,11 @@ impl ShellService {
         // Set this last and unconditionally, so that neither the job nor its conda environment can override it.
         command.env(SANDBOXED_VARIABLE, if sandbox_dirs.is_some() { "1" } else { "0" });
         let mut prepared = PreparedCommand { stubs, ..PreparedCommand::new(command, sandbox_dirs) };
+        let has_gpu = context.0.grant.as_ref().is_some_and(|grant| grant.needs.gpu_count() > 0);
+        if !has_gpu && prepared.sandbox_dirs.is_none() && !spec.env.contains_key(crate::resources::DEVICES) {
+            let held = prepared.hidden_cards.insert(unrequested::held_cards());
+            prepared.differences.hidden_gpus = unrequested::hide_cards(&mut prepared.command, held);
+        }
         if let Some(allocation) = SlurmAllocation::current() {
             let entered = prepared.set_slurm_variables(allocation, spec, context);
             entered.map_err(|error| Failure::broken(format!("cannot create the job's scratch directory: {error}")))?;

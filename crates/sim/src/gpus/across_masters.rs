@@ -1,99 +1,21 @@
-//! Scripted tests of preemption in a lab with several masters. Each job's name begins with the initial of its user.
+//! Scripted tests of preemption in a lab with several masters.
 
-use std::time::Duration;
-
-use mutirao_state_machine::grace_policy::GracePolicy;
-use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
-use mutirao_wire::decode;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::SECOND;
-use crate::host::address;
-use crate::machine::MachineEvent;
-use crate::needs::SimResources;
-use crate::network::HostId;
-use crate::plan::{SimProgram, masters};
-use crate::scale::{self, ClusterSize};
-use crate::slots::SlotPlan;
-use crate::world::World;
-
-const CLIENT: LinkId = LinkId(1 << 40);
-
-/// A lab whose jobs run until they are stopped.
-struct ScriptedLab {
-    world: World,
-    running: Vec<(HostId, RunId, String)>,
-    stopped: usize,
-    /// Whether a run that is told to stop ends at once.
-    stops_at_once: bool,
-}
+use super::scripted::ScriptedLab;
 
 impl ScriptedLab {
     /// Starts a master for each item, with a worker that has so many slots and GPUs, if it has any slots.
     fn new(sizes: &[(u32, u64)]) -> ScriptedLab {
-        let count = sizes.len();
-        let mut plan = scale::plan(ClusterSize { masters: count, workers: 1, slots: 1 }, [].into(), 1);
-        plan.programs = masters(count, 0);
-        for (home, &(slots, gpus)) in sizes.iter().enumerate().filter(|(_, (slots, _))| *slots > 0) {
-            let mut resources = SimResources::with_cards(slots.into(), gpus);
-            resources.memory = 100;
-            plan.resources.insert(plan.programs.len(), resources);
-            plan.programs.push(SimProgram::Worker { home, masters: vec![home], slots, relief: false });
-        }
-        plan.slots = SlotPlan::all_lending(&plan.programs);
-        plan.grace_policy = GracePolicy::Growing;
-        plan.jobs.count = 1;
-        plan.safety = SECOND * 100_000;
-        let mut lab = ScriptedLab { world: World::new(plan), running: Vec::new(), stopped: 0, stops_at_once: true };
-        lab.world.run_commands = Some(Vec::new());
-        lab.world.begin();
-        lab.advance(SECOND * 10);
-        for master in 0..count {
-            lab.deliver(master, Input::LinkOpened { link: CLIENT, local: address(master), remote: address(master) });
-        }
-        lab
-    }
-
-    fn deliver(&mut self, host: HostId, input: Input) {
-        self.world.deliver(host, MachineEvent::Input(input.into())).unwrap();
-    }
-
-    fn submit(&mut self, master: HostId, name: &str, mut line: Value) {
-        line["TASK"] = json!("SUBMIT");
-        line["SERVICE"] = json!("work");
-        line["OWNER"] = json!(name[..1]);
-        line["PARAMS"] = json!(name);
-        line.as_object_mut().unwrap().entry("TIMEOUT_MS").or_insert(json!(86_400_000));
-        self.deliver(master, Input::Message { link: CLIENT, message: decode(line.to_string().as_bytes()).unwrap() });
+        let workers = (0..).zip(sizes).map(|(home, (slots, gpus))| (home, *slots, *gpus));
+        ScriptedLab::with_workers(sizes.len(), workers.filter(|(_, slots, _)| *slots > 0))
     }
 
     /// Submits preemptible jobs of the user `a` to the first master, and lets them run for a while.
     fn fill(&mut self, count: usize, needs: &[&str]) {
         (0..count).for_each(|_| self.submit(0, "a", json!({"PREEMPTIBLE": true, "NEEDS": needs})));
         self.advance(SECOND * 7);
-    }
-
-    fn advance(&mut self, time: Duration) {
-        let until = self.world.context.now + time;
-        while self.world.context.now < until {
-            self.world.step().unwrap();
-            for (host, command) in self.world.run_commands.replace(Vec::new()).unwrap() {
-                if let Output::Start(run) = command {
-                    self.running.push((host, run.run, run.params.as_str().trim_matches('"').to_owned()));
-                } else if let Output::StopRun { run } = command {
-                    self.stopped += 1;
-                    if self.stops_at_once {
-                        self.end_stopped(host, run);
-                    }
-                }
-            }
-        }
-    }
-
-    fn end_stopped(&mut self, host: HostId, run: RunId) {
-        self.running.retain(|(worker, other, _)| (*worker, *other) != (host, run));
-        let outcome = Outcome::Failed { detail: "stopped".into(), result: None, retry: true };
-        self.deliver(host, Input::Finished { run, outcome });
     }
 
     /// Asserts which jobs run after five seconds, and that no more than `stopped` were ever stopped, even later.

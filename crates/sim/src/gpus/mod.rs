@@ -15,7 +15,11 @@
 #[cfg(test)]
 mod across_masters;
 mod cards;
+#[cfg(test)]
+mod mixed;
 mod preemption;
+#[cfg(test)]
+mod scripted;
 #[cfg(test)]
 mod tests;
 mod usage;

@@ -12,7 +12,7 @@ pub const GPU: &str = "gpu";
 /// The most GPUs that a worker describes. If it has more, they are only counted, like any named resource.
 pub const MAX_GPUS: usize = 32;
 
-/// The `FAULT` that a declared GPU reports until its first measurement. It does not mean that the GPU has failed.
+/// The `FAULT` that a GPU reports until its first measurement. It does not mean that the GPU has failed.
 pub const UNMEASURED: &str = "it is being measured";
 
 declare! {
@@ -43,6 +43,10 @@ declare! {
         pub is_exclusive: bool = "EXCLUSIVE" as Sparse,
         /// `FAULT`: why the GPU gets no jobs at all, for example because the driver has lost it.
         pub fault: Option<String> = "FAULT",
+        /// `WARNING`: why the GPU may have failed, although it still gets jobs.
+        pub warning: Option<String> = "WARNING",
+        /// `FORGOTTEN`: the machine's owner has accepted the loss of the GPU, so it is not shown. It has a `FAULT`.
+        pub is_forgotten: bool = "FORGOTTEN" as Sparse,
         /// `APP`: an instance of an app has the GPU.
         pub has_app: bool = "APP" as Sparse,
         /// `JOBS`: the attempts that have the GPU, or a part of it.
@@ -56,6 +60,8 @@ declare! {
         pub attempt: Attempt = "" as Flat,
         /// `GPU_MEMORY`: the bytes reserved for the attempt. Omitted if it has the whole GPU.
         pub memory: Option<u64> = "GPU_MEMORY",
+        /// `USER`: whose job it is, in a master's list.
+        pub user: Option<String> = "USER",
     }
 }
 
@@ -63,6 +69,11 @@ impl Gpu {
     /// Whether jobs could use the GPU if no other program did.
     pub fn is_offered(&self) -> bool {
         self.fault.is_none() && !self.has_app
+    }
+
+    /// What is wrong with the GPU, if its owner should hear of it.
+    pub fn problem(&self) -> Option<&str> {
+        self.fault.as_deref().or(self.warning.as_deref()).filter(|why| *why != UNMEASURED && !self.is_forgotten)
     }
 
     /// Whether a request for these bytes means the whole GPU: the driver keeps a little, so they are never all free.

@@ -176,6 +176,9 @@ declare! {
         pub gpus: Vec<Gpu> = "GPUS" as Sparse,
         /// `GPUS_DETECTED`: the worker's owner has not declared its GPUs, so neighbours get none of them.
         pub are_gpus_detected: bool = "GPUS_DETECTED" as Sparse,
+        /// `GPU_SLOTS`: the worker's owner has not set its number of slots, so it has an extra one for each of its
+        /// `GPUS`, which only jobs with a GPU may take.
+        pub has_gpu_slots: bool = "GPU_SLOTS" as Sparse,
     }
 
     /// `{"TASK":"NEEDS",...}`: the resources that the next `JOB` on this link takes on the worker. There is no answer.

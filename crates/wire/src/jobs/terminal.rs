@@ -130,6 +130,12 @@ pub struct TerminalDifferences {
     /// The variables that a guest lacked, and that a worker of its own lab has.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lab_variables: Vec<String>,
+    /// The GPUs that a command without one could not see, because other jobs held them when it started.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hidden_gpus: Vec<String>,
+    /// The GPUs that a command has used without requesting one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub used_gpus: Vec<String>,
 }
 
 /// Returns a guest's `result` with [`TerminalDifferences::lab_variables`] instead of its unset variables, or `None` if

@@ -16,7 +16,7 @@ pub use inherited::InheritedEnv;
 use mutirao_wire::terminal::InheritedVariables;
 pub(super) use secrets::ExposedSecrets;
 pub use survey::TerminalSurvey;
-pub use warnings::TerminalWarnings;
+pub use warnings::{TerminalWarnings, gpu_remarks};
 
 /// The environment variables of this process.
 pub fn exported() -> InheritedVariables {

@@ -8,7 +8,7 @@ use mutirao_wire::terminal::{
     DIFFERENCES, ENVIRONMENTS, MODULES, SEND_DIRECTORY, SHARED_SLURM_ID, TerminalDifferences,
 };
 use mutirao_wire::text::one_line;
-use mutirao_wire::{JobView, ServerId};
+use mutirao_wire::{JobView, Json, ServerId};
 
 use crate::connection::Connection;
 use crate::engine::checkpoints::result_field;
@@ -38,6 +38,10 @@ impl TerminalWarnings {
         };
         let mut new = describe_differences(&found);
         new.retain(|text| self.reported.insert((None, text.clone())));
+        // The jobs of a run find different cards taken, and one remark of each kind is enough.
+        for (kind, clause) in gpu_clauses(&found) {
+            new.extend(self.reported.insert((None, kind.to_owned())).then_some(clause));
+        }
         let copy = format!(
             "has only a copy of this directory, so the files that jobs write stay on that machine; {SEND_DIRECTORY}"
         );
@@ -71,6 +75,27 @@ impl TerminalWarnings {
         let worker = name.map_or_else(|| format!("the worker of job {}", job.job_id), |name| format!("worker {name}"));
         new.iter().for_each(|text| show(EngineEvent::Explanation(&one_line(&format!("warning: {worker} {text}")))));
     }
+}
+
+/// What a job without a GPU had to do with its worker's GPUs, as sentences.
+pub fn gpu_remarks(result: &Json) -> Vec<String> {
+    let found = result_field(result, DIFFERENCES).unwrap_or_default();
+    gpu_clauses(&found).map(|(_, clause)| one_line(&format!("the worker {clause}"))).collect()
+}
+
+/// The kind of each remark about GPUs, and a clause that follows "worker NAME".
+fn gpu_clauses(found: &TerminalDifferences) -> impl Iterator<Item = (&'static str, String)> {
+    let named = |ids: &[String]| (!ids.is_empty()).then(|| format!("GPU {}", ids.join(", ")));
+    let hidden = named(&found.hidden_gpus).map(|gpus| {
+        (
+            "hidden",
+            format!("has hidden {gpus} from the job, because of other jobs there; if it needs a GPU, add --needs gpu"),
+        )
+    });
+    let used = named(&found.used_gpus).map(|gpus| {
+        ("used", format!("has seen the job use {gpus} without asking, so others may get that too; add --needs gpu"))
+    });
+    hidden.into_iter().chain(used)
 }
 
 /// Whether a command that looked for `path` below the directory `home` would have found something there. A neighbour

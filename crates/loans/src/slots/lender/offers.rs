@@ -408,7 +408,8 @@ impl SlotLoans {
             self.drop_forbidden_holds(spare);
             let mut spare = *spare;
             let mut free = spare.free;
-            while free.slots() > 0
+            let mut has_offered = false;
+            while free.has_slot()
                 && let Some((id, needs)) = self.next_borrower(&spare, free, &spares[at + 1..], eligible, now)
             {
                 if !self.fits_beside_holds(spare.worker, free, id, &needs) {
@@ -419,8 +420,9 @@ impl SlotLoans {
                 let cores_left = spare.cores.saturating_sub(needs.slots());
                 self.offer(&spare, id, needs, offers.entry(id.clone()).or_default(), now);
                 spare.cores = cores_left;
+                has_offered = true;
             }
-            if free.slots() < spare.free.slots() {
+            if has_offered {
                 self.notify_reserved(spare.worker);
             }
         }
@@ -532,7 +534,9 @@ impl SlotLoans {
             let has_hold = |needs| holds.iter().any(|hold| hold.is_for(id, needs));
             let usable = borrower.slots_by_needs.iter().filter(|(needs, _)| {
                 let may_hold = || needs.is_large() && holds.len() < MAX_HOLDS && !has_hold(needs) && !fits_later(needs);
-                borrower.wants_more(spare, needs, own)
+                // A neighbour's job would get no processor time on a full machine, while it holds the GPU.
+                (free.slots() > 0 || needs.gpu_count() > 0 && self.is_same_lab(&borrower.partner))
+                    && borrower.wants_more(spare, needs, own)
                     && self.is_within_grant(borrower, needs.slots())
                     && (needs.slots() <= lendable || self.is_same_lab(&borrower.partner))
                     && (self.fits_beside_holds(spare.worker, free, id, needs) || may_hold())

@@ -95,7 +95,9 @@ impl SentJob {
         let frames = sent.process.frames.fill_buf().ok()?;
         let answer = BASE64_STANDARD.encode(whole_answer(frames)?);
         let length = frames.len();
-        if oom_kills() != sent.exchange.kills {
+        let concerns_gpus =
+            !sent.process.prepared.differences.hidden_gpus.is_empty() || !context.0.used_gpus().is_empty();
+        if oom_kills() != sent.exchange.kills || concerns_gpus {
             return None;
         }
         let residents = sent.pool.clone();
