@@ -19,14 +19,15 @@ from nodes import PATIENCE, until
 def lab(nodes, monkeypatch):
     """Starts a master, and a worker with cards of these sizes in MiB."""
 
-    def start(*sizes, slots=4):
+    def start(*sizes, slots=4, detects=False):
         tools = nodes.directory / "tools"
         tools.mkdir()
         shutil.copy(Path(__file__).parents[2] / "tests/fixtures/nvidia-smi", tools)
         (tools / "gpus").write_text("".join(f"NVIDIA RTX A5000|{size}\n" for size in sizes))
         master = nodes.master("master")
         path = os.pathsep.join([str(tools), os.path.dirname(sys.executable), os.environ["PATH"]])
-        nodes.worker(master, "worker", f"--slots={slots}", f"--has=gpu={len(sizes)}", env={"PATH": path})
+        offer = "--detect-gpus" if detects else f"--has=gpu={len(sizes)}"
+        nodes.worker(master, "worker", f"--slots={slots}", offer, env={"PATH": path})
         monkeypatch.setenv("NODE_TO", master.address)
 
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
@@ -51,6 +52,25 @@ def test_no_process_keeps_a_gpu_after_its_call(lab):
     with mutirao.Executor(needs="gpu", initializer=int) as pool:
         for _ in range(2):
             assert not os.path.exists(f"/proc/{pool.submit(os.getpid).result()}/fd/0")
+
+
+def test_a_reused_process_never_shows_a_card_that_another_job_holds(lab, tmp_path, caplog):
+    def hold():
+        (tmp_path / "holds").touch()
+        while (tmp_path / "holds").exists():
+            time.sleep(0.01)
+
+    def devices():
+        return os.environ.get("CUDA_VISIBLE_DEVICES")
+
+    lab(8192, 8192, detects=True)
+    with mutirao.Executor() as plain, mutirao.Executor(needs="gpu") as training:
+        assert plain.submit(devices).result() is None
+        training.submit(hold)
+        until("the card is held", (tmp_path / "holds").exists)
+        seen = [plain.submit(devices).result() for _ in range(3)]
+        (tmp_path / "holds").unlink()
+    assert seen == ["1"] * 3 and caplog.text.count('pass needs="gpu"') == 1
 
 
 def test_calls_move_away_from_a_bad_card_but_their_own_errors_reach_the_caller(lab):

@@ -27,8 +27,8 @@ def run(tmp_path, monkeypatch):
     Path("settings.py").write_text("import random\nRATE = 1\nLOCK = None\nRANDOM = random.Random(1)\nOTHER = {}")
     Path("unused.py").write_text("KEY = ''")
 
-    def run(text):
-        Path("main.py").write_text("import mutirao, os, settings, unused\n" + textwrap.dedent(text))
+    def run(text, imports="mutirao, os, settings, unused"):
+        Path("main.py").write_text(f"import {imports}\n" + textwrap.dedent(text))
         ended = subprocess.run([sys.executable, "-B", "main.py"], capture_output=True, text=True, timeout=PATIENCE)
         assert ended.returncode == 0, ended.stderr
         return ended.stdout.strip(), ended.stderr
@@ -48,6 +48,19 @@ def test_one_warning_names_what_cannot_be_sent(cluster, run):
     assert printed == "(7, None, 17)\n(7, None, 17)"
     assert notes.count("\n") == 1 and "settings.LOCK (cannot pickle" in notes and "unused" not in notes
     assert "settings.RANDOM (it has a random generator" in notes
+
+
+def test_a_module_that_an_earlier_import_has_bound_is_no_changed_attribute(cluster, run):
+    Path("early.py").write_text("import sys\nRATE = 1")
+    script = """
+        from mutirao._code import _attributes
+        sys.path.append("elsewhere")
+        early.RATE = 7
+        with mutirao.Executor() as pool:
+            print(pool.submit(lambda: early.RATE).result())
+        print(*_attributes._unlike_source("early", {"sys": sys, "RATE": early.RATE}))
+    """
+    assert run(script, "sys, early, mutirao") == ("7\nRATE", "")
 
 
 @test_labs.pytestmark

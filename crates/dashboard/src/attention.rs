@@ -6,9 +6,8 @@ use std::time::Duration;
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
-use mutirao_wire::gpus::UNMEASURED;
 use mutirao_wire::guests::NeighbourView;
-use mutirao_wire::message_text::for_display;
+use mutirao_wire::message_text::{for_display, is_unmeasured};
 use mutirao_wire::text::{bytes_text, counted};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ElectAnswer, FailingWorker, JobRecord, quote};
@@ -141,7 +140,7 @@ fn failing_worker(FailingWorker { name, reason, .. }: &FailingWorker) -> Operato
 }
 
 fn failed_gpus(worker: &WorkerOverview) -> Option<OperatorAlert> {
-    let failed = Vec::from_iter(worker.gpus.values().filter(|gpu| !["", UNMEASURED].contains(&gpu.fault.as_str())));
+    let failed = Vec::from_iter(worker.gpus.values().filter(|gpu| !gpu.fault.is_empty() && !is_unmeasured(&gpu.fault)));
     let why = &failed.first()?.fault;
     let text = format!("Worker {} cannot use {} of {} GPUs: {why}", worker.name, failed.len(), worker.gpus.len());
     Some(alert(text, "After a driver update or a lost card, reboot that machine. See", "doctor".into(), String::new()))

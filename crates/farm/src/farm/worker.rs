@@ -539,7 +539,9 @@ impl FarmWorker {
                 (WorkerState::Idle, format!("{} of {} slots are free", native.slots, native.slots))
             }
             WorkerKind::Native(native) => {
-                let extra = self.total_resources().gpu_slots() - self.free_resources().gpu_slots();
+                let taken_gpu_slots = self.total_resources().gpu_slots() - self.free_resources().gpu_slots();
+                let excess = if self.has_gpu_slots() { self.busy_slots().saturating_sub(native.slots) } else { 0 };
+                let extra = excess.max(taken_gpu_slots);
                 let busy = self.busy_slots().saturating_sub(extra);
                 let more =
                     if extra > 0 { format!(", and {}", counted(extra.into(), "GPU slot")) } else { String::new() };

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_store::hook::{StoredSubject, Topic};
-use mutirao_wire::gpus::{Gpu, UNMEASURED};
+use mutirao_wire::gpus::Gpu;
+use mutirao_wire::message_text::is_unmeasured;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{BatchView, EventKind};
@@ -195,7 +196,7 @@ impl HookPolicy {
         for (id, name, mut gpus) in workers {
             gpus.retain(|gpu| !gpu.is_forgotten);
             // A worker that has just started does not show that its GPUs work again.
-            if gpus.is_empty() || gpus.iter().any(|gpu| gpu.fault.as_deref() == Some(UNMEASURED)) {
+            if gpus.is_empty() || gpus.iter().any(|gpu| gpu.fault.as_deref().is_some_and(is_unmeasured)) {
                 continue;
             }
             let faults = (0..).zip(&gpus).filter_map(|(unit, gpu)| Some((gpu.index.unwrap_or(unit), gpu.problem()?)));

@@ -3,9 +3,8 @@
 //! The file is `{"format":1,"cards":[{"index":0,"uuid":"...","model":"..."}]}`. The machine's owner accepts a loss by
 //! deleting it, which `up` does. A file that cannot be read counts as empty, and one that cannot be written is logged.
 
-use std::fs;
-use std::io::{self, Write};
 use std::path::PathBuf;
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
@@ -66,9 +65,7 @@ impl KnownCards {
     }
 
     fn write(&self) -> io::Result<()> {
-        let mut file = tempfile::NamedTempFile::new_in(self.path.parent().ok_or(io::ErrorKind::NotFound)?)?;
-        file.write_all(&serde_json::to_vec(&Content { format: FORMAT, cards: self.cards.clone() })?)?;
-        file.persist(&self.path)?;
-        Ok(())
+        let content = serde_json::to_vec(&Content { format: FORMAT, cards: self.cards.clone() })?;
+        mutirao_os::replace(self.path.parent().ok_or(io::ErrorKind::NotFound)?, KNOWN_CARDS_FILE, &content)
     }
 }

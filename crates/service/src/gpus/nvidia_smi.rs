@@ -276,7 +276,8 @@ fn parse_cards(output: &QueryOutput) -> Result<MachineReading, GpuToolError> {
             (Some(0), _) if reading.lost.is_some() => Ok(reading),
             // These are the codes for an invalid argument, and those of a shell that cannot start a program.
             (Some(0 | EXIT_INVALID_ARGUMENT | 126 | 127) | None, Some(line)) => Err(GpuToolError::Unusable(line)),
-            (_, Some(line)) => Err(GpuToolError::Driver(line)),
+            // A master shortens the message, so its redundant beginning is dropped.
+            (_, Some(line)) => Err(GpuToolError::Driver(line.replace("NVIDIA-SMI has failed because ", ""))),
             (_, None) => Err(GpuToolError::Unusable("it failed without a message".to_owned())),
         };
     }

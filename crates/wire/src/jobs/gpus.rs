@@ -5,6 +5,7 @@
 
 use crate::Attempt;
 use crate::declaration::declare::{Flat, Sparse, declare};
+use crate::message_text::is_unmeasured;
 
 /// The name of the counted resource whose units are GPUs.
 pub const GPU: &str = "gpu";
@@ -73,7 +74,7 @@ impl Gpu {
 
     /// What is wrong with the GPU, if its owner should hear of it.
     pub fn problem(&self) -> Option<&str> {
-        self.fault.as_deref().or(self.warning.as_deref()).filter(|why| *why != UNMEASURED && !self.is_forgotten)
+        self.fault.as_deref().or(self.warning.as_deref()).filter(|why| !is_unmeasured(why) && !self.is_forgotten)
     }
 
     /// Whether a request for these bytes means the whole GPU: the driver keeps a little, so they are never all free.

@@ -19,6 +19,11 @@ use crate::setup::{PYTHONS_FOUND, describes_python};
 use crate::slots::{GuestEnded, GuestOutcome, QualifiedMethod};
 use crate::{BEFORE_FAILING, ErrorAnswer, ErrorCode, JobStatus, JobView, Needs, WorkerStatus, WorkerView};
 
+/// Whether a GPU's fault only says that it has not been measured yet.
+pub fn is_unmeasured(fault: &str) -> bool {
+    fault == crate::gpus::UNMEASURED
+}
+
 /// Whether the whole text matches the pattern. `#` matches a number, `@` a word, and a final `*` any remainder.
 fn matches_pattern(text: &str, pattern: &str) -> bool {
     let Some(at) = pattern.find(['#', '@', '*']) else { return text == pattern };

@@ -1,3 +1,4 @@
+use mutirao_wire::gpus::UNMEASURED;
 use mutirao_wire::{Body, decode};
 
 use super::*;
