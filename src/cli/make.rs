@@ -8,7 +8,6 @@
 //! in for a job dies of the job's signal.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -241,7 +240,7 @@ impl MakeTarget {
                     0,
                     &format!("umask {:03o}{}", mutirao_os::umask(), if is_direct { "; " } else { "\n" }),
                 );
-                Ok(MakeTarget { before: FileStamp::at(&path).ok(), path })
+                Ok(MakeTarget { before: FileStamp::current(&path).ok(), path })
             }
             _ => Err(exec_command(Command::new(program).args(flags).arg(line).env_remove(TARGET_VARIABLE))),
         }
@@ -264,8 +263,7 @@ impl MakeTarget {
     /// The target's creation time and inode, if the recipe line has written it. This also refreshes the NFS attribute
     /// cache, without which make might consider the target unchanged.
     pub(crate) fn written(&self) -> Option<(Option<SystemTime>, (u64, u64))> {
-        let _: io::Result<_> = Path::new(".").join(&self.path).with_file_name("").read_dir();
-        let metadata = self.path.is_file().then(|| File::open(&self.path)?.metadata())?.ok()?;
+        let metadata = mutirao_os::current_metadata(&self.path, Path::metadata).ok().filter(|it| it.is_file())?;
         let stamp = FileStamp::of(&metadata);
         (Some(stamp) != self.before).then(|| (metadata.created().ok(), stamp.id))
     }

@@ -88,7 +88,7 @@ impl Secret {
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let mut file = options.write(true).create_new(true).open(&path).map_err(failed)?;
-        writeln!(file, "{text}").and_then(|()| file.sync_all()).map_err(failed)?;
+        writeln!(file, "{text}").and_then(|()| mutirao_os::sync_file(&file)).map_err(failed)?;
         Secret::new(text)
     }
 

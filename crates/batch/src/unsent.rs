@@ -7,6 +7,7 @@ use mutirao_client::command_result;
 use mutirao_client::project::Project;
 use mutirao_files::TreePath;
 use mutirao_wire::shell::quoted;
+use mutirao_wire::terminal::{DIFFERENCES, TerminalDifferences};
 use mutirao_wire::text::printable;
 use mutirao_wire::{Json, Stream};
 
@@ -33,6 +34,13 @@ pub fn unsent_note(
     moved: &[TreePath],
     project: Option<&Project>,
 ) -> Option<String> {
+    let differences = result.and_then(|result| result.member(DIFFERENCES));
+    if differences
+        .is_some_and(|it| serde_json::from_str(it.as_str()).is_ok_and(|it: TerminalDifferences| it.may_be_stale))
+    {
+        // The job shares the directory, so nothing needs sending. A warning says why it may have missed a file.
+        return None;
+    }
     let (errors, _) = result.and_then(|result| command_result::stream_tail(result, Stream::Err)).unwrap_or_default();
     let error_text = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
     let show = |path: &str| quoted(printable(path).as_bytes());

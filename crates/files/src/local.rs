@@ -59,7 +59,7 @@ impl LocalObjects {
     /// Finds a file that has changed since it was hashed.
     pub fn find_changed(&self) -> Option<&Path> {
         self.files.values().find_map(|origin| match origin {
-            ObjectOrigin::Path(path, stamp) if FileStamp::at(path).ok() != Some(*stamp) => Some(&**path),
+            ObjectOrigin::Path(path, stamp) if FileStamp::current(path).ok() != Some(*stamp) => Some(&**path),
             _ => None,
         })
     }

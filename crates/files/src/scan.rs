@@ -20,7 +20,7 @@ pub use exclusions::{Exclusions, IGNORE_FILE, PathPatterns};
 use hash_cache::HashCache;
 pub use privacy::{Privacy, Withheld};
 
-use mutirao_os::FileStamp;
+use mutirao_os::{FileStamp, current_entry, current_metadata};
 
 use crate::listing::too_many_entries;
 use crate::local::{LocalObjects, ObjectOrigin, hash_file, with_path};
@@ -60,7 +60,7 @@ impl InputScan {
     pub fn add(&mut self, name: TreePath, base: &Path, typed: &Path, exclusions: &Exclusions) -> io::Result<()> {
         let path = &base.join(typed);
         self.check_links.map_or(Ok(()), |check| check(path)).map_err(with_path(path))?;
-        let metadata = path.metadata().map_err(with_path(path))?;
+        let metadata = current_metadata(path, Path::metadata).map_err(with_path(path))?;
         // Treat an empty file as a stream too, because files in /proc report a size of zero.
         if !metadata.is_dir() && (!metadata.is_file() || metadata.len() == 0) {
             let stamp = metadata.is_file().then(|| FileStamp::of(&metadata));
@@ -118,7 +118,7 @@ impl InputWalker<'_> {
         depth: usize,
     ) -> io::Result<()> {
         if metadata.is_file() {
-            let known = self.hashes.get(path, within, FileStamp::of(metadata));
+            let known = self.hashes.get(within, FileStamp::of(metadata));
             let (content, stamp) =
                 known.map_or_else(|| self.hash(path, within, metadata), Ok).map_err(with_path(path))?;
             self.scan.local.files.insert(content, ObjectOrigin::Path(path.to_owned(), stamp));
@@ -138,11 +138,11 @@ impl InputWalker<'_> {
         for entry in fs::read_dir(path).map_err(with_path(path))? {
             let entry = entry.map_err(with_path(path))?;
             let part = entry.file_name();
-            match entry.metadata() {
+            let path = path.join(&part);
+            match entry.metadata().and_then(|listed| current_entry(&path, listed)) {
                 // The entry has just been deleted, like an editor's temporary file.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 found => {
-                    let path = path.join(&part);
                     self.add_entry(
                         name.child(&part),
                         &path,
@@ -208,7 +208,8 @@ impl InputWalker<'_> {
             }
         }
         let dangling = |error| refused(format!("broken symbolic link: {error}; leave it out with --exclude"));
-        let target = path.metadata().map_err(dangling).map_err(with_path(path))?;
+        let target =
+            path.metadata().and_then(|it| current_entry(path, it)).map_err(dangling).map_err(with_path(path))?;
         if self.ignore_rules.excludes(within, path, &target) || self.skips_credential(path, &target) {
             return Ok(());
         }

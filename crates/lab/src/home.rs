@@ -38,9 +38,10 @@ impl LabHome {
     pub fn find() -> LabResult<LabHome> {
         let base = mutirao_os::state_directory().map_err(|missing| mutirao_os::no_state_directory(missing.0))?;
         let plain = LabHome(base.join("lab"));
-        // Release 0.4.0 used the plain `lab` directory on cluster file systems too. Keep using it if it exists, because
-        // its nodes may still be running.
-        let is_kept = mutirao_os::is_on_cluster_filesystem(&base) && plain.path("machine.json").exists();
+        // Earlier releases used the plain `lab` directory on cluster file systems and on macOS too. Keep using it if it
+        // exists, because its nodes may still be running.
+        let was_plain = cfg!(target_os = "macos") || mutirao_os::is_on_cluster_filesystem(&base);
+        let is_kept = was_plain && plain.path("machine.json").exists();
         // Network home directories are often shared, so each host gets its own lab directory. On a local disk, the
         // directory must survive a change of host name.
         Ok(if mutirao_os::is_on_network(&base) && !is_kept { crate::hosts::find(&base) } else { plain })
@@ -105,10 +106,16 @@ impl LabHome {
         let _: io::Result<()> = fs::remove_file(self.path(name));
     }
 
-    /// The time since a file was written, or `Duration::MAX` if it is missing or its timestamp is in the future.
+    /// The time since a file was written, by the clock of its disk. `Duration::MAX` if it is missing, or if that clock
+    /// has since been set back.
     pub fn age(&self, name: &str) -> Duration {
         let written = fs::metadata(self.path(name)).and_then(|file| file.modified());
-        written.ok().and_then(|time| time.elapsed().ok()).unwrap_or(Duration::MAX)
+        match written.map(|time| mutirao_os::disk_time(&self.0).duration_since(time)) {
+            Ok(Ok(age)) => age,
+            // A file server's clock is measured only to a tick and a round trip.
+            Ok(Err(ahead)) if ahead.duration() < Duration::from_secs(1) => Duration::ZERO,
+            _ => Duration::MAX,
+        }
     }
 
     /// Loads a JSON file, or returns the default value if it does not exist.

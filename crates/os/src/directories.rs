@@ -40,9 +40,18 @@ fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Res
     Ok(base.join("mutirao"))
 }
 
-/// Whether the path is on a network file system. It need not exist. Always false except on Linux.
+/// Whether the path is on a network file system. It need not exist. Always false except on Linux and macOS.
 pub fn is_on_network(path: &Path) -> bool {
     mount_kind(path) != MountKind::Local
+}
+
+/// The file system magic numbers of NFS and SMB2.
+const NFS: u32 = 0x6969;
+const SMB2: u32 = 0xfe534d42;
+
+/// Like [`is_on_network`], for NFS alone. Other network file systems keep their caches coherent, or for a second only.
+pub fn is_on_nfs(path: &Path) -> bool {
+    filesystem_type(path) == NFS
 }
 
 /// The file system magic numbers of Weka, GFS2, OCFS2, PanFS and OrangeFS.
@@ -71,10 +80,10 @@ fn has_kerberos(mounts: &str, path: &Path) -> bool {
 pub(crate) fn mount_kind(path: &Path) -> MountKind {
     match filesystem_type(path) {
         found if CLUSTER_FILESYSTEMS.contains(&found) || AFS.contains(&found) => MountKind::Network,
-        // NFS, Ceph, Lustre, GPFS and BeeGFS.
-        0x6969 | 0xc36400 | 0xbd00bd0 | 0x47504653 | 0x19830326 => MountKind::Network,
-        // CIFS, SMB2, and FUSE for GlusterFS and sshfs.
-        0xff534d42 | 0xfe534d42 | 0x65735546 => MountKind::Opaque,
+        // Also Ceph, Lustre, GPFS and BeeGFS.
+        NFS | 0xc36400 | 0xbd00bd0 | 0x47504653 | 0x19830326 => MountKind::Network,
+        // Also CIFS, and FUSE for GlusterFS and sshfs.
+        SMB2 | 0xff534d42 | 0x65735546 => MountKind::Opaque,
         _ => MountKind::Local,
     }
 }
@@ -85,8 +94,20 @@ pub fn filesystem_type(path: &Path) -> u32 {
     path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()).map_or(0, |system| system.f_type as u32)
 }
 
-/// Always 0, because only Linux has magic numbers of file systems.
-#[cfg(not(target_os = "linux"))]
+/// Linux's magic number for the file system that holds `path` or its nearest existing parent, if that is NFS or SMB.
+/// Otherwise 0.
+#[cfg(target_os = "macos")]
+pub fn filesystem_type(path: &Path) -> u32 {
+    let Some(system) = path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()) else { return 0 };
+    match system.f_fstypename.map(|letter| letter as u8) {
+        [b'n', b'f', b's', 0, ..] => NFS,
+        [b's', b'm', b'b', b'f', b's', 0, ..] => SMB2,
+        _ => 0,
+    }
+}
+
+/// Always 0, because this system does not name its file systems in a known way.
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
 pub fn filesystem_type(_path: &Path) -> u32 {
     0
 }
@@ -94,19 +115,22 @@ pub fn filesystem_type(_path: &Path) -> u32 {
 /// Finds or creates a private directory for this user, on a local disk that is not mounted `noexec`.
 #[cfg(target_os = "linux")]
 pub fn local_directory() -> Option<PathBuf> {
-    use std::os::unix::fs::MetadataExt;
-
     use rustix::fs::{StatVfsMountFlags, statvfs};
 
     let user = rustix::process::geteuid().as_raw();
     let runs_programs = |base: &Path| statvfs(base).is_ok_and(|disk| !disk.f_flag.contains(StatVfsMountFlags::NOEXEC));
-    // Another user could have created an entry with this name, so check its owner and mode.
-    let is_private = |found: fs::Metadata| found.is_dir() && found.uid() == user && found.mode() & 0o077 == 0;
     let bases = ["/var/tmp", "/scratch", "/tmp"].map(Path::new).into_iter();
     let mut dirs = bases
         .filter(|base| runs_programs(base) && !is_on_network(base))
         .map(|base| base.join(format!("mutirao-of-{user}")));
-    dirs.find(|dir| create_scratch_dir(dir).is_ok() && fs::symlink_metadata(dir).is_ok_and(is_private))
+    dirs.find(|dir| create_private_dir(dir))
+}
+
+/// Creates `dir` if it is missing. Returns whether it is this user's alone, because another could have taken the name.
+pub(crate) fn create_private_dir(dir: &Path) -> bool {
+    let is_private = |it: crate::FileStamp| it.kind.is_dir() && it.owner.0 == crate::user_id() && it.mode & 0o077 == 0;
+    create_scratch_dir(dir).is_ok()
+        && dir.symlink_metadata().is_ok_and(|found| is_private(crate::FileStamp::of(&found)))
 }
 
 /// Always `None`: local disks can only be identified on Linux.
@@ -125,10 +149,34 @@ pub fn disk_space(_dir: &Path) -> Option<(u64, u64)> {
     None
 }
 
+/// Makes a file's content and metadata durable.
+pub fn sync_file(file: &fs::File) -> io::Result<()> {
+    or_plain_sync(file, file.sync_all())
+}
+
+/// Like [`sync_file`], but may leave out metadata that is not needed to read the file.
+pub fn sync_file_data(file: &fs::File) -> io::Result<()> {
+    or_plain_sync(file, file.sync_data())
+}
+
+/// On macOS, the standard library asks for `F_FULLFSYNC`, which SMB shares and others refuse. Only such a refusal is
+/// followed by a plain `fsync`, because a second sync may hide that the first has lost data.
+fn or_plain_sync(_file: &fs::File, full: io::Result<()>) -> io::Result<()> {
+    #[cfg(unix)]
+    {
+        use rustix::io::Errno;
+        let refusals = [Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOTTY, Errno::INVAL];
+        if full.as_ref().err().and_then(Errno::from_io_error).is_some_and(|error| refusals.contains(&error)) {
+            return Ok(rustix::fs::fsync(_file)?);
+        }
+    }
+    full
+}
+
 /// Makes renames in `dir` durable.
 #[cfg(unix)]
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    fs::File::open(dir)?.sync_all()
+    sync_file(&fs::File::open(dir)?)
 }
 
 /// Does nothing: other systems cannot open a directory as a file, and their file systems journal renames.
@@ -174,6 +222,15 @@ mod tests {
         let mac = base_from("macos", vars(&[("HOME", "/h")])).unwrap();
         assert_eq!(mac, Path::new("/h/Library/Application Support/mutirao"));
         assert_eq!(base_from("windows", vars(&[])), Err(MissingVariable("LOCALAPPDATA")));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_refused_full_sync_becomes_a_plain_one_and_a_failed_one_stays_an_error() {
+        use rustix::io::Errno;
+        let file = tempfile::tempfile().unwrap();
+        let succeeds_after = |error: Errno| or_plain_sync(&file, Err(error.into())).is_ok();
+        assert_eq!([Errno::NOTSUP, Errno::IO, Errno::NOSPC].map(succeeds_after), [true, false, false]);
     }
 
     #[test]

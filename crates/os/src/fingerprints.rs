@@ -53,7 +53,7 @@ pub fn directory_id(path: &Path) -> Option<DirectoryId> {
 
 /// A short checksum of a regular file's content or, for a large file, of its size and modification time.
 pub fn file_version(path: &Path) -> Option<u16> {
-    let stamp = FileStamp::at(path).ok().filter(|stamp| stamp.kind.is_file())?;
+    let stamp = FileStamp::current(path).ok().filter(|stamp| stamp.kind.is_file())?;
     if stamp.size <= MAX_COMPARED_BYTES {
         return fs::read(path).ok().map(|bytes| short_checksum(&bytes));
     }

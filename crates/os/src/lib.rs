@@ -8,28 +8,33 @@ mod clocks;
 mod directories;
 pub mod fingerprints;
 pub mod inotify;
+mod network_disks;
 mod permissions;
 mod program;
 mod removal;
 mod replacement;
 #[cfg(unix)]
 mod signals;
+mod spaces;
 mod stamp;
 mod versions;
 
 pub use clocks::{now, wall_clock};
 pub use directories::{
     MissingVariable, create_dir, create_scratch_dir, disk_space, filesystem_type, is_on_cluster_filesystem,
-    is_on_network, local_directory, needs_ticket, no_state_directory, state_directory, sync_dir,
+    is_on_network, is_on_nfs, local_directory, needs_ticket, no_state_directory, state_directory, sync_dir, sync_file,
+    sync_file_data,
 };
+pub use network_disks::{MAX_REFRESHED, current_entry, current_metadata, disk_time, refresh_tree};
 pub use permissions::{copy_extended_attributes, is_write_protected, user_id};
 pub use program::{InvokedName, PROGRAM};
 pub use removal::remove_all;
 pub use replacement::{CommitMode, replace, replace_private};
 #[cfg(unix)]
 pub use signals::is_ignored;
+pub use spaces::{directory_without_spaces, place_without_spaces};
 pub use stamp::{FileStamp, nanoseconds_of, shows_changes};
-pub use versions::{current_metadata, version_of};
+pub use versions::version_of;
 
 /// Lets this process outlive the terminal in which it was started.
 pub fn detach_from_terminal() {

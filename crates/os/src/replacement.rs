@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tempfile::NamedTempFile;
 
-use crate::sync_dir;
+use crate::{sync_dir, sync_file};
 
 /// The number of retries of a refused rename for [`CommitMode::waits_for_readers`], and the delay before each.
 const RETRIES: u32 = 20;
@@ -41,7 +41,7 @@ impl CommitMode {
     /// Renames `temporary`, which is open as `file`, to `target`, or deletes it if that fails. An owned file is closed
     /// before the rename; pass a reference to keep a lock on it.
     pub fn rename(self, file: impl Borrow<File>, temporary: &Path, target: &Path) -> io::Result<()> {
-        let synced = if self.syncs_file { file.borrow().sync_all() } else { Ok(()) };
+        let synced = if self.syncs_file { sync_file(file.borrow()) } else { Ok(()) };
         drop(file);
         let retries = if self.waits_for_readers && cfg!(windows) { RETRIES } else { 0 };
         if let Err(error) = synced.and_then(|()| rename_with_retries(temporary, target, retries)) {

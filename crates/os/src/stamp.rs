@@ -64,9 +64,15 @@ impl FileStamp {
         stamp
     }
 
-    /// The stamp of the file at `path`, following symbolic links. Fails if it is missing or inaccessible.
+    /// The stamp of the file at `path`, following symbolic links. Fails if it is missing or inaccessible. On a
+    /// network disk it may be a minute old, so use [`FileStamp::current`] to detect changes to a user's file.
     pub fn at(path: impl AsRef<Path>) -> io::Result<FileStamp> {
         path.as_ref().metadata().map(|metadata| FileStamp::of(&metadata))
+    }
+
+    /// Like [`FileStamp::at`], but also shows what other machines have just done.
+    pub fn current(path: impl AsRef<Path>) -> io::Result<FileStamp> {
+        crate::current_metadata(path.as_ref(), Path::metadata).map(|metadata| FileStamp::of(&metadata))
     }
 
     /// A copy without the ctime, so that creating or removing a hard link does not count as a change. Comparing such

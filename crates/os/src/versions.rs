@@ -1,13 +1,13 @@
 //! Hashes the metadata of a directory tree. Two machines compare the hashes to check that they see the same files.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use mutirao_primitives::fingerprint::digest;
 
-use crate::{FileStamp, is_on_network};
+use crate::{FileStamp, current_entry, current_metadata};
 
 /// Hashes the names, sizes and modification times of all files under `path` into 16 hexadecimal digits. Follows
 /// symbolic links.
@@ -16,6 +16,7 @@ use crate::{FileStamp, is_on_network};
 /// Fails if the path is missing, a directory cannot be listed, or `may_see` rejects a canonical path.
 pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<String> {
     let mut sum: u64 = 0;
+    current_metadata(path, Path::metadata)?;
     // Each pending entry carries the real paths of its ancestors, to detect cycles.
     let mut pending = vec![(path.to_owned(), Vec::new())];
     let mut add = |entry: &Path, description: &str| {
@@ -32,9 +33,8 @@ pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<St
                 continue;
             }
         };
-        let is_remote = is_on_network(&real);
-        let found = real.metadata()?;
-        add(&next, &describe_file(&real, &found, is_remote));
+        let found = current_entry(&real, real.metadata()?)?;
+        add(&next, &describe_file(&found));
         if !found.is_dir() || ancestors.contains(&real) {
             continue;
         }
@@ -42,7 +42,7 @@ pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<St
         for entry in fs::read_dir(&next)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
-                add(&entry.path(), &describe_file(&entry.path(), &entry.metadata()?, is_remote));
+                add(&entry.path(), &describe_file(&current_entry(&entry.path(), entry.metadata()?)?));
             } else if entry.file_name() != "lost+found" {
                 pending.push((entry.path(), ancestors.clone()));
             }
@@ -51,16 +51,10 @@ pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<St
     Ok(format!("{sum:016x}"))
 }
 
-fn describe_file(path: &Path, listed: &Metadata, is_remote: bool) -> String {
-    if !listed.is_file() {
+fn describe_file(found: &Metadata) -> String {
+    if !found.is_file() {
         return String::new();
     }
-    let current = if is_remote { current_metadata(path).ok() } else { None };
-    let (size, modified) = FileStamp::of(current.as_ref().unwrap_or(listed)).size_and_time();
+    let (size, modified) = FileStamp::of(found).size_and_time();
     format!("{size} {}", modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos())
-}
-
-/// Fetches a regular file's up-to-date metadata. NFS serves cached attributes for a minute unless the file is opened.
-pub fn current_metadata(path: &Path) -> io::Result<Metadata> {
-    File::open(path)?.metadata()
 }

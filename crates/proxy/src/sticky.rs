@@ -35,8 +35,8 @@ pub fn stored_key(directory: &Path, encryption_key: Option<&SealKey>) -> io::Res
             .map(|encryption_key| Keyring::new(directory, KEY_FILE, encryption_key, nonce() + &nonce()).encode())
         {
             Some(encrypted) => {
-                let written =
-                    fs::File::create(&temp_path).and_then(|mut file| file.write_all(&encrypted).and(file.sync_all()));
+                let written = fs::File::create(&temp_path)
+                    .and_then(|mut file| file.write_all(&encrypted).and(mutirao_os::sync_file(&file)));
                 written.map_err(|error| failed(&error))?;
             }
             None => drop(Secret::create(&temp_path).map_err(|error| failed(&error))?),

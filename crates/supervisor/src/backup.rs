@@ -122,7 +122,7 @@ pub fn save(
         _ => add_lab(&mut part, contents.label, &LabFiles::new())?,
     };
     let bytes = part.as_file().metadata()?.len();
-    part.as_file().sync_all()?;
+    mutirao_os::sync_file(part.as_file())?;
     // Keep a replaced backup in the trash only until the next replacement, so that daily backups to the same file do
     // not fill the trash. Any other file is kept for the usual time.
     let retention = if read(file).is_ok() { OldVersionPolicy::Output } else { OldVersionPolicy::Trash };

@@ -243,7 +243,8 @@ pub fn shut_down(home: &LabHome, machine: MachineConfig) -> LabResult<()> {
         // A full disk has no space for a new file, but the old one can be overwritten with text of the same length.
         let text = home.read(MachineConfig::FILE)?.replace(r#""is_up": true"#, r#""is_up":false"#);
         let file = File::options().write(true).open(home.path(MachineConfig::FILE));
-        file.and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all())).map_err(|_| error)?;
+        file.and_then(|mut file| file.write_all(text.as_bytes()).and(mutirao_os::sync_file(&file)))
+            .map_err(|_| error)?;
     }
     autostart::remove(home);
     drop(home.wait_for_lock(SUPERVISOR)?);

@@ -1,4 +1,4 @@
-//! Prevents duplicate implementations of file stamps, atomic file replacement and shell parsing.
+//! Prevents duplicate implementations of file stamps, syncs, atomic file replacement and shell parsing.
 //!
 //! Each rule searches for the code that a duplicate would most likely contain.
 
@@ -68,6 +68,17 @@ fn only_the_stamp_tells_whether_a_file_has_changed() {
     let bad = [(file, "(file.modified().ok()?, file.len())"), (file, "found.ctime() == before")];
     let good = [(file, "file.modified()?.elapsed()"), (file, "stamp.modified"), ("crates/os/src/stamp.rs", bad[1].1)];
     assert_rule_holds(no_custom_stamps, &["src", "crates"], &bad, &good);
+}
+
+fn no_custom_syncs(source: &SourceFile) -> Vec<String> {
+    let syncs = |line: &str| has_word(line, "sync_all") || has_word(line, "sync_data");
+    reimplementations(source, syncs, &[("crates/os/src/directories.rs", "")], "`mutirao_os::sync_file`")
+}
+
+#[test]
+fn only_one_module_syncs_files() {
+    let file = "crates/lab/src/a.rs";
+    assert_rule_holds(no_custom_syncs, &["src", "crates"], &[(file, "file.sync_all()")], &[(file, "sync_file(&file)")]);
 }
 
 fn no_custom_replacement(source: &SourceFile) -> Vec<String> {

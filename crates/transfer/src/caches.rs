@@ -59,6 +59,26 @@ pub(crate) fn serve_space_requests(state: PathBuf, shared: Weak<SharedFiles>) {
     }
 }
 
+/// Moves the setups of the worker with this `state` to `place`, and leaves a link, through which those that name their
+/// old path keep working. Call it before the cache is used. After an error, the cache works in the state directory.
+pub(crate) fn move_setups(state: &Path, place: &Path) -> io::Result<()> {
+    let link = state.join(SETUPS);
+    if fs::read_link(&link).is_ok_and(|target| target == place) {
+        return mutirao_os::create_scratch_dir(place);
+    }
+    // Whatever is there belongs to a state that has been deleted.
+    mutirao_os::remove_all(place)?;
+    if link.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        fs::rename(&link, place)?;
+    } else {
+        mutirao_os::remove_all(&link)?;
+        mutirao_os::create_scratch_dir(place)?;
+    }
+    #[cfg(unix)]
+    std::os::unix::fs::symlink(place, link)?;
+    Ok(())
+}
+
 /// Lets a worker's caches, which share one disk, reclaim space from each other.
 #[derive(Debug)]
 pub(crate) struct CacheReclaimer(AssertUnwindSafe<Weak<SharedFiles>>);
@@ -89,5 +109,27 @@ impl mutirao_service::setup::CacheDisk for CacheReclaimer {
     fn clear_other_caches(&self) {
         // Ask for more space than any disk has. The call deletes all that it can, and then fails as expected.
         let _: Option<io::Result<()>> = self.0.upgrade().map(|shared| shared.store.ensure_space(u64::MAX));
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn setups_leave_a_state_directory_with_a_space_and_are_still_found_there() {
+        let top = tempfile::Builder::new().prefix("top").tempdir().unwrap();
+        let state = top.path().join("Application Support/worker");
+        fs::create_dir_all(state.join("setups/earlier")).unwrap();
+        assert_eq!(mutirao_os::place_without_spaces(top.path()), None);
+        let place = mutirao_os::place_without_spaces(&state).unwrap();
+        assert!(!place.to_string_lossy().contains(' '));
+        for _start in 0..2 {
+            move_setups(&state, &place).unwrap();
+            assert_eq!(state.join("setups/earlier").canonicalize().unwrap(), place.join("earlier"));
+        }
+        fs::remove_file(state.join(SETUPS)).unwrap();
+        move_setups(&state, &place).unwrap();
+        assert_eq!(fs::read_dir(state.join(SETUPS)).unwrap().count(), 0);
     }
 }

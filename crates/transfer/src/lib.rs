@@ -215,6 +215,8 @@ pub struct TransferState {
     dir: Option<DataDir>,
     /// Holds the files of runs, and the store of a node without a state directory. Deleted when the node ends.
     scratch: PathBuf,
+    /// The directory of the setups, if it is temporary too but could not be in `scratch`.
+    outside_scratch: Option<PathBuf>,
     /// A random id that distinguishes this process from earlier ones.
     process_nonce: String,
     active_requests: usize,
@@ -285,7 +287,15 @@ impl TransferState {
         // runs.
         let is_kept = settings.dir.is_some() && !settings.is_encrypted;
         let plain: &Path = if is_kept { scratch.parent().unwrap_or(&scratch) } else { &scratch };
-        let setups = plain.join(SETUPS);
+        let outside = settings
+            .dir
+            .as_ref()
+            .filter(|_| !is_master)
+            .and_then(|_| mutirao_os::place_without_spaces(scratch.parent()?));
+        let outside_scratch = outside.clone().filter(|_| !is_kept);
+        outside_scratch.iter().for_each(|dir| drop(remove_all(dir)));
+        let setups = outside.filter(|dir| !is_kept || caches::move_setups(plain, dir).is_ok());
+        let setups = setups.unwrap_or_else(|| plain.join(SETUPS));
         let slots = config.worker.as_ref().map_or(0, |worker| worker.slots as usize);
         let mut store = ObjectStore::new(Box::new(disk), Box::new(needs), settings.max_cache_bytes);
         store.evict = is_master.then(|| sweep::evictor(mailbox.clone()));
@@ -334,6 +344,7 @@ impl TransferState {
             shared,
             dir: settings.dir,
             scratch,
+            outside_scratch,
             process_nonce: nonce(),
             active_requests: 0,
             active_pushes: 0,
@@ -394,6 +405,7 @@ impl Drop for TransferState {
     fn drop(&mut self) {
         self.shared.spares.trim(0);
         let _ = remove_all(&self.scratch);
+        self.outside_scratch.iter().for_each(|dir| drop(remove_all(dir)));
     }
 }
 

@@ -371,6 +371,9 @@ impl BatchArgs {
             sleep(pause.max(polled_at.elapsed().min(Duration::from_secs(2))));
         };
         bar.finish_and_clear();
+        if wait.wait.is_some() {
+            mutirao_client::engine::terminal::refresh_project();
+        }
         let code = match &batch.counts {
             counts if wait.wait.is_none() || counts.ok == total(counts) => exit::OK,
             counts if unfinished(counts) > 0 => exit::UNFINISHED,

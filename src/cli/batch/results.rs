@@ -69,6 +69,7 @@ impl BatchArgs {
             let mut ended = jobs.iter().filter(|job| job.ended);
             ended.try_for_each(|job| if keeps_order { order.add(numbers[job.id], job, &mut print) } else { print(job) })
         });
+        mutirao_client::engine::terminal::refresh_project();
         let outcome = outcome.and_then(|counts| Ok(order.release(true, &mut print).map(|()| counts)?));
         printer.report_saving();
         let mut code = exit::OK;

@@ -120,6 +120,9 @@ impl<'a> EachCollector<'a> {
             self.printer.bar.set_length(jobs.count().max(self.total as u64));
             ended.iter().try_for_each(|job| self.on_job_end(job, &mut progress))
         });
+        if self.is_shared {
+            mutirao_client::engine::terminal::refresh_project();
+        }
         if jobs.count() == 0 {
             return CollectOutcome { code: exit::OK, is_finished: true, is_complete: false };
         }

@@ -116,6 +116,9 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
         follow_reports(&mut master, job, &printed);
     }
     let outcome = fetch_job(args, job, started, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
+    if args.wait.is_some() {
+        mutirao_client::engine::terminal::refresh_project();
+    }
     let mut printed = lock(&printed);
     let errors = printed.finish(outcome.as_ref().ok());
     let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });

@@ -425,6 +425,7 @@ fn wait_for(
             bar.suspend(|| io::stdout().write_all(&rows(jobs)).and_then(|()| io::stdout().flush()))
         },
     );
+    mutirao_client::engine::terminal::refresh_project();
     match counts {
         // A closed pipe is not an error, but failures seen so far must still be reported.
         Err(ResultsError::Output(error))

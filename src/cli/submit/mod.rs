@@ -286,6 +286,9 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     }
     let outcome = send(args, &draft, merge.as_ref(), &mut master, &mut printed);
     interruption::yield_to_signal_thread();
+    if args.time_limit().is_some() && mutirao_wire::command::CommandSummary::of(&draft.submit.params).specifies_dir {
+        mutirao_client::engine::terminal::refresh_project();
+    }
     let signal = target.and_then(|target| target.finish(outcome.as_ref().ok().and_then(result_of)));
     if let (Ok(_), Some(batch)) = (&outcome, &draft.options.batch) {
         mutirao_client::batches::BatchSummary::await_propagation(&master, batch);

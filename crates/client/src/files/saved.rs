@@ -234,7 +234,8 @@ impl SavedOutputs {
 
     /// Whether the file at this canonical path has changed since the command started.
     pub(super) fn changed_since_start(&self, path: &Path) -> bool {
-        FileStamp::at(path).is_ok_and(|stamp| nanoseconds_of(stamp.last_change()) > self.started_at)
+        FileStamp::current(path)
+            .is_ok_and(|stamp| nanoseconds_of(stamp.last_change()) > on_clock_of(path, self.started_at))
     }
 
     /// Records new content for this canonical path in the journal, and then calls `change` to write it. In this order,
@@ -354,7 +355,7 @@ impl SavedOutputs {
             // A file that is not in the journal may still be an output, saved from another directory or by an earlier
             // release. It counts as edited only if it was modified after this command started or the job wrote the
             // output. With `--update`, it always counts as edited.
-            None => self.is_update || is_newer(self.started_at.min(written.unwrap_or(i64::MAX))),
+            None => self.is_update || is_newer(on_clock_of(path, self.started_at.min(written.unwrap_or(i64::MAX)))),
         };
         let source = entry.as_ref().map(|entry| entry.source);
         let is_output = !is_edited && source == Some(FileSource::Written);
@@ -614,4 +615,10 @@ impl SavedOutputs {
 fn at_or_below<T: Clone>(all: &BTreeMap<PathBuf, T>, top: &Path) -> Vec<(PathBuf, T)> {
     let below = all.range(top.to_owned()..).take_while(|(path, _)| path.starts_with(top));
     below.map(|(path, value)| (path.clone(), value.clone())).collect()
+}
+
+/// Converts a time in Unix nanoseconds from this machine's clock to the one that sets the timestamps of `file`.
+fn on_clock_of(file: &Path, time: i64) -> i64 {
+    let Some(dir) = file.parent().filter(|dir| mutirao_os::is_on_network(dir)) else { return time };
+    time.saturating_add(nanoseconds_of(mutirao_os::disk_time(dir)) - nanoseconds_of(SystemTime::now()))
 }

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use cap_fs_ext::{DirExt, FollowSymlinks, OpenOptionsFollowExt, OpenOptionsMaybeDirExt, OpenOptionsSyncExt};
 pub(super) use cap_std::fs::OpenOptions;
 use cap_std::fs::{Dir, DirBuilder};
-use mutirao_os::FileStamp;
+use mutirao_files::local::set_mode;
+use mutirao_os::{FileStamp, copy_extended_attributes, current_metadata, sync_file};
 
 /// An open directory. Clones share one descriptor.
 #[derive(Clone)]
@@ -164,10 +165,32 @@ impl DirEntry {
     pub(super) fn rename_new(&self, to: &DirEntry) -> io::Result<()> {
         match self.rename_with_flag(to, false) {
             Err(error) if error.kind() != ErrorKind::Unsupported => Err(error),
-            Err(_) if to.exists() => Err(ErrorKind::AlreadyExists.into()),
+            Err(_) if current_metadata(&to.path, Path::symlink_metadata).is_ok() || to.exists() => {
+                Err(ErrorKind::AlreadyExists.into())
+            }
             Err(_) => self.rename(to),
             Ok(()) => Ok(()),
         }
+    }
+
+    /// Replaces a file by an equal copy with another inode. After an error, the file is unchanged.
+    pub(super) fn replace_by_copy(&self) -> io::Result<()> {
+        let copy = self.sibling(format!(".copy-{}", mutirao_auth::nonce()));
+        // Both files are closed before the rename, because NFS would keep an open one under another name.
+        let write = || {
+            let mut original = self.read()?;
+            let stamp = FileStamp::of(&original.metadata()?);
+            let mut file = copy.open(OpenOptions::new().write(true).create_new(true))?;
+            set_mode(&file, 0o600);
+            set_owner(&file, stamp.owner);
+            io::copy(&mut original, &mut file)?;
+            copy_extended_attributes(&self.path, &file)?;
+            set_mode(&file, stamp.mode);
+            file.set_modified(stamp.modified)?;
+            sync_file(&file)?;
+            if FileStamp::of(&original.metadata()?) == stamp { Ok(()) } else { Err(ErrorKind::ResourceBusy.into()) }
+        };
+        write().and_then(|()| copy.rename(self)).inspect_err(|_| drop(copy.remove_file()))
     }
 
     /// Atomically swaps two files. Fails with `Unsupported` on NFS, FUSE, Windows and others, and changes nothing then.
@@ -190,6 +213,14 @@ impl DirEntry {
     fn rename_with_flag(&self, _: &DirEntry, _: bool) -> io::Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
+}
+
+/// Sets the user and group ids of a file, as far as this user may. Only root can change the owner, but any user can set
+/// a group that they belong to.
+pub(super) fn set_owner(_file: &File, (_user, _group): (u32, u32)) {
+    #[cfg(unix)]
+    let _: io::Result<()> = std::os::unix::fs::fchown(_file, Some(_user), Some(_group))
+        .or_else(|_| std::os::unix::fs::fchown(_file, None, Some(_group)));
 }
 
 /// Opens a directory with one system call that refuses every symlink. After `None`, the caller opens one component at a
@@ -216,6 +247,21 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn a_copy_differs_from_the_file_that_it_replaces_only_in_its_inode() {
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path().canonicalize().unwrap().join("kept");
+        fs::write(&path, "old").unwrap();
+        let entry = DirEntry::at(&path).unwrap();
+        set_mode(&entry.read().unwrap(), 0o440);
+        let before = entry.stamp().unwrap();
+        entry.replace_by_copy().unwrap();
+        let after = entry.stamp().unwrap();
+        assert_ne!(after.id, before.id);
+        assert_eq!((after.modified, after.mode, fs::read(&path).unwrap()), (before.modified, 0o440, b"old".to_vec()));
+        assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 1);
+    }
 
     #[test]
     fn no_symlink_is_followed_even_if_it_appears_after_its_directory_was_opened() {

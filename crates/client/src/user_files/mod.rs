@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use mutirao_files::Object;
 use mutirao_files::local::{set_mode, set_modified};
-use mutirao_os::{FileStamp, is_write_protected};
+use mutirao_os::{FileStamp, is_on_nfs, is_write_protected};
 use mutirao_wire::{BatchName, JobId};
 
 use self::directory::{DirEntry, OpenDir, OpenOptions};
@@ -45,6 +45,9 @@ use crate::json_lines::{self, Journal};
 
 /// Free disk space is checked each time that this many bytes have been moved to the trash.
 const EVICT_AFTER_BYTES: u64 = 8 << 20;
+
+/// On NFS, larger old versions are not copied: that would take about as long as other machines remember a name.
+const MAX_COPIED_BYTES: u64 = 4 << 30;
 
 /// A read-write lock that keeps the process from exiting in the middle of a file change. Each change holds a read lock,
 /// and the write lock is taken before exiting.
@@ -448,7 +451,7 @@ impl UserFiles {
             )
         };
         let mut recorder = locked(&self.recorder);
-        let attempt = |recorder: &mut UndoRecorder, kept: DirEntry| {
+        let attempt = |recorder: &mut UndoRecorder, kept: DirEntry| -> io::Result<PathBuf> {
             let modified = Some(before.modified_nanoseconds());
             let job = self.job.clone();
             let line = UndoLogLine::Change(FileChange {
@@ -458,7 +461,10 @@ impl UserFiles {
                 ..change.clone()
             });
             recorder.append(&line)?;
-            step(&entry, &kept).map(|()| self.record_done(line)).map(|()| kept.path)
+            step(&entry, &kept)?;
+            self.record_done(line);
+            hide_from_other_machines(&kept);
+            Ok(kept.path)
         };
         if let OldVersionPolicy::Beside(label) = retention {
             return attempt(&mut recorder, free_name_beside(&entry, label)?).map_err(backup_error);
@@ -590,6 +596,17 @@ fn swap(hidden: &DirEntry, entry: &DirEntry, kept: &DirEntry) -> io::Result<()> 
     }
     entry.rename(kept)?;
     hidden.rename_new(entry).inspect_err(|_| drop(kept.rename_new(entry)))
+}
+
+/// Keeps other machines from finding an old version under its former name.
+///
+/// An NFS client remembers the inode of a name for up to a minute, and looks again sooner only if that inode is gone, as
+/// it is after `mv` or `rm`. If there is no room for a copy, the old version stays as it is, and they see the change late.
+fn hide_from_other_machines(kept: &DirEntry) {
+    let is_copied = |found: std::fs::Metadata| partial::is_plain_file(&found) && found.len() <= MAX_COPIED_BYTES;
+    if is_on_nfs(&kept.path) && kept.path.symlink_metadata().is_ok_and(is_copied) {
+        let _: io::Result<()> = kept.replace_by_copy();
+    }
 }
 
 /// The file name, cut to 58 characters: names are limited to 255 bytes, and a character takes up to 4.

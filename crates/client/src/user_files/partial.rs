@@ -114,11 +114,8 @@ impl PartialFile {
         let own = FileStamp::of(&file.metadata()?);
         let before = partial.destination.path.symlink_metadata().map(|found| FileStamp::of(&found));
         if let Some(before) = before.ok().filter(|before| before.kind.is_file()) {
-            // Only root can change a file's owner, but any user can set a group that they belong to.
-            #[cfg(unix)]
             if own.owner != before.owner {
-                let _: io::Result<()> = std::os::unix::fs::fchown(file, Some(before.owner.0), Some(before.owner.1))
-                    .or_else(|_| std::os::unix::fs::fchown(file, None, Some(before.owner.1)));
+                super::directory::set_owner(file, before.owner);
             }
             // Keep the file readable and writable by its owner until the end, so that a later command can resume the
             // download.
@@ -169,7 +166,7 @@ impl PartialFile {
 
     /// Syncs the file's content to disk.
     pub fn sync(&self) -> io::Result<()> {
-        self.file.iter().try_for_each(File::sync_all)
+        self.file.iter().try_for_each(mutirao_os::sync_file)
     }
 
     /// Closes the file, because a job may have more files than a process can keep open.
@@ -220,7 +217,7 @@ fn open_hidden(hidden: &DirEntry) -> io::Result<File> {
 }
 
 /// Whether this is a regular file with no other name.
-fn is_plain_file(found: &fs::Metadata) -> bool {
+pub(super) fn is_plain_file(found: &fs::Metadata) -> bool {
     #[cfg(unix)]
     return found.is_file() && std::os::unix::fs::MetadataExt::nlink(found) <= 1;
     #[cfg(not(unix))]

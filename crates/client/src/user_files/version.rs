@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use mutirao_files::local::hash_file;
 use mutirao_files::{Object, TreeNode};
+use mutirao_os::current_metadata;
 use serde::{Deserialize, Serialize};
 
 /// The type and content hash of the entry at a path. It is stored in logs.
@@ -34,7 +35,7 @@ impl FileVersion {
 
     /// Reads and hashes the entry at `path`. A symlink in the last component is not followed.
     pub fn at(path: &Path) -> FileVersion {
-        let read = path.symlink_metadata().and_then(|found| match found.file_type() {
+        let read = current_metadata(path, Path::symlink_metadata).and_then(|found| match found.file_type() {
             kind if kind.is_dir() => Ok(FileVersion::Directory),
             kind if kind.is_file() => hash_file(path).map(|(content, stamp)| FileVersion::File(content, stamp.mode)),
             _ => fs::read_link(path).map(|text| FileVersion::Link(Object::of(text.as_os_str().as_encoded_bytes()))),

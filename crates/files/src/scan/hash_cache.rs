@@ -9,9 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_os::{
-    CommitMode, FileStamp, current_metadata, is_on_network, nanoseconds_of, replace_private, shows_changes,
-};
+use mutirao_os::{CommitMode, FileStamp, nanoseconds_of, replace_private, shows_changes, sync_file_data};
 
 use crate::{Object, TreePath};
 
@@ -38,8 +36,6 @@ pub(super) struct HashCache {
     current: Vec<u8>,
     bytes: u64,
     is_dirty: bool,
-    /// For each device number, whether other machines may change its files.
-    is_remote: HashMap<u64, bool>,
 }
 
 impl HashCache {
@@ -61,15 +57,10 @@ impl HashCache {
         self.previous.extend(other.previous);
     }
 
-    /// Looks up the cached hash of the file with this relative path and stamp.
-    pub(super) fn get(&mut self, file: &Path, path: &TreePath, stamp: FileStamp) -> Option<(Object, FileStamp)> {
+    /// Looks up the cached hash of the file with this relative path and current stamp.
+    pub(super) fn get(&mut self, path: &TreePath, stamp: FileStamp) -> Option<(Object, FileStamp)> {
         let key = self.file.as_ref().map(|_| cache_key(path, stamp))?;
         let content = Object { hash: *self.previous.get(&key)?, size: stamp.size };
-        let is_remote =
-            self.is_remote.entry(stamp.id.0).or_insert_with(|| !cfg!(target_os = "linux") || is_on_network(file));
-        if *is_remote && FileStamp::of(&current_metadata(file).ok()?) != stamp {
-            return None;
-        }
         self.push_record(key, content);
         Some((content, stamp))
     }
@@ -84,7 +75,7 @@ impl HashCache {
             return false;
         }
         let is_written = match stamp.size {
-            MIN_CACHED_BYTES.. if File::open(file).and_then(|file| file.sync_data()).is_ok() => true,
+            MIN_CACHED_BYTES.. if File::open(file).and_then(|file| sync_file_data(&file)).is_ok() => true,
             _ if stamp.changed < nanoseconds_of(SystemTime::now() - WRITEBACK_DELAY) => true,
             MIN_WRITEBACK_BYTES.. => File::open(file).is_ok_and(|file| start_writeback(&file)),
             _ => false,

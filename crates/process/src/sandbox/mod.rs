@@ -126,7 +126,9 @@ impl SandboxPolicy {
 
 /// The canonical paths that guests must not read: the worker's own files, and the home directories of other guests.
 fn private_paths(worker_paths: &[PathBuf]) -> Vec<PathBuf> {
-    worker_paths.iter().chain([&homes_dir()]).filter_map(|path| resolve_symlinks(path)).collect()
+    let mut paths = Vec::from_iter(worker_paths.iter().chain([&homes_dir()]).filter_map(|path| resolve_symlinks(path)));
+    paths.extend(Vec::from_iter(paths.iter().filter_map(|path| mutirao_os::directory_without_spaces(path))));
+    paths
 }
 
 /// The parent of the home directories of sandboxed commands. It must be short, because socket paths are limited to 108

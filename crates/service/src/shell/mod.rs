@@ -7,6 +7,7 @@ mod gpus;
 mod outputs;
 mod overuse;
 mod project;
+mod refreshes;
 mod residents;
 mod sandbox_dirs;
 mod slurm;
@@ -79,6 +80,7 @@ pub(super) struct ShellService {
     /// The reason why this machine cannot sandbox commands, if any.
     sandbox_error: Option<String>,
     residents: ResidentPool,
+    refreshes: refreshes::ProjectRefreshes,
     background_installs: conda::BackgroundInstalls,
 }
 
@@ -162,6 +164,8 @@ impl ShellService {
         if method == CONFINED_METHOD && self.policy_for(method).is_none() {
             return Err(Failure::broken("the command did not run: it needs a sandbox, and this worker has none"));
         }
+        // This comes first, because the directory itself may be new.
+        self.refreshes.ensure(spec, context);
         let run_in = |layout: Option<&ProjectLayout<'_>>| {
             if spec.specifies_setup_or_resident() {
                 return self.run_with_setup(layout, method, spec, context);

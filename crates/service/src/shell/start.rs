@@ -158,11 +158,17 @@ impl ShellService {
         } else {
             prepared.differences.locales = missing.zone.iter().chain(&missing.locale).map(|it| quote(it, 64)).collect();
         }
+        let has_space = |dir: &Path| dir.to_string_lossy().contains(char::is_whitespace);
+        if conda::installed(context).is_some_and(|it| has_space(&it.dir) && it.dir.join("env/conda-meta").exists()) {
+            prepared.warnings += "warning: the environment's path has a space, which breaks many conda packages; give \
+                                  the worker a --data-dir without one\n";
+        }
         // Skip the comparison until the conda environment is installed, because it may set the missing variables.
         if let Some(terminal) = &spec.terminal
             && (spec.conda.is_none() || conda::installed(context).is_some())
         {
             prepared.compare_with(terminal, context)?;
+            prepared.differences.may_be_stale = spec.dir.is_some() && !self.refreshes.ensure(spec, context);
         }
         Ok(prepared)
     }

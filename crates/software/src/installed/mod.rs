@@ -21,7 +21,7 @@ use std::{env, fs, io};
 use conda_packages::CondaPackages;
 use ignore::WalkBuilder;
 use mutirao_client::files::bundle::SoftwareBundle;
-use mutirao_os::FileStamp;
+use mutirao_os::{FileStamp, current_entry};
 use mutirao_wire::batch::digest;
 use mutirao_wire::conda::{BUNDLE, NEED_PYTHON_PARTS};
 use mutirao_wire::setup::PYTHON_PREFIX;
@@ -127,7 +127,7 @@ impl InstalledEnvironment {
             walk.standard_filters(false).follow_links(true).filter_entry(|it| it.file_name() != "__pycache__").build()
         };
         let stamped = self.sites().into_iter().flat_map(walk).flatten().filter_map(|entry| {
-            let stamp = FileStamp::of(&entry.metadata().ok()?);
+            let stamp = FileStamp::of(&current_entry(entry.path(), entry.metadata().ok()?).ok()?);
             stamp.kind.is_file().then(|| (entry.into_path(), stamp))
         });
         stamped.collect()
@@ -146,7 +146,9 @@ impl InstalledEnvironment {
             walk.filter_entry(|it| ["__pycache__", "site-packages", "etc"].iter().all(|name| it.file_name() != *name));
             others.extend(walk.build().flatten().map(ignore::DirEntry::into_path));
         }
-        let others = others.iter().filter_map(|path| Some((path, FileStamp::at(path).ok()?)));
+        let others = others
+            .iter()
+            .filter_map(|path| Some((path, FileStamp::of(&current_entry(path, path.metadata().ok()?).ok()?))));
         let files = site_files.iter().map(|(path, stamp)| (path, *stamp)).chain(others);
         let lines = files.map(|(path, stamp)| format!("{} {}", path.display(), stamp.digest(false)));
         let settings = fs::read_to_string(self.prefix.join("pyvenv.cfg")).unwrap_or_default();

@@ -20,8 +20,9 @@ use super::{InstalledEnvironment, names_in};
 use crate::SoftwareReporter;
 use crate::cache::link_all;
 
-const COLLECTOR: [(&str, &str); 5] = [
+const COLLECTOR: [(&str, &str); 6] = [
     ("_errors.py", include_str!("../../../../python/mutirao/_errors.py")),
+    ("_files/_disks.py", include_str!("../../../../python/mutirao/_files/_disks.py")),
     ("_software/_installed.py", include_str!("../../../../python/mutirao/_software/_installed.py")),
     ("_software/_platforms.py", include_str!("../../../../python/mutirao/_software/_platforms.py")),
     ("_software/_wheels.py", include_str!("../../../../python/mutirao/_software/_wheels.py")),
@@ -164,7 +165,7 @@ pub(super) fn collect_wheels(
         }
         false => "python3".into(),
     };
-    fs::create_dir_all(scratch.join("collector/_software"))?;
+    ["collector/_files", "collector/_software"].iter().try_for_each(|dir| fs::create_dir_all(scratch.join(dir)))?;
     COLLECTOR.iter().try_for_each(|(name, text)| fs::write(scratch.join("collector").join(name), text))?;
     let sites = environment.sites();
     let withheld = Vec::from_iter(sites.iter().flat_map(|site| withheld_in(site, files)));

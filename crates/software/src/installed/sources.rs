@@ -137,7 +137,7 @@ pub(super) fn add_to(
         (reporter.line)(&note);
     }
 
-    let stamps = files.iter().map(|(target, path)| Ok((target, FileStamp::at(path).map_err(with_path(path))?)));
+    let stamps = files.iter().map(|(target, path)| Ok((target, FileStamp::current(path).map_err(with_path(path))?)));
     let stamps = stamps.collect::<io::Result<Vec<_>>>()?;
     // A file that was written just now may be written again without a change of its stamp.
     std::thread::sleep(stamps.iter().map(|(_, stamp)| stamp.settles_in()).max().unwrap_or_default());

@@ -69,7 +69,7 @@ fn unpack(backup: impl Read, to: &Path, key: Option<&SealKey>) -> io::Result<Bac
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let mut file = options.write(true).create_new(true).open(&path)?;
         io::copy(content, &mut file)?;
-        file.sync_all()?;
+        mutirao_os::sync_file(&file)?;
         sync_dir(folder)
     })?;
     if key.is_some() {

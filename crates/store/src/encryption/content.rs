@@ -143,7 +143,7 @@ impl ContentFile {
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {
-        self.file.sync_data()
+        mutirao_os::sync_file_data(&self.file)
     }
 
     fn write_chunk(&mut self, ends_file: bool) -> io::Result<()> {

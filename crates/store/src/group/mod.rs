@@ -137,7 +137,7 @@ pub fn archive(dir: &DataDir) -> io::Result<PathBuf> {
             let entry = entry?;
             let target = archive.join(entry.file_name());
             fs::copy(entry.path(), &target)?;
-            fs::OpenOptions::new().write(true).open(target)?.sync_all()?;
+            mutirao_os::sync_file(&fs::OpenOptions::new().write(true).open(target)?)?;
         }
         mutirao_os::sync_dir(&archive).and_then(|()| mutirao_os::sync_dir(&dir.path))
     };

@@ -97,7 +97,7 @@ fn keep_copy(disk: &FileDisk, dir: &Path) -> Result<PathBuf, StateError> {
             // A link needs no space, and also works for a file with unreadable blocks.
             if fs::hard_link(&from, &to).is_err() {
                 fs::copy(&from, &to)?;
-                fs::File::options().write(true).open(&to)?.sync_all()?;
+                mutirao_os::sync_file(&fs::File::options().write(true).open(&to)?)?;
             }
         }
         [&*copy, &parent, dir].into_iter().try_for_each(sync_dir)

@@ -152,13 +152,13 @@ impl LogDisk for FileDisk {
     }
 
     fn sync(&mut self, segment: u32) -> io::Result<()> {
-        self.file(segment)?.sync_data()
+        mutirao_os::sync_file_data(self.file(segment)?)
     }
 
     fn truncate(&mut self, segment: u32, to: u64) -> io::Result<()> {
         let file = self.file(segment)?;
         file.set_len(to)?;
-        file.sync_all()
+        mutirao_os::sync_file(file)
     }
 
     fn remove(&mut self, segment: u32) -> io::Result<()> {

@@ -110,7 +110,7 @@ fn requests(dir: &LabHome) -> impl Iterator<Item = String> {
 fn allowed_clients(dir: &LabHome) -> LabResult<Vec<IpAddr>> {
     let mut clients = Vec::new();
     for name in requests(dir) {
-        // Remove expired requests. An age of `Duration::MAX` only means that the file server's clock is ahead.
+        // Remove expired requests. An age of `Duration::MAX` only means that a clock has been set back.
         if name.starts_with(CLIENT_PREFIX) && (CLIENT_TTL..Duration::MAX).contains(&dir.age(&name)) {
             dir.remove(&name);
         }

@@ -84,6 +84,13 @@ pub struct TerminalSnapshot {
     /// The client's working directory, if the command runs there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<DirectoryId>,
+    /// A random number that the jobs of one run share. A worker that has the directory on NFS refreshes its cache of the
+    /// project before the first of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub run: Option<u32>,
+    /// How many levels the working directory is below the root of its project. `None` for the root itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub depth: Option<usize>,
     /// Checksums of the files in the working directory that the command mentions.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, u16>,
@@ -110,6 +117,9 @@ pub struct TerminalDifferences {
     /// Whether the worker has only a copy of the client's working directory, rather than sharing it.
     #[serde(skip_serializing_if = "Not::not")]
     pub is_copy: bool,
+    /// Whether the project has more files than the worker refreshes, so that the command may have seen old ones.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub may_be_stale: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<String>,
     /// The programs that the command started whose version on the worker differs from the submitter's at the same path.

@@ -159,7 +159,7 @@ fn account_key() -> io::Result<Vec<u8>> {
         create_scratch_dir(&dir)?;
         let mut file = tempfile::NamedTempFile::new_in(&dir)?;
         file.write_all(nonce().as_bytes())?;
-        file.as_file().sync_all()?;
+        mutirao_os::sync_file(file.as_file())?;
         // If another client created the key first, use that one.
         let _: Result<_, _> = file.persist_noclobber(&path);
     }

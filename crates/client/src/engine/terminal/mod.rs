@@ -12,11 +12,27 @@ mod secrets;
 mod survey;
 mod warnings;
 
+use std::path::{Path, PathBuf};
+
 pub use inherited::InheritedEnv;
 use mutirao_wire::terminal::InheritedVariables;
 pub(super) use secrets::ExposedSecrets;
 pub use survey::TerminalSurvey;
 pub use warnings::{TerminalWarnings, gpu_remarks};
+
+/// The root of the project around `dir`, or `dir` itself if that is too broad to be a project.
+fn project_root(dir: &Path) -> PathBuf {
+    crate::project::Project::find(dir, None).map_or_else(|_| dir.to_owned(), |project| project.root)
+}
+
+/// Lets the user's next command find what jobs on other machines have written to the current directory's project. Call
+/// it after waiting for jobs that may have run there. It does nothing unless the directory is on NFS.
+pub fn refresh_project() {
+    if let Some(dir) = std::env::current_dir().ok().filter(|dir| mutirao_os::is_on_nfs(dir)) {
+        // The workers report a project that is too large.
+        mutirao_os::refresh_tree(&project_root(&dir), &dir);
+    }
+}
 
 /// The environment variables of this process.
 pub fn exported() -> InheritedVariables {

@@ -85,6 +85,9 @@ pub struct TerminalSurvey {
     /// Maps each exported shell function to the variable that defines it.
     functions: HashMap<String, String>,
     cwd: PathBuf,
+    /// The root of the project around `cwd`, once a job runs there.
+    root: Option<PathBuf>,
+    run: u32,
     directory: Option<(PathBuf, Option<DirectoryId>)>,
     programs: HashMap<String, Option<PathBuf>>,
     scripts: HashMap<PathBuf, Arc<ScriptMentions>>,
@@ -105,6 +108,8 @@ impl TerminalSurvey {
             functions: functions.collect(),
             exported,
             cwd,
+            root: None,
+            run: checksum(mutirao_auth::nonce()),
             directory: None,
             programs: HashMap::new(),
             scripts: HashMap::new(),
@@ -193,6 +198,9 @@ impl TerminalSurvey {
 
     fn add_directory(&mut self, terminal: &mut TerminalSnapshot, dir: &Path, files: Vec<String>) {
         terminal.refuses_copy = self.refuses_copy;
+        terminal.run = Some(self.run);
+        let root = self.root.get_or_insert_with(|| super::project_root(&self.cwd));
+        terminal.depth = dir.strip_prefix(root).ok().map(|below| below.iter().count()).filter(|depth| *depth > 0);
         self.directory.take_if(|(known, _)| known != dir);
         terminal.directory = self.directory.get_or_insert_with(|| (dir.to_owned(), directory_id(dir))).1;
         if self.versions.len() > MAX_CACHED {

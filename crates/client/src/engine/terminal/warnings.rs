@@ -154,6 +154,13 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
              LC_ALL=C.UTF-8 --env TZ=UTC"
         )
     }));
+    clauses.extend(found.may_be_stale.then(|| {
+        format!(
+            "has this project on NFS, and has refreshed only {} of its files. For the others, jobs and your next \
+             command may miss the changes of the last minute; move data out of the project, or add --project",
+            mutirao_os::MAX_REFRESHED
+        )
+    }));
     clauses.extend(found.shares_slurm_id.then(|| SHARED_SLURM_ID.to_owned()));
     clauses
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use mutirao_files::attached::OutputsSummary;
 use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_environment, is_in_git, outermost};
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
-use mutirao_os::{FileStamp, is_write_protected, state_directory, user_id};
+use mutirao_os::{FileStamp, current_metadata, is_write_protected, state_directory, user_id};
 
 use super::modes::ModePolicy;
 use super::report::MergeDifference;
@@ -524,7 +524,7 @@ pub(super) fn starts_with(path: &Path, old: Object) -> bool {
 }
 
 pub(super) fn stamp_at(path: &Path) -> Option<FileStamp> {
-    path.symlink_metadata().ok().map(|found| FileStamp::of(&found))
+    current_metadata(path, Path::symlink_metadata).ok().map(|found| FileStamp::of(&found))
 }
 
 fn has_other_links(_path: &Path) -> bool {
