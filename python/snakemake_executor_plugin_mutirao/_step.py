@@ -7,6 +7,8 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from mutirao._files._disks import current_stat
+
 # Workers are expected to have their own versions of what is in these.
 SYSTEM_DIRECTORIES = ("/usr/", "/bin/", "/sbin/", "/lib/", "/lib64/")
 
@@ -127,7 +129,7 @@ def is_index(path: str, files: set[str]) -> bool:
 def stamp_of(path: str) -> tuple[int, ...] | None:
     """It changes with the file."""
     try:
-        found = os.stat(path)
+        found = current_stat(path)
     except OSError:
         return None
     return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns

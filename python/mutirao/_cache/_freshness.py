@@ -544,7 +544,8 @@ def _listed(run: Run) -> set[str]:
 
 def _changed_at(path: str) -> float:
     with contextlib.suppress(OSError):
-        return os.lstat(path).st_ctime
+        status = os.lstat(path)
+        return status.st_ctime - _disks.clock_lead(path, status)
     return 0
 
 

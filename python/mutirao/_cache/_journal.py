@@ -31,6 +31,7 @@ from types import CodeType
 from typing import NamedTuple
 
 from .._code._edits import compiled
+from .._files import _disks
 from .._files._guesses import is_pattern
 from .._worker._workdir import is_within
 
@@ -189,7 +190,7 @@ def hash_of(value: object) -> str:
 def stamp_of(path: str) -> str:
     """For a regular file: its size, modification time, inode and change time."""
     try:
-        found = os.stat(path)
+        found = _disks.current_stat(path)
     except (OSError, ValueError):
         return MISSING
     if not stat.S_ISREG(found.st_mode):
@@ -221,9 +222,9 @@ def stamp_of_package(place: str, loaded_at: float = math.inf) -> str:
     digest = hashlib.sha256()
     for path in paths:
         with contextlib.suppress(OSError):
-            status = os.stat(path)
+            status = _disks.current_stat(path)
             if path.endswith(".py"):
-                if status.st_mtime > loaded_at:
+                if loaded_at < math.inf and status.st_mtime - _disks.clock_lead(path, status) > loaded_at:
                     return UNSTABLE
                 with open(path, "rb") as file:
                     digest.update(file.read())

@@ -26,6 +26,7 @@ from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 from .._console import note
+from .._files import _disks
 from . import _sources
 from ._sources import Source
 
@@ -46,7 +47,7 @@ def own_modules() -> dict[str, Module]:
 
 @functools.cache
 def as_loaded(name: str, path: str, source: Source) -> Module:
-    if source.status.st_ctime < _start_of_program():
+    if source.status.st_ctime - _disks.clock_lead(path, source.status) < _start_of_program():
         return Module(os.path.abspath(path), source.text, b"")
     written = compiled(source.text, path)
     if source.code is None:

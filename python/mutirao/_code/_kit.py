@@ -360,7 +360,7 @@ def _places_of(name: str) -> list[Path]:
 
 
 def _stamps_of(places: list[Path]) -> list[tuple[Path, int, int]]:
-    found = ((path, path.stat()) for place in places for path in _paths_at(place) if path.suffix == ".py")
+    found = ((path, _disks.current_stat(path)) for place in places for path in _paths_at(place) if path.suffix == ".py")
     return sorted((path, status.st_size, status.st_mtime_ns) for path, status in found)
 
 

@@ -15,6 +15,7 @@ import weakref
 from collections.abc import Iterable
 
 from .._cache._inotify import events_in
+from . import _disks
 
 # From <sys/inotify.h>: a file was modified, got other attributes, was closed after writing, moved, made or deleted.
 _EVENTS = 0x2 | 0x4 | 0x8 | 0x40 | 0x80 | 0x100 | 0x200
@@ -43,6 +44,8 @@ class Changes:
         self._is_certain = False
         self._stamps = self._look()
         self._sent_at = time.time_ns()
+        with contextlib.suppress(OSError):
+            self._sent_at += int(1e9 * _disks.clock_lead(self._root, os.stat(self._root)))
 
     def end_upload(self, names: Iterable[str]) -> None:
         """Takes the entries that were sent, with a character for each byte."""
@@ -67,7 +70,7 @@ class Changes:
                 for entry in [entry for entry in os.scandir(directory) if entry.name != "__pycache__"]:
                     stamps[entry.path] = ()
                     if entry.path in self._sent and (entry.is_dir() or entry.is_file()):
-                        found = entry.stat()
+                        found = _disks.current_stat(entry.path)
                         if entry.is_symlink():
                             self._watch(entry.path)
                         if stat.S_ISDIR(found.st_mode):

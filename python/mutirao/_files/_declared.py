@@ -19,7 +19,7 @@ from .._cluster._keywords import with_keywords
 from .._console import note
 from .._errors import ClusterError, JobError, NoWorkerError
 from .._worker._workdir import is_of_machine
-from . import _own_path
+from . import _disks, _own_path
 from ._missing import HOW_TO_APPEND, some_of
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ class Files:
         paths = list(self._paths)
         for path in paths:
             with contextlib.suppress(OSError):
-                status = os.stat(path)
+                status = _disks.current_stat(path)
                 is_directory = stat.S_ISDIR(status.st_mode)
                 stamps[path] = is_directory or (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
                 if is_directory and (real := os.path.realpath(path)) not in listed:

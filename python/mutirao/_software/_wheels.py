@@ -18,6 +18,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 from .._errors import SetupError
+from .._files import _disks
 from . import _installed
 
 # How many collections and installations the cache keeps, and how many wheels of each installed package.
@@ -40,7 +41,7 @@ def packed(name: str, files: Mapping[str, Path | bytes]) -> Path:
 
 
 def mark_of(path: Path) -> object:
-    status = path.stat()
+    status = _disks.current_stat(path)
     return str(path), status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
