@@ -55,6 +55,7 @@ step all software "--software with pixi, PyTorch and the Pythons of conda-forge"
 step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
 step all ssh "machines added over SSH, and upgraded from 0.5.0 under load" over_ssh
+step all nfs "a lab on a real NFS server and two clients, in User-mode Linux" on_nfs
 step all forwarding-mixed "forwarding beside machines with 0.4.0, the last release without it" forwarding b9a1b22d
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipe for batch systems" recipes
@@ -446,6 +447,22 @@ over_ssh() {
     build_programs
     build_release $previous
     timeout 900 .ci/upgrade target/releases/$previous/target/debug/mutirao target/debug/mutirao ssh
+}
+
+on_nfs() {
+    local package
+    [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ] && has apt-get || skip "needs root on Debian for x86-64"
+    PATH=/usr/sbin:/usr/bin:/sbin:/bin needs e2fsprogs iproute2 python3 python3-venv
+    [ -e "$shared/apt.updated" ] || apt-get update -qq
+    # Installing these would set up services, so they are only unpacked.
+    mkdir -p "$work/archives/partial"
+    apt-get install -y -qq --download-only --reinstall --no-install-recommends -o Dir::Cache::archives="$work/archives" \
+        kmod nfs-common nfs-kernel-server rpcbind user-mode-linux
+    for package in "$work"/archives/*.deb; do dpkg -x "$package" "$work/tools"; done
+    /usr/bin/python3 -m venv "$work/pip"
+    "$work/pip/bin/pip" install --quiet --target "$work/tools/python" cloudpickle==3.1.3
+    build_optimised
+    python3 -B .ci/nfs target/sim/mutirao "$work/tools"
 }
 
 # With a commit, it tests labs in which some machines run that release.
