@@ -118,6 +118,7 @@ nav:
           - lessons/pt-BR/demo.md
   - Reference:
       - commands.md
+      - platforms.md
       - benchmarks.md
       - Rules and limits:
           - Jobs: reference/jobs.md
