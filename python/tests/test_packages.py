@@ -115,6 +115,16 @@ def test_compiled_packages_fit_the_workers_and_an_own_build_is_never_replaced() 
         collected(["own"], targets[0])
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="the tag is one of Linux")
+def test_an_installed_package_with_a_tag_that_pip_rejects_is_installed_again() -> None:
+    """PyTorch's cuSPARSELt has this tag in its file `WHEEL`, and `aarch64` only in the name of its wheel."""
+    with zipfile.ZipFile(wheel("fork", "sparse", platform="manylinux2014_sbsa")) as archive:
+        archive.extractall("site-packages")
+    Path("site-packages/sparse-1.dist-info/RECORD").write_text("sparse.py,,\n")
+    wheels, _ = _packages.wheels_for(["sparse"], None, [HERE])
+    assert (_packages.installed_here(wheels) / "sparse.py").exists()
+
+
 @pytest.mark.parametrize(("names", "build"), [([], "t"), (["python3-14"], ""), (["python3-14", "python3-14t"], "t")])
 def test_a_free_threaded_caller_prefers_its_like(names: list[str], build: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "version", "3.14.0 free-threading build")

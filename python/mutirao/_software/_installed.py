@@ -80,11 +80,13 @@ class Package:
         return f"{self.stem()}-{'py3' if abi == 'none' else python}-{abi}-{platform}.whl"
 
     def usable_wheel_name(self, files: Iterable[str] = ()) -> str:
-        """For a package of this very Python. Some have the tag of another one, although they work with any."""
-        name = self.wheel_name(files)
-        stem, python, abi, platform = name.rsplit("-", 3)
+        """For a package of this very Python. Some work with it although their tags name another Python or processor."""
+        stem, python, abi, platform = self.wheel_name(files).removesuffix(".whl").rsplit("-", 3)
+        system, _, machine = sysconfig.get_platform().partition("-")
+        if system == "linux" and not any(tag.endswith(("any", machine)) for tag in platform.split(".")):
+            platform = f"linux_{machine}"
         is_own = abi == "none" or "abi3" in abi or f"p{sys.version_info[0]}{sys.version_info[1]}" in python
-        return name if is_own else f"{stem}-py3-none-{platform}"
+        return f"{stem}-{python}-{abi}-{platform}.whl" if is_own else f"{stem}-py3-none-{platform}.whl"
 
     def stem(self) -> str:
         return f"{self.name.replace('-', '_')}-{self.version}"
