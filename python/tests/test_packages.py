@@ -125,6 +125,20 @@ def test_an_installed_package_with_a_tag_that_pip_rejects_is_installed_again() -
     assert (_packages.installed_here(wheels) / "sparse.py").exists()
 
 
+def test_a_compiled_file_of_an_own_package_keeps_calls_on_its_platform(nodes, monkeypatch) -> None:
+    other, processor = ("linux-x86_64", 62) if HERE.platform == "linux-aarch64" else ("linux-aarch64", 183)
+    Path("own/speedy").mkdir(parents=True)
+    Path("own/speedy/__init__.py").write_text("import os\ndef place(_): return os.environ['PLACE']")
+    Path("own/speedy/core.so").write_bytes(b"\x7fELF\2\1" + bytes(12) + bytes([processor, 0]))
+    monkeypatch.syspath_prepend("own")
+    master = nodes.master("master")
+    nodes.worker(master, "fits", "--slots=1", f"--has={other}", env={"PLACE": "fits"})
+    nodes.worker(master, "other", "--slots=4", "--has=plain", env={"PLACE": "other"})
+    for needs, expected in (([], "fits"), ([HERE.platform, "plain"], "other")):
+        with mutirao.Executor(to=master.address, needs=needs) as pool:
+            assert set(pool.map(importlib.import_module("speedy").place, range(10), timeout=60)) == {expected}
+
+
 @pytest.mark.parametrize(("names", "build"), [([], "t"), (["python3-14"], ""), (["python3-14", "python3-14t"], "t")])
 def test_a_free_threaded_caller_prefers_its_like(names: list[str], build: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "version", "3.14.0 free-threading build")

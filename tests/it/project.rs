@@ -57,3 +57,20 @@ fn later_commands_and_options_take_paths_as_the_user_types_them() {
     assert_contains(&sh(2, "$0 submit --project sleep"), "needs a command");
     assert_contains(&sh(0, "head -c 11000000 /dev/zero > ../big; $P true ::: 1"), "/project (");
 }
+
+/// The file has only the header of a program for the processor that this machine does not have.
+#[test]
+#[cfg(target_os = "linux")]
+fn compiled_inputs_keep_jobs_from_workers_with_another_processor() {
+    let (own, other, number) =
+        if cfg!(target_arch = "aarch64") { ("aarch64", "x86_64", 76) } else { ("x86_64", "aarch64", 267) };
+    let project = MergeProject::new();
+    let sh = |code, script: &str| in_subdirectory(&project, code, script);
+    sh(0, &format!(r"printf '\177ELF\2\1%012d\{number}\0' 0 > ../fit; chmod +x ../fit"));
+    assert_eq!(sh(0, "$P 'wc -c < {}' ::: ../fit 2>/dev/null"), "20", "a job that only reads the file must not wait");
+
+    for submit in ["each --batch b --project --detach ../fit ::: 1", "submit --batch b --input ../fit -- ./fit"] {
+        assert_contains(&sh(0, &format!("$0 {submit}; $0 why b; $0 batch cancel b")), &format!("linux-{other}"));
+    }
+    assert_eq!(sh(0, &format!("$P --needs linux-{own} '../fit; echo {{}}' ::: ran 2>/dev/null")), "ran");
+}

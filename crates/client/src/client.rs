@@ -20,6 +20,7 @@ use super::connection::Connection;
 use super::credentials::{Credentials, TokenSource};
 use super::event_stream::{EventStream, StreamEvent};
 use super::failover::{ask_about, switch_to_key_holder};
+use super::files::compiled::restrict;
 use super::files::inputs::{Exclusions, InputFiles, InputNaming};
 use super::files::outputs::JobOutputs;
 use super::files::saved::SavedOutputs;
@@ -146,7 +147,7 @@ impl Client {
     ///
     /// A relative path appears unchanged in the job's directory; any other path appears under its last component. With
     /// no paths, the jobs get an empty directory for their outputs. Jobs with files are submitted to the master that
-    /// received the last upload.
+    /// received the last upload. Compiled files add their platform to the needs in `options`, if a worker has it.
     pub fn upload(&mut self, paths: &[&Path], options: &mut JobOptions) -> Result<Upload, Error> {
         let paths: Vec<PathBuf> = paths.iter().map(PathBuf::from).collect();
         let inputs = Exclusions::new(&[], None)
@@ -156,6 +157,9 @@ impl Client {
         self.node.allow_failover();
         let hold = self.requiring(Capability::required_by(None, Some(options)), |client| {
             client.node.connect()?;
+            if let Some(platform) = inputs.platform(&client.node) {
+                restrict(&mut options.needs, platform);
+            }
             let hold = match inputs.is_empty() {
                 true => inputs.send(&mut client.node, options).map(|()| None),
                 false => SharedInputs::begin(inputs, &Uuid::new_v4().to_string(), &mut client.node, options)

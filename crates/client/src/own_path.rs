@@ -1,28 +1,16 @@
 //! Finds out which workers can show a job its project at the project's own path.
 
 use mutirao_auth::AnyClaims;
-use mutirao_wire::facts::ListedResources;
 use mutirao_wire::project::NEED_OWN_PATH;
 
 use crate::connection::Connection;
-use crate::question::list_workers;
+use crate::question::command_workers;
 
 /// The names of a master's own workers that run commands, each with whether it offers the own path. `None` if the master
 /// does not tell. A worker that has not reported its software yet is left out.
 pub fn workers_by_own_path(connection: &Connection) -> Option<Vec<(String, bool)>> {
-    let (lines, workers) = list_workers(&mut connection.duplicate()).ok()?;
-    let resources = Vec::from_iter(lines.iter().flat_map(|line| ListedResources::from_line(line)));
-    if resources.len() != workers.len() {
-        return None;
-    }
-    let mut found = Vec::new();
-    for (worker, resources) in workers.into_iter().zip(resources) {
-        let names = resources.as_ref().map_or(&[][..], |resources| resources.named.all());
-        if worker.owner.is_none() && !names.is_empty() && worker.services.iter().any(|name| name.as_str() == "shell") {
-            found.push((worker.name, names.iter().any(|(name, _)| name.as_str() == NEED_OWN_PATH)));
-        }
-    }
-    Some(found)
+    let reported = command_workers(connection)?.into_iter().filter(|(_, names)| !names.is_empty());
+    Some(reported.map(|(worker, names)| (worker, names.iter().any(|name| name == NEED_OWN_PATH))).collect())
 }
 
 /// Whether some worker can give this user's jobs their own path. `None` if that is unknown, or there are no workers. The

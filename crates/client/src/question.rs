@@ -8,6 +8,7 @@ use mutirao_wire::accounting::AccountingAnswer;
 use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
 use mutirao_wire::batch::BatchAnswer;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
+use mutirao_wire::facts::ListedResources;
 use mutirao_wire::guests::GuestsAnswer;
 use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
@@ -18,6 +19,7 @@ use mutirao_wire::{
 };
 
 use super::ask::{AskError, NodeReply, RequestChannel, ask, unexpected};
+use super::connection::Connection;
 
 /// The type of answer that a query expects.
 pub trait TypedAnswer: Sized {
@@ -189,6 +191,24 @@ pub fn each_page_of_records<E: From<AskError>>(
 pub fn list_workers(channel: &mut dyn RequestChannel) -> Result<WithLines<Vec<WorkerView>>, AskError> {
     let (lines, pages) = all_pages::<WorkersAnswer>(channel, Duration::ZERO, |after| Body::Workers { after })?;
     Ok((lines, pages.into_iter().flat_map(|page| page.workers).collect()))
+}
+
+/// The names of a master's own workers that run commands, each with its named resources. `None` if the master does not
+/// tell.
+pub(crate) fn command_workers(master: &Connection) -> Option<Vec<(String, Vec<String>)>> {
+    let (lines, workers) = list_workers(&mut master.duplicate()).ok()?;
+    let resources = Vec::from_iter(lines.iter().flat_map(|line| ListedResources::from_line(line)));
+    if resources.len() != workers.len() {
+        return None;
+    }
+    let mut found = Vec::new();
+    for (worker, resources) in workers.into_iter().zip(resources) {
+        let names = resources.as_ref().map_or(&[][..], |resources| resources.named.all());
+        if worker.owner.is_none() && worker.services.iter().any(|name| name.as_str() == "shell") {
+            found.push((worker.name, names.iter().map(|(name, _)| name.as_str().to_owned()).collect()));
+        }
+    }
+    Some(found)
 }
 
 /// Queries a node about its consensus group.

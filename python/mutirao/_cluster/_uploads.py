@@ -18,6 +18,9 @@ from ._calls import Call, Calls
 # How many sets of large arguments are remembered, so that they are not uploaded again.
 _MAX_SETS = 1024
 
+# How many named needs a master accepts for a job.
+_MAX_NEEDS = 8
+
 
 class Uploads:
     """Those of one executor, whose lock guards them."""
@@ -104,7 +107,15 @@ def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fie
             job = _own_path.in_project(job, project.base, call.names_root)
             if call.names_root and calls.has_own_path is False:
                 return calls.fail(call, _own_path.refusal("the call's code or arguments have", project.root))
+        if "PLATFORM" in answer:
+            job["NEEDS"] = _restricted(job["NEEDS"], answer["PLATFORM"])
         (calls.offers if call.is_offered else calls).submit(call, job)
+
+
+def _restricted(needs: list[str], platform: str) -> list[str]:
+    """Adds the platform of compiled files, unless the needs name a platform already, or are full."""
+    has_platform = any(need.startswith(("linux-", "macos-", "windows-")) for need in needs)
+    return needs if has_platform or len(needs) >= _MAX_NEEDS else [*needs, platform]
 
 
 def _has_failed(uploaded: Future[Fields]) -> bool:

@@ -15,7 +15,7 @@ use mutirao_wire::{Address, BatchName, Capability, JobId, JobOptions, OPEN_PREFI
 use uuid::Uuid;
 
 use super::changes::InputChanges;
-use super::terminal::ExposedSecrets;
+use super::terminal::{ExposedSecrets, first_program};
 use super::{BatchMode, BatchPlan, EngineEvent, Error};
 use crate::Client;
 use crate::ask::AskError;
@@ -24,6 +24,7 @@ use crate::batches::{
 };
 use crate::connection::Connection;
 use crate::files::amend::CheckpointInheritance;
+use crate::files::compiled::{WorkerPlatforms, restrict};
 use crate::files::inputs::InputFiles;
 use crate::files::upload::{FileSetHold, SharedInputs};
 
@@ -107,6 +108,9 @@ pub struct BatchRun {
     pub(super) update: Option<BatchUpdate>,
     pub(super) sharing: Option<(SharedInputs, FileSetHold)>,
     secrets: ExposedSecrets,
+    /// The platforms of the master's workers, once a job with compiled inputs has needed them.
+    platforms: Option<WorkerPlatforms>,
+    has_noted_platform: bool,
     pub(super) inheritance: Option<Arc<CheckpointInheritance>>,
     /// The file set that holds the inherited variables, once they are uploaded.
     pub(super) variables: Option<(ServiceName, Option<FileSetHold>)>,
@@ -210,6 +214,8 @@ impl BatchRun {
             sharing: None,
             variables: None,
             secrets: ExposedSecrets::default(),
+            platforms: None,
+            has_noted_platform: false,
             inheritance: None,
             supports_batch: has_records,
         })
@@ -348,7 +354,30 @@ impl BatchRun {
         }
         draft.complete_setup(&self.plan);
         self.add_terminal(draft, &spec)?;
+        self.add_platform(draft, &spec);
         self.inherit_checkpoint(draft)
+    }
+
+    /// Adds the platform of the job's compiled inputs to its needs.
+    fn add_platform(&mut self, JobDraft { options, files, .. }: &mut JobDraft, spec: &CommandSpec) {
+        let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared);
+        let all = || files.iter().chain(shared);
+        let compiled = Vec::from_iter(all().flat_map(InputFiles::compiled));
+        if compiled.is_empty() {
+            return;
+        }
+        let program = first_program(spec).and_then(|name| all().find_map(|inputs| inputs.tree().resolve(&name)));
+        let platforms = self.platforms.get_or_insert_with(|| WorkerPlatforms::of(&self.master));
+        let Some((name, platform)) = platforms.deciding(&compiled, program.as_ref()) else { return };
+        if restrict(&mut options.needs, platform)
+            && platforms.has_other_than(platform)
+            && !std::mem::replace(&mut self.has_noted_platform, true)
+        {
+            (self.plan.show)(EngineEvent::Explanation(&format!(
+                "note: the input {name:?} is compiled for {platform}, so its jobs run only on such workers. To choose \
+                 others, name their platform in --needs"
+            )));
+        }
     }
 
     /// Adds a snapshot of the user's terminal environment to a command, and a reference to its inherited variables.

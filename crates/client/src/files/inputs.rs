@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
-use std::sync::Once;
+use std::sync::{Once, OnceLock};
 
 use mutirao_files::local::{ObjectOrigin, hash_file, with_path};
 pub use mutirao_files::scan::Exclusions;
@@ -18,6 +18,7 @@ use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_fi
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::text::{TextDecoder, bytes_text, printable, to_utf8};
 
+use super::compiled::CompiledInput;
 use super::{bundle, format_paths, is_dash, note};
 use crate::user_files::links;
 
@@ -44,6 +45,8 @@ pub struct InputFiles {
     pub(super) named: HashMap<TreePath, PathBuf>,
     /// The digest that these inputs had before `--output .` merged the jobs' own changes into them.
     pub(super) original_digest: Option<String>,
+    /// The cached result of [`InputFiles::compiled`].
+    pub(super) compiled: OnceLock<Vec<CompiledInput>>,
     /// Whether the job can do without the files' executable bits, and so may run on a worker of version 0.1, which
     /// drops them.
     pub is_mode_optional: bool,

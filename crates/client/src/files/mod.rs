@@ -9,6 +9,7 @@
 //!   merge     applies the jobs' changes to the current directory;  guests: those of them that get a warning
 //!   edits     tracks in-place edits, so that repeating a command does not apply them twice
 //!   datasets  large inputs that jobs only read
+//!   compiled  the platform that compiled inputs need
 //!   bundle    the conda environment of jobs
 //!   amend     newer inputs for jobs that are retried
 //!   live      the files of a job that may still be running
@@ -19,6 +20,7 @@
 pub mod amend;
 pub mod apps;
 pub mod bundle;
+pub(crate) mod compiled;
 pub mod datasets;
 pub mod edits;
 mod guests;

@@ -136,7 +136,8 @@ impl RelayUploads {
         if let Some(snapshot) = &upload.snapshot {
             let mut project = locked(&shared.project);
             let project = project.as_mut().ok_or_else(no_project)?;
-            let (inputs, merge, answer) = project.snapshot(snapshot)?;
+            let (inputs, merge, mut answer) = project.snapshot(snapshot)?;
+            inputs.platform(master).into_iter().for_each(|platform| answer["PLATFORM"] = platform.into());
             let set = self.store(inputs, None, &upload.run, master)?;
             project.merges.insert(set.clone(), merge);
             project.merges.retain(|set, _| !snapshot.unused.contains(set));
@@ -144,10 +145,11 @@ impl RelayUploads {
             self.done.push((set.clone(), upload.clone()));
             return Ok((set, answer));
         }
-        let (mut inputs, answer) = match &upload.project {
+        let (mut inputs, mut answer) = match &upload.project {
             Some(declared) => declared.find()?,
             None => (InputFiles::find(&upload.paths, InputNaming::LastPart, &Exclusions::default())?, json!({})),
         };
+        inputs.platform(master).into_iter().for_each(|platform| answer["PLATFORM"] = platform.into());
         if upload.with.is_some() && locked(&shared.project).is_some() {
             inputs = inputs.moved_into(&kit_dir())?;
         }

@@ -18,6 +18,7 @@ pub use inherited::InheritedEnv;
 use mutirao_wire::terminal::InheritedVariables;
 pub(super) use secrets::ExposedSecrets;
 pub use survey::TerminalSurvey;
+pub(super) use survey::first_program;
 pub use warnings::{TerminalWarnings, gpu_remarks};
 
 /// The root of the project around `dir`, or `dir` itself if that is too broad to be a project.

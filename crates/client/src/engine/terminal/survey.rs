@@ -12,6 +12,7 @@ use std::sync::Arc;
 use mutirao_conventions::variables::{
     exported_function_name, is_inherited, is_lab_setting, is_listed, setting_checksum,
 };
+use mutirao_files::TreePath;
 use mutirao_os::FileStamp;
 use mutirao_os::fingerprints::{
     boot_id, directory_id, directory_of_program, file_version, is_system_directory, read_script,
@@ -293,6 +294,16 @@ impl TerminalSurvey {
         let matters = !is_system_directory(dir) || is_listed(RUNNERS, word);
         found.uses_software |= matters;
         found.programs.insert(word.to_owned(), matters.then(|| checksum(dir)));
+    }
+}
+
+/// The path in the job's directory with which a command begins, if it begins with one.
+pub(in crate::engine) fn first_program(spec: &CommandSpec) -> Option<TreePath> {
+    let line = spec.line.clone().unwrap_or_else(|| shell_line(&spec.command));
+    let word = shell::words([line.as_str()]).into_iter().next().filter(|word| word.contains('/'))?;
+    match &spec.project {
+        Some(project) => crate::project::Project::of_job(project).name_of(word.as_ref()),
+        None => TreePath::from_path(word.as_ref()),
     }
 }
 
