@@ -41,7 +41,9 @@ fn a_host_joins_although_others_fail_and_those_stay_as_they_were() {
     let json: Value = serde_json::from_str(json).unwrap();
     let [gone, other, joined] = &json["HOSTS"].as_array().unwrap()[..] else { panic!("{json}") };
     assert!(gone["ERROR"].as_str().unwrap().contains("Could not resolve hostname gone"), "{gone}");
-    assert!(other["ERROR"].as_str().unwrap().ends_with("the host is Darwin arm64. Nothing was changed"), "{other}");
+    let advice = format!("Darwin arm64. Install mutirao-{}-aarch64-apple-darwin.tar.gz", env!("CARGO_PKG_VERSION"));
+    let error = other["ERROR"].as_str().unwrap();
+    assert!(error.contains(&advice) && error.ends_with("Nothing was changed"), "{other}");
     assert_eq!([&joined["STATUS"], &joined["NAME"]], ["JOINED", "pc"], "{joined}");
     assert_eq!(files(&mac), before);
     assert!(!files(&pc).contains("mutirao-ssh"));

@@ -1,5 +1,5 @@
 # The first thing that `mutirao invite --ssh` runs on a host. It receives the executable into a temporary directory, and
-# runs it. `mod.rs` sets $mark, $system, $size and $digest, and describes the replies.
+# runs it. `mod.rs` sets $mark, $system, $version, $size and $digest, and describes the replies.
 #
 # The script arrives on standard input. The braces make the shell read all of it before anything else is sent there.
 # shellcheck shell=sh disable=SC2154
@@ -11,7 +11,13 @@
 
     reply Connected
     found=$(uname -sm)
-    [ "$found" = "$system" ] || fail "this executable is for $system, but the host is $found"
+    case $found in
+        "Linux x86_64" | "Linux aarch64") build=mutirao-$version-${found#* }-unknown-linux-gnu.tar.gz ;;
+        "Darwin arm64") build=mutirao-$version-aarch64-apple-darwin.tar.gz ;;
+        *) build="mutirao $version from source" ;;
+    esac
+    [ "$found" = "$system" ] || fail "this executable is for $system, but the host is $found. Install $build there, \
+and run \`mutirao join\` with an invitation, or \`mutirao up\` if it is a member"
 
     stage=
     trap 'rm -rf "$stage"' EXIT

@@ -126,9 +126,10 @@ impl SshInstaller {
         let executable = own_executable()?;
         let digest = fingerprint(&executable);
         let script = format!(
-            "mark={} system={} size={} digest={digest}\n{}",
+            "mark={} system={} version={} size={} digest={digest}\n{}",
             quoted(REPLY_MARK.as_bytes()),
             quoted(system.stdout.trim_ascii()),
+            env!("CARGO_PKG_VERSION"),
             executable.len(),
             include_str!("bootstrap.sh"),
         );
