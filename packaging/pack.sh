@@ -2,10 +2,11 @@
 # Packs built programs for a release: packaging/pack.sh [PROGRAMS [OUTPUT [TARGET]]]
 #
 # PROGRAMS is the directory with `mutirao` and `node`, by default target/dist from `cargo build --locked --profile dist`.
-# They must run on this machine, whose target is the default of TARGET. OUTPUT, by default target/packages, gets:
+# TARGET is by default that of this machine. Linux with another processor needs the tools that portable.sh names for it.
+# OUTPUT, by default target/packages, gets:
 #
 #   mutirao-VERSION-TARGET.tar.gz   the programs, the manual as Markdown and as a site, and the libraries' licences; a .zip on Windows
-#   mutirao_VERSION_ARCH.deb        for Linux, if dpkg-dev is installed
+#   mutirao_VERSION_ARCH.deb        for Linux with this machine's processor, if dpkg-dev is installed
 #   mutirao-VERSION-TARGET.debug    for Linux: the symbols, which the other two lack
 #   mutirao-VERSION-TARGET.sha256   the checksums of these files
 #
@@ -18,9 +19,15 @@ programs=${1:-$root/target/dist}
 output=${2:-$root/target/packages}
 target=${3:-$(rustc --print host-tuple)}
 case $target in *-windows-*) exe=.exe ;; *) exe= ;; esac
+# For another processor: the prefix of its binutils, and the command that runs its programs.
+tools='' emulator=''
+case $target in
+    "$(uname -m)"-*) ;;
+    *-linux-gnu) tools=${target%%-*}-linux-gnu- emulator="qemu-${target%%-*} -L /usr/${target%%-*}-linux-gnu" ;;
+esac
 
-if ! [ -f "$programs/node$exe" ] || ! version=$("$programs/mutirao$exe" --version); then
-    echo "error: $programs needs mutirao$exe and node$exe for this machine. Build them with: cargo build --locked --profile dist" >&2
+if ! [ -f "$programs/node$exe" ] || ! version=$($emulator "$programs/mutirao$exe" --version); then
+    echo "error: $programs needs mutirao$exe and node$exe for $target. Build them with: cargo build --locked --profile dist" >&2
     exit 1
 fi
 version=${version##* }
@@ -111,12 +118,16 @@ case $target in
         ;;
     *-linux-*)
         # A panic names its line without the symbols. A backtrace finds their file if it is beside the program.
-        objcopy --only-keep-debug --compress-debug-sections "$tree/mutirao" "$made/$name.debug"
+        "${tools}objcopy" --only-keep-debug --compress-debug-sections "$tree/mutirao" "$made/$name.debug"
         chmod 644 "$made/$name.debug"
-        strip --remove-section=.comment "$tree/mutirao" "$tree/node"
-        objcopy --add-gnu-debuglink="$made/$name.debug" "$tree/mutirao"
+        "${tools}strip" --remove-section=.comment "$tree/mutirao" "$tree/node"
+        "${tools}objcopy" --add-gnu-debuglink="$made/$name.debug" "$tree/mutirao"
         tar -czf "$made/$name.tar.gz" --owner=0 --group=0 --sort=name -C "$work" "$name"
-        if command -v dpkg-shlibdeps >/dev/null; then debian_package; else echo "No Debian package is made, because dpkg-dev is missing." >&2; fi
+        if [ -z "$tools" ] && command -v dpkg-shlibdeps >/dev/null; then
+            debian_package
+        else
+            echo "No Debian package is made, because that needs dpkg-dev on a machine with the target's processor." >&2
+        fi
         ;;
     *) COPYFILE_DISABLE=1 tar -czf "$made/$name.tar.gz" -C "$work" "$name" ;;
 esac

@@ -11,6 +11,10 @@ trap 'rm -rf "$work"' EXIT
 cp "${1:?expected the path of the program mutirao}" "$work/mutirao"
 output=${2:?expected a directory for the wheel}
 shift 2
+# maturin would name the wheel after this machine's processor, even if the ELF header says ARM64 (b7).
+if [ "$(uname -sm)" = "Linux x86_64" ] && [ "$(od -An -j 18 -N 2 -t x1 "$work/mutirao")" = " b7 00" ]; then
+    set -- --target aarch64-unknown-linux-gnu "$@"
+fi
 
 # maturin has no option for a program that exists. So its cargo answers `cargo rustc` as if it had just built that one.
 cat >"$work/artifact.json" <<END
