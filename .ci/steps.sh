@@ -62,6 +62,7 @@ step all recipes "the recipe for batch systems" recipes
 step all slurm "job scripts with --slurm and with sbatch, on a real Slurm behind a firewall" recipes slurm
 step all windows "types for Windows" other_system x86_64-pc-windows-msvc
 step all macos "types for macOS" other_system aarch64-apple-darwin
+step all arm64 "the archive and the wheel for ARM64, on an emulated machine and in a mixed lab" arm64
 step all oldest-rust "types with the oldest Rust that is promised" .ci/oldest-rust
 for name in $(basename -s .rs benches/*.rs); do
     step all "bench-$name" "a short run of benches/$name.rs" bench "$name"
@@ -491,6 +492,20 @@ recipes() {
 other_system() {
     share_build target/other-systems/debug
     .ci/other-systems "$1"
+}
+
+arm64() {
+    local target=aarch64-unknown-linux-gnu
+    [ "$(uname -m)" = x86_64 ] || skip "needs x86-64"
+    needs_namespaces
+    [ -c /dev/net/tun ] || skip "needs /dev/net/tun"
+    has micromamba || skip "needs micromamba"
+    has apt-get || skip "needs Debian"
+    PATH=/usr/sbin:/usr/bin:/sbin:/bin needs e2fsprogs gcc-aarch64-linux-gnu openssh-client python3 python3-venv \
+        qemu-system-arm qemu-user
+    build_optimised
+    packaging/portable.sh --for aarch64 cargo build --locked --profile sim -p mutirao --bins
+    timeout 1200 .ci/arm64 target/$target/sim target/sim/mutirao
 }
 
 bench() {
