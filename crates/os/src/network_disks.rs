@@ -52,7 +52,8 @@ fn is_remote(path: &Path, found: &Metadata) -> bool {
     let known = devices().iter().find(|(known, _)| *known == device).map(|(_, is_remote)| *is_remote);
     known.unwrap_or_else(|| {
         // A link may lead to another device than its own.
-        let is_remote = is_on_network(path.parent().filter(|_| found.is_symlink()).unwrap_or(path));
+        let on_device = if found.is_symlink() { path.parent().unwrap_or(path) } else { path };
+        let is_remote = is_on_network(on_device);
         devices().push((device, is_remote));
         is_remote
     })

@@ -287,12 +287,9 @@ impl TransferState {
         // runs.
         let is_kept = settings.dir.is_some() && !settings.is_encrypted;
         let plain: &Path = if is_kept { scratch.parent().unwrap_or(&scratch) } else { &scratch };
-        let outside = settings
-            .dir
-            .as_ref()
-            .filter(|_| !is_master)
-            .and_then(|_| mutirao_os::place_without_spaces(scratch.parent()?));
-        let outside_scratch = outside.clone().filter(|_| !is_kept);
+        let is_stored_worker = settings.dir.is_some() && !is_master;
+        let outside = if is_stored_worker { scratch.parent().and_then(mutirao_os::place_without_spaces) } else { None };
+        let outside_scratch = if is_kept { None } else { outside.clone() };
         outside_scratch.iter().for_each(|dir| drop(remove_all(dir)));
         let setups = outside.filter(|dir| !is_kept || caches::move_setups(plain, dir).is_ok());
         let setups = setups.unwrap_or_else(|| plain.join(SETUPS));

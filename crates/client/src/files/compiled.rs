@@ -61,7 +61,7 @@ impl InputFiles {
 /// Adds a platform to `needs`. Returns false and changes nothing if they name a platform already, or are full.
 pub(crate) fn restrict(needs: &mut Needs, platform: &str) -> bool {
     let is_open = !needs.named().iter().any(|(name, _)| is_platform(name.as_str()));
-    needs.with_name(platform).filter(|_| is_open).map(|restricted| *needs = restricted).is_some()
+    is_open && needs.with_name(platform).map(|restricted| *needs = restricted).is_some()
 }
 
 /// The platforms of a master's own workers.
