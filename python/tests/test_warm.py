@@ -60,16 +60,19 @@ def test_arguments_and_results_of_any_size_leave_the_process_usable(pool):
     assert pool.submit(os.getpid).result() == pool.process
 
 
-def test_output_and_exceptions_belong_to_their_own_calls(pool, capsys):
+def test_output_and_exceptions_belong_to_their_own_calls(lab, capsys):
     def call(number):
         if number % 2:
             print(number)
         return 1 / (number % 3)
 
-    futures = [pool.submit(call, number) for number in range(12)]
-    assert [isinstance(future.exception(), ZeroDivisionError) for future in futures] == [True, False, False] * 4
-    assert capsys.readouterr().out.split() == list(map(str, range(1, 12, 2)))
-    assert pool.submit(os.getpid).result() == pool.process
+    # Only a limit keeps the order: without one, a call that was sent ahead and returned may be overtaken.
+    with mutirao.Executor(max_workers=1, to=lab[0].address, attempts=1) as pool:
+        process = pool.submit(lambda: os.getpid()).result()
+        futures = [pool.submit(call, number) for number in range(12)]
+        assert [isinstance(future.exception(), ZeroDivisionError) for future in futures] == [True, False, False] * 4
+        assert capsys.readouterr().out.split() == list(map(str, range(1, 12, 2)))
+        assert pool.submit(os.getpid).result() == process
 
 
 def test_a_silent_death_fails_only_its_own_call(pool):
