@@ -82,7 +82,7 @@ impl Scheduler {
     ) -> PlacementDecision {
         self.constraints.prune_reservations(queue, farm);
         // 1. A starved job, which has been passed over too often, goes first. Otherwise fair share and priority choose
-        // among the jobs that fit, those with a GPU first, and large jobs that are passed over get reservations.
+        // among the jobs that fit. Jobs with a GPU come first, and large jobs that are passed over get reservations.
         let starved = self.constraints.starved_turn(queue, farm);
         let Some(turn) = starved.or_else(|| self.constraints.next_turn(queue, farm)) else {
             return self.make_room(queue, farm, others, now);

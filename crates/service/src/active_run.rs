@@ -101,7 +101,7 @@ pub(super) struct ActiveRun {
     pool: ServicePool,
     /// The processes of the run's command, once they have started.
     tree: Mutex<Option<Weak<ProcessTree>>>,
-    /// The numbers of the GPUs on which those processes were seen, although the run has none.
+    /// The indices of the GPUs that the run's processes have used without requesting one.
     used_gpus: Mutex<SortedSet<u32>>,
     /// The process that [`crate::Service::send_ahead`] has given the job, until somebody reads its answer.
     sent: Mutex<Option<Box<SentJob>>>,

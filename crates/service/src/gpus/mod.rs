@@ -164,7 +164,8 @@ pub struct GpuMeter {
 }
 
 impl GpuMeter {
-    /// A meter that lists the cards in this file as unavailable until it finds them, and keeps the file up to date.
+    /// Creates a meter that saves its cards in `file`. After a restart, it reports each saved card as unavailable until
+    /// it finds that card again.
     pub fn remembering(file: PathBuf) -> GpuMeter {
         let known = KnownCards::load(file);
         GpuMeter { missing: known.cards.clone(), known: Some(known), ..GpuMeter::default() }
@@ -179,8 +180,8 @@ impl GpuMeter {
 
     /// Measures the cards, and returns within `patience`.
     ///
-    /// If the tool fails, the cards keep their last state, so a busy card stays busy and a free one takes jobs. Only
-    /// if it reports an error of the driver do detected cards take none. Remembered cards that are missing come last.
+    /// If the tool fails, the cards keep their last state, so a busy card stays busy and a free one takes jobs. If the
+    /// tool reports a driver error, detected cards take no jobs. Saved cards that are missing are listed last.
     pub fn measure(&mut self, offer: &GpuOffer, patience: Duration) -> GpuMeasurement {
         let previous = mem::replace(&mut self.offer, offer.clone());
         if (previous.declared, previous.policy.detects) != (offer.declared, offer.policy.detects) {

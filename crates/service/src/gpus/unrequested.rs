@@ -12,9 +12,9 @@ use super::usage::SMALLEST_CONTEXT;
 use crate::active_run::ActiveRun;
 use crate::resources::{self, BUS_ORDER, DEVICE_ORDER, DEVICES};
 
-/// The grants with a GPU. Each lives until its job or app instance has exited.
+/// The resource grants that include a GPU. A grant is dropped when its job or app instance exits.
 static HOLDERS: Mutex<Vec<Weak<ResourceGrant>>> = Mutex::new(Vec::new());
-/// The runs that have processes and no GPU.
+/// The runs without a GPU whose processes are checked for GPU use.
 static WATCHED: Mutex<Vec<Weak<ActiveRun>>> = Mutex::new(Vec::new());
 
 fn alive<T>(list: &Mutex<Vec<Weak<T>>>) -> MutexGuard<'_, Vec<Weak<T>>> {
@@ -44,7 +44,7 @@ pub(crate) fn held_cards() -> Vec<u32> {
     (0..resources::measured_devices().len() as u32).filter(is_held).collect()
 }
 
-/// Shows a command all cards but the `held` units. Returns the ids by which users know those.
+/// Sets a command's `CUDA_VISIBLE_DEVICES` to all cards except the `held` units. Returns the ids of the hidden cards.
 pub(crate) fn hide_cards(command: &mut Command, held: &[u32]) -> Vec<String> {
     if held.is_empty() {
         return Vec::new();

@@ -46,7 +46,7 @@ declare! {
         pub fault: Option<String> = "FAULT",
         /// `WARNING`: why the GPU may have failed, although it still gets jobs.
         pub warning: Option<String> = "WARNING",
-        /// `FORGOTTEN`: the machine's owner has accepted the loss of the GPU, so it is not shown. It has a `FAULT`.
+        /// `FORGOTTEN`: the GPU is gone and its owner has run `up` since, so tables omit it. It also has a `FAULT`.
         pub is_forgotten: bool = "FORGOTTEN" as Sparse,
         /// `APP`: an instance of an app has the GPU.
         pub has_app: bool = "APP" as Sparse,
