@@ -13,6 +13,7 @@ pub const KNOWN_CARDS_FILE: &str = "gpus.json";
 
 const FORMAT: u64 = 1;
 
+/// A card that the worker has had, identified by its UUID.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct KnownCard {
     pub(super) index: u32,
@@ -21,11 +22,12 @@ pub(super) struct KnownCard {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Content {
+struct KnownCardsFile {
     format: u64,
     cards: Vec<KnownCard>,
 }
 
+/// The saved cards, and the file that holds them.
 pub(super) struct KnownCards {
     path: PathBuf,
     /// The cards that were last saved, or that could not be.
@@ -35,7 +37,7 @@ pub(super) struct KnownCards {
 
 impl KnownCards {
     pub(super) fn load(path: PathBuf) -> KnownCards {
-        let content = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Content>(&bytes).ok());
+        let content = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<KnownCardsFile>(&bytes).ok());
         let cards = content.filter(|content| content.format == FORMAT).map(|content| content.cards);
         KnownCards { path, is_on_disk: cards.is_some(), cards: cards.unwrap_or_default() }
     }
@@ -65,7 +67,7 @@ impl KnownCards {
     }
 
     fn write(&self) -> io::Result<()> {
-        let content = serde_json::to_vec(&Content { format: FORMAT, cards: self.cards.clone() })?;
+        let content = serde_json::to_vec(&KnownCardsFile { format: FORMAT, cards: self.cards.clone() })?;
         mutirao_os::replace(self.path.parent().ok_or(io::ErrorKind::NotFound)?, KNOWN_CARDS_FILE, &content)
     }
 }
