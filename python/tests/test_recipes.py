@@ -1,4 +1,4 @@
-"""Runs the code of docs/machine-learning.md as it is printed there, on two workers.
+"""Runs the Python code of docs/reference/recipes.md as it is printed there, on two workers.
 
 The tests with PyTorch and MLflow run in `.ci/run python-ml`.
 """
@@ -19,7 +19,7 @@ import pytest
 from nodes import PATIENCE, free_port, until
 from test_hosts import kernel_in
 
-PAGE = (Path(__file__).parents[2] / "docs/machine-learning.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/recipes.md").read_text()
 TRAIN, SWEEP, ASK_AND_TELL, PRUNING, MLFLOW = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 
