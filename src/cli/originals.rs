@@ -1,5 +1,5 @@
 //! Compatibility with the options and environment variables of the programs that mutirão is derived from.
-//! `docs/coming-from.md` lists them.
+//! `docs/reference/migrating.md` lists them.
 //!
 //! Masters and workers accept those options, and any variables that are clearly meant for them. Variables with generic
 //! names might be meant for another program, so they only trigger a warning that names our equivalent. None of them

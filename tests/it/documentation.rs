@@ -87,32 +87,28 @@ fn exists(file: &str) -> bool {
     root().join(file).exists() || root().join(format!("{file}.rs")).exists()
 }
 
-/// Parses the options of each command from docs/commands.md. A master's options are listed under `mutirao`. A
-/// command's old spelling gets the options of the new one, plus their old names.
+/// Parses the options of each command from its page in docs/commands. A master's options are also listed under
+/// `mutirao`. A command's old spelling gets the options of the new one, plus their old names.
 fn options() -> BTreeMap<String, BTreeSet<String>> {
     let mut options = BTreeMap::<String, BTreeSet<String>>::new();
-    let mut command = String::new();
-    for line in read(Path::new("docs/commands.md")).lines() {
-        if let Some(heading) = line.strip_prefix("## ") {
-            heading.clone_into(&mut command);
-            let inherited = if heading == "master" { options["mutirao"].clone() } else { BTreeSet::new() };
-            options.insert(command.clone(), inherited);
-        } else if line.starts_with("From [") {
-            let names = line.split('`').nth(1).unwrap_or_default().split(' ');
-            options.entry(command.clone()).or_default().extend(names.map(str::to_owned));
-        } else if let Some(row) = line.strip_prefix("| `") {
-            let quoted: Vec<&str> = row.split('`').step_by(2).collect();
-            if command == "Old spellings" {
-                let new = quoted[1].split(" --").next().unwrap_or_default();
-                let mut all = options.get(new).cloned().unwrap_or_default();
-                all.extend(quoted[2..].iter().map(|name| (*name).to_owned()));
-                all.extend(quoted[1].split(' ').filter(|word| word.starts_with("--")).map(str::to_owned));
-                options.entry(quoted[0].to_owned()).or_default().extend(all);
-                continue;
-            }
-            let names = quoted[0].split([' ', ',', '[', '=']).filter(|name| name.starts_with('-'));
-            options.entry(command.clone()).or_default().extend(names.map(str::to_owned));
-        }
+    for page in pages_in(Path::new("docs/commands")) {
+        let text = read(&page);
+        let Some((command, rest)) = text.strip_prefix("# mutirao ").and_then(|text| text.split_once('\n')) else {
+            continue;
+        };
+        let lines = rest.lines().filter(|line| line.starts_with("| `") || line.starts_with("[Shared options]"));
+        let words = lines.filter_map(|line| line.split('`').nth(1)).flat_map(|code| code.split([' ', ',', '[', '=']));
+        options.insert(command.to_owned(), words.filter(|word| word.starts_with('-')).map(str::to_owned).collect());
+    }
+    options.insert("mutirao".to_owned(), options["master"].clone());
+    let index = read(Path::new("docs/commands/README.md"));
+    for row in index.split_once("## Old spellings").unwrap().1.lines().filter_map(|line| line.strip_prefix("| `")) {
+        let quoted: Vec<&str> = row.split('`').step_by(2).collect();
+        let new = quoted[1].split(" --").next().unwrap_or_default();
+        let mut all = options.get(new).cloned().unwrap_or_default();
+        all.extend(quoted[2..].iter().map(|name| (*name).to_owned()));
+        all.extend(quoted[1].split(' ').filter(|word| word.starts_with("--")).map(str::to_owned));
+        options.entry(quoted[0].to_owned()).or_default().extend(all);
     }
     // `up` also forwards master and worker options, which its help does not list.
     let passed_on = &options["mutirao"] | &options["worker"];
@@ -172,7 +168,7 @@ fn every_command_and_option_in_a_sentence_exists() {
                 in_console = language == "console";
             }
             // The first column of that page contains the commands of other programs.
-            let other_program = text.split_once(" | ").filter(|_| page.ends_with("coming-from.md"));
+            let other_program = text.split_once(" | ").filter(|_| page.ends_with("migrating.md"));
             let text = other_program.map_or(text, |(_, ours)| ours);
             let shown: Vec<&str> = match in_block {
                 // Skip output lines in console blocks, since they may also begin with the word `node`.

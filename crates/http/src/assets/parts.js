@@ -13,7 +13,7 @@ import { addView, repeat } from './views.js';
 /** @typedef {[title: string, cell: (row: Fields) => unknown, look?: string]} Column See `table.list` in views.css. */
 
 const PAUSE_MS = 2000;
-/** The words of docs/concepts.md for the statuses on the wire. */
+/** The words of docs/reference/glossary.md for the statuses on the wire. */
 const STATES = new Map(Object.entries({
   QUEUED: 'waiting', DELAYED: 'waiting', RUNNING: 'running', OK: 'succeeded', NOK: 'failed', BURIED: 'failed', CANCELLED: 'cancelled',
 }));
