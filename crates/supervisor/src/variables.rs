@@ -2,7 +2,7 @@
 //!
 //! Only allowlisted variables and those that the owner names are stored, because others may contain secrets. A
 //! background worker gets no other variables, unless it was set up by release 0.3.0. The allowlist is also in
-//! `docs/labs.md`.
+//! `docs/reference/labs.md`.
 
 use std::env;
 use std::path::Path;
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn the_manual_lists_every_stored_variable() {
-        let manual = include_str!("../../../docs/labs.md");
+        let manual = include_str!("../../../docs/reference/labs.md");
         for name in ALLOWLIST.split(' ').chain(THREAD_VARIABLES) {
             assert!(manual.contains(&format!("`{name}`")), "{name}");
         }

@@ -1,5 +1,5 @@
 //! Circles: groups of labs that all become neighbours of each other, based on a member list signed by the founder. See
-//! `docs/circles.md`.
+//! `docs/reference/labs.md`.
 //!
 //! A lab is identified by the fingerprint of its CA. Times are milliseconds since 1970.
 //!
