@@ -1,9 +1,9 @@
-"""Checks what docs/compatibility.md promises for 0.5.0 in particular. A trial from a later release needs others."""
+"""Checks what the manual promises for 0.6.0 in particular. A trial from a later release needs other checks."""
 
 import json
+import re
 import shutil
 import subprocess
-from functools import partial
 
 from clients import Clients
 from machines import PATIENCE_SECONDS, Failure, program, wait_until
@@ -14,17 +14,15 @@ import os
 import mutirao
 
 def measure(number):
-    return 2 * number, os.urandom(8).hex()
+    with open("table") as table:
+        return 2 * number, table.read(), os.urandom(8).hex()
 
-with mutirao.Executor(batch="stored", update=True, needs=["home"]) as pool:
+with mutirao.Executor(batch="stored", update=True, input=["table"], needs=["home"]) as pool:
     print(list(pool.map(measure, [1, 2])))
 """
-CHECKPOINTED_CALL = """
-import mutirao
-
-with mutirao.Executor(batch="checkpointed", checkpoint="state", needs=["b1"]) as pool:
-    assert pool.submit(lambda: 6 * 7).result() == 42
-"""
+ORIGINAL_NOTES = {"a": "first\n", "b": "second\n"}
+RENAMED_NOTES = {"a.up": "FIRST\n", "b.up": "SECOND\n"}
+RENAME = "tr a-z A-Z < {} > {}.up && rm {}"
 RUIS_JOBS = 3
 
 
@@ -35,7 +33,7 @@ class Promises:
         self.machines, self.losses = clients.machines, clients.losses
         self.laptop = self.machines["laptop"]
         self.stored_results = ""
-        self.checkpointed: subprocess.Popen[bytes] | None = None
+        self.notes = self.laptop.home / "notes"
 
     def _expect(self, condition: object, loss: str) -> None:
         if not condition:
@@ -47,6 +45,7 @@ class Promises:
         place.mkdir(exist_ok=True)
         if not (place / "main.py").exists():
             (place / "main.py").write_text(source)
+            (place / "table").write_text("1,2\n")
         shutil.rmtree(packages, ignore_errors=True)
         shutil.copytree(self.laptop.root / "common" / release / "lib", packages / "lib")
         self.laptop.hand_over(place)
@@ -61,30 +60,45 @@ class Promises:
     def _run_stored_calls(self, release: str) -> str:
         return self._finish_python("stored", self._start_python("stored", STORED_CALLS, release))
 
+    def _change_notes(self, release: str, words: list[str], expected: dict[str, str]) -> None:
+        code = self.laptop.spawn([program(release), *words], "notes", "../asked/notes").wait(PATIENCE_SECONDS)
+        files = {file.name: file.read_text() for file in self.notes.iterdir() if file.is_file()}
+        errors = (self.laptop.home / "asked/notes.log").read_text()[-400:]
+        self._expect(code == 0 and files == expected, f"the {release} {words} exited with {code}, left {files}: {errors}")
+
     def before_the_upgrade(self) -> None:
         self.stored_results = self._run_stored_calls("old")
         self.machines["tablet"].type_in(f"each --needs home true ::: 1..{RUIS_JOBS}")
-        for option in ("--preemptible", "--gpu-memory 1G"):
-            answer = self.laptop.ask(f"submit --batch rejected {option} -- true", "new")
-            self._expect(answer.returncode and not self.laptop.listed("job ls --batch rejected"),
-                         f"an old master was given a job with {option}")
+        self.notes.mkdir()
+        for name, text in ORIGINAL_NOTES.items():
+            (self.notes / name).write_text(text)
+        self.laptop.hand_over(self.notes)
+        options = ["--batch", "notes", "--needs", "home", "--input", ".", "--output", "."]
+        self._change_notes("old", ["each", *options, RENAME, ":::", *ORIGINAL_NOTES], RENAMED_NOTES)
 
     def with_one_old_master(self) -> None:
-        answer = self.machines["alpha"].ask("history --usage")
-        self._expect(answer.returncode == 1 and "beta" in answer.stderr,
-                     f"the usage report exited with {answer.returncode} beside an old master: {answer.stderr}")
+        """The new client undoes what the old one has merged, and the old client reverses that."""
+        self._change_notes("new", ["batch", "undo", "notes"], ORIGINAL_NOTES)
+        self._change_notes("old", ["batch", "undo", "notes", "--redo"], RENAMED_NOTES)
 
     def with_one_old_worker(self) -> None:
         """Both masters are new, and the worker b1 is old."""
-        self.checkpointed = self._start_python("checkpointed", CHECKPOINTED_CALL, "new")
-        jobs = partial(self.laptop.listed, "job ls --batch checkpointed")
-        wait_until("the call with a checkpoint is submitted", jobs)
-        self.machines["beta"].type_in("submit --wait --preemptible --needs b1 -- true")
-        self._expect(not any(job.get("ATTEMPT") for job in jobs()), "an old worker got a call with a checkpoint")
+        words = ["submit", "--project", "--batch", "joined", "--needs", "b1", "--", "sh", "-c", "cat a.up b.up > all"]
+        self._change_notes("new", words, RENAMED_NOTES | {"all": "FIRST\nSECOND\n"})
+        student = self.machines["student"]
+        student.install("new")
+        student.type_in(re.findall(r"join \S+/\S+", self.machines["alpha"].type_in("invite --user eva"))[0])
+        student.type_in("submit --batch sandboxed --needs b1 -- true")
+        self.machines["alpha"].type_in("submit --wait --needs b1 -- true")
+        attempts = [job.get("ATTEMPT", 0) for job in student.listed("job ls --batch sandboxed")]
+        self._expect(attempts == [0], f"beside an old worker, a sandboxed user's job has the attempts {attempts}")
 
     def after_the_upgrade(self) -> None:
-        if self.checkpointed:
-            self._finish_python("checkpointed", self.checkpointed)
+        self._change_notes("new", ["batch", "undo", "joined"], RENAMED_NOTES)
+        self._change_notes("new", ["batch", "undo", "notes"], ORIGINAL_NOTES)
+        student = self.machines["student"]
+        wait_until("the sandboxed user's job runs on the upgraded worker",
+                   lambda: [job["STATUS"] for job in student.listed("job ls --batch sandboxed")] == ["OK"])
         self._expect(self._run_stored_calls("new") == self.stored_results, "calls stored with update=True ran again")
         accounts = json.loads(self.machines["alpha"].type_in("history --usage --by user --json"))["ACCOUNTS"]
         counted = [account["JOBS"] for account in accounts if account["NAME"] == "rui"]
