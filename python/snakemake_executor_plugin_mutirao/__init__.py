@@ -1,4 +1,4 @@
-"""`snakemake --executor mutirao`. Snakemake finds this package by its name; `docs/reference/snakemake.md` describes it.
+"""`snakemake --executor mutirao`. Snakemake finds this package by its name. See `docs/reference/snakemake.md`.
 
 Every start of Snakemake imports this module, so the rest is loaded only when the executor is chosen.
 """
