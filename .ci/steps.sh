@@ -11,7 +11,7 @@ step first runtime "the tests of the runtime that need IPv6, multicast or a disk
 step background build-optimised "the optimised program, and the tests that use it" build_optimised --test={it,slow,root,simulation}
 step background environments "the wheel, and the environments of the Python tests" python_environments
 step background scripts "lints and types of Python and JavaScript" scripts
-step background site "the manual's site: its links, anchors and navigation" site
+step background site "the manual's site: its links, navigation, word limits and search" site
 step background clippy "lints of Rust" clippy
 step background documentation "rustdoc, and names that became public by accident" documentation
 step background library "the library of earlier releases" cargo test --test published
@@ -54,7 +54,7 @@ step all conda "R and another Python from conda-forge, at a neighbour that has n
 step all software "--software with pixi, PyTorch and the Pythons of conda-forge" large_software
 step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
-step all ssh "machines added over SSH, and upgraded from 0.5.0 under load" over_ssh
+step all ssh "machines added over SSH, and upgraded from 0.6.0 under load" over_ssh
 step all nfs "a lab on a real NFS server and two clients, in User-mode Linux" on_nfs
 step all forwarding-mixed "forwarding beside machines with 0.4.0, the last release without it" forwarding b9a1b22d
 step all openapi "/openapi.json, with schemathesis" openapi
@@ -188,8 +188,8 @@ scripts() {
 }
 
 site() {
-    needs python3 python3-venv
-    .ci/site "$work/site"
+    needs nodejs python3 python3-venv
+    .ci/site "$work/site" && node packaging/site/check.mjs "$work/site"
 }
 
 clippy() {
@@ -432,7 +432,7 @@ build_release() {
 }
 
 upgrade() {
-    local previous=432211c6
+    local previous=ee900e75
     needs_namespaces
     PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 python3-venv
     build_programs
@@ -441,7 +441,7 @@ upgrade() {
 }
 
 over_ssh() {
-    local previous=432211c6
+    local previous=ee900e75
     needs_namespaces
     PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 procps openssh-server bindfs tcsh fish
     [ -c /dev/fuse ] || skip "needs FUSE"

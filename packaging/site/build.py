@@ -2,7 +2,8 @@
 
 The pages are written for GitHub and for editors. This script copies them, converts what MkDocs would read differently,
 and adds a page for each source file or directory that they link to. The build fails on a broken link or anchor, on a
-page that the navigation in mkdocs.yml omits, and on anything that a browser would load from another host.
+page that the navigation in mkdocs.yml omits, on pages that exceed their word limit, and on anything that a browser
+would load from another host.
 """
 
 import importlib.metadata
@@ -28,19 +29,28 @@ TOP_LEVEL_PAGES = {
     "examples/study/README.md": "study.md",
 }
 
+LAB_GUIDES = ("tutorial.md", "jobs.md", "software.md", "python.md", "gpus.md", "workflows.md", "labs.md", "how-do-i.md")
+
+# The most words that these pages of docs/ may have together, as `wc -w` counts them.
+WORD_LIMITS = {LAB_GUIDES: 9000, ("contributing/architecture.md",): 4000}
+
 # The weight of a page in search results, by the start of its path in the site. The first match applies.
 SEARCH_WEIGHTS = {
-    "protocol/": 0.05,
-    "contributing/": 0.05,
-    "lessons/pt-BR/": 0.05,
-    "overview.pt-BR.md": 0.1,
-    "changelog.md": 0.1,
-    "compatibility.md": 0.3,
-    "benchmarks.md": 0.3,
-    "commands.md": 0.3,
-    "reference/": 0.5,
-    "": 2.0,
+    "protocol/": 0.2,
+    "contributing/": 0.2,
+    "lessons/pt-BR/": 0.2,
+    "overview.pt-BR.md": 0.2,
+    "changelog.md": 0.3,
+    "compatibility.md": 0.5,
+    "benchmarks.md": 0.5,
+    "commands/": 0.8,
+    "reference/": 0.8,
+    **dict.fromkeys(LAB_GUIDES, 1.5),
+    "": 1.0,
 }
+
+# The theme scores a page's introduction up to 2.5 times higher than its sections, which would hide the answer.
+INTRODUCTION_WEIGHT = 0.4
 
 FENCE = re.compile(r"( *)(`{3,})(\w*).*")
 LIST_ITEM = re.compile(r"(?:[-*]|\d+\.) ")
@@ -134,6 +144,15 @@ class Pages:
         return "\n".join(lines) + "\n"
 
 
+def reweighted(search_index: str) -> str:
+    """Returns the search index with `INTRODUCTION_WEIGHT` applied."""
+    index = json.loads(search_index)
+    for entry in index["docs"]:
+        if "#" not in entry["location"]:
+            entry["boost"] *= INTRODUCTION_WEIGHT
+    return json.dumps(index, separators=(",", ":"))
+
+
 def finish_assets(site: Path) -> None:
     """Makes the search work from disk, and removes the theme's files that the site never loads."""
     assets = site / "assets"
@@ -142,8 +161,10 @@ def finish_assets(site: Path) -> None:
     code = json.dumps(worker.read_text(encoding="utf-8"))
     adapter = (HERE / "search.js").read_text(encoding="utf-8").replace('"SEARCH_WORKER_CODE"', code)
     (assets / "search.js").write_text(adapter, encoding="utf-8")
+    index_file = site / "search/search_index.json"
+    index = reweighted(index_file.read_text(encoding="utf-8"))
+    index_file.write_text(index, encoding="utf-8")
     # From disk, the theme loads the index as a script, because browsers do not let it fetch a file.
-    index = (site / "search/search_index.json").read_text(encoding="utf-8")
     (site / "search/search_index.js").write_text(f"var __index = {index}", encoding="utf-8")
     shutil.copy(HERE / "manual.css", assets)
 
@@ -164,6 +185,15 @@ def remote_resources(site: Path) -> list[str]:
     ]
 
 
+def exceeded_word_limits() -> list[str]:
+    errors = []
+    for pages, limit in WORD_LIMITS.items():
+        words = sum(len((ROOT / "docs" / page).read_text(encoding="utf-8").split()) for page in pages)
+        if words > limit:
+            errors.append(f"{' + '.join(pages)}: {words} words, but the limit is {limit}. Shorten or move some text.")
+    return errors
+
+
 def build(work: Path) -> list[str]:
     """Builds the site in `work`/site, and returns the errors."""
     shutil.copy(HERE / "mkdocs.yml", work)
@@ -176,7 +206,7 @@ def build(work: Path) -> list[str]:
     if subprocess.run([sys.executable, "-m", "mkdocs", "build", "--strict"], cwd=work).returncode != 0:
         return ["MkDocs failed. Fix the links above, or add new pages to the navigation in packaging/site/mkdocs.yml."]
     finish_assets(work / "site")
-    return remote_resources(work / "site")
+    return remote_resources(work / "site") + exceeded_word_limits()
 
 
 def main() -> None:

@@ -21,10 +21,10 @@ plugins:
   - search:
       # Hyphens separate words, except inside an option such as --output-dir.
       separator: '[\s,:;!=\[\]()"`/]+|(?<!--\w[\w-]*)-|\.(?!\d)|&[lg]t;'
-      # Queries match prefixes, so with a stemmer, "upgrade" would not find "upgrad".
-      pipeline: [trimmer, stopWordFilter]
+      # search.js supplies the stop words and the stemmer.
+      pipeline: [trimmer, stopWordFilter, stemmer]
       # The default of 1000 would let any heading outweigh the weights of pages in build.py.
-      fields: {title: {boost: 30}}
+      fields: {title: {boost: 3}}
 
 markdown_extensions:
   - tables
@@ -41,47 +41,32 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# Pages that show a source file or a directory to which the manual links.
-not_in_nav: /source/
+# Pages that show a source file or a directory to which the manual links, and those that the index of commands lists.
+not_in_nav: |
+  /source/
+  /commands/
 
 # Paths are relative to docs/. `TOP_LEVEL_PAGES` in build.py names the pages that are elsewhere in the repository.
 nav:
   - Guides:
       - README.md
-      - Getting started:
-          - Overview and installation: overview.md
+      - Overview and installation: overview.md
+      - Português: overview.pt-BR.md
+      - Labs:
           - Tutorial: tutorial.md
-          - concepts.md
-          - Example study: study.md
-          - coming-from.md
-          - troubleshooting.md
-          - Português: overview.pt-BR.md
-      - Running jobs:
-          - project.md
           - jobs.md
-          - gpus.md
-          - preemption.md
-          - each.md
-          - terminal.md
-          - update.md
-          - undo.md
           - software.md
-          - conda.md
           - python.md
-          - machine-learning.md
-          - snakemake.md
-          - recipes.md
-      - Machines and labs:
+          - gpus.md
+          - workflows.md
           - labs.md
-          - circles.md
-          - slurm.md
-          - lending.md
-          - confinement.md
+          - how-do-i.md
+          - Example study: study.md
       - Administration:
           - operations.md
           - monitoring.md
-          - usage.md
           - security.md
+          - upgrading.md
           - compatibility.md
           - changelog.md
       - Services and APIs:
@@ -117,22 +102,37 @@ nav:
           - lessons/pt-BR/sprint-4.md
           - lessons/pt-BR/demo.md
   - Reference:
-      - commands.md
+      - Commands: commands/README.md
+      - reference/glossary.md
+      - reference/errors.md
+      - reference/migrating.md
       - platforms.md
       - benchmarks.md
-      - Rules and limits:
+      - Running jobs:
           - Jobs: reference/jobs.md
           - Batches, files and pipelines: reference/each.md
+          - Projects: reference/project.md
           - Incremental runs: reference/update.md
+          - Undo: reference/undo.md
+          - Job environment: reference/environment.md
+          - Software: reference/software.md
           - Python: reference/python.md
-          - Labs and circles: reference/labs.md
+          - GPUs and preemption: reference/gpus.md
           - Slurm: reference/slurm.md
+          - Snakemake: reference/snakemake.md
+          - Recipes: reference/recipes.md
+      - Sharing machines:
+          - Labs and circles: reference/labs.md
           - Lending: reference/lending.md
           - Sandbox: reference/confinement.md
+      - Administration:
           - Operations: reference/operations.md
           - Monitoring: reference/monitoring.md
+          - Metrics: reference/metrics.md
           - Notifications: reference/events.md
+          - Usage reports: reference/usage.md
           - Security: reference/security.md
+      - Services and APIs:
           - Cluster coordination: reference/cluster.md
           - Services: reference/services.md
           - Apps: reference/apps.md
