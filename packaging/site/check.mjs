@@ -13,7 +13,7 @@ import { createContext, runInContext } from "node:vm";
 const QUESTIONS = [
   ["cancel all jobs", /job cancel --all/],
   ["refer to the last job without typing its id", /last\b.{0,30} your latest job/],
-  ["print output of failed tasks only", /job show .*job ls .*--status failed/],
+  ["print output of failed tasks only", /--status failed.*job show/],
   ["run a task on a specific worker", /--has .*--needs/],
   ["give a job a name", /submit --batch \w+ --/],
   ["schedule a job to start at a certain time", /--delay/],
