@@ -108,6 +108,10 @@ impl UndoArgs {
                 report.targets.iter().for_each(|id| saved.set_undone(id, !self.redo));
                 return Ok(self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print());
             }
+            Err(UndoError::NoRecord(Some(dir))) if std::env::current_dir().is_ok_and(|here| here == dir) => {
+                "its files were saved in an earlier directory at this path; if you have renamed that, undo it there"
+                    .to_owned()
+            }
             Err(UndoError::NoRecord(Some(dir))) => {
                 format!("its files were saved by a command run in {dir:?}; repeat the undo in that directory")
             }

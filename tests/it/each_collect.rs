@@ -95,6 +95,17 @@ fn edits_and_undo_follow_a_renamed_project_but_not_its_copy() {
 }
 
 #[test]
+fn edits_and_undo_survive_restoring_the_project_and_the_state_from_a_backup() {
+    let ana = project();
+    let each = "node each --batch r --input . --output . 'sh edit {}' ::: a b";
+    ana.fails(&format!("cd p; echo bad > b; {each}"), "1 failed");
+    ana.ok("node down; for dir in p .local; do mv $dir lost; cp -a lost $dir; rm -r lost; done; node up");
+    assert_eq!(ana.ok(&format!("cd p; echo 2 > b; {each} 2>/dev/null; cat a b")), "1\nx\n2\nx");
+    assert_eq!(ana.ok("cd p; node batch undo r >/dev/null; cat a b"), "1\n2");
+    ana.fails("mv p q; mkdir p; cd p; node batch undo r", "an earlier directory at this path");
+}
+
+#[test]
 fn an_update_knows_its_outputs_and_links_after_a_rename() {
     let ana = project();
     let update = "node each --batch u --update --input edit --output out/{} 'echo {} > out/{}' :::";

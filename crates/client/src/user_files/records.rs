@@ -4,7 +4,8 @@
 //! A directory is known by its inode and creation time, which a rename keeps and a copy does not. When it turns up
 //! under a new path, the paths in its records are rewritten once. Without a creation time, an inode could be a reused
 //! one, so the directory is known only by its path. So is one whose records release 0.6.0 wrote, until its next
-//! command.
+//! command. If the state directory is itself a copy, as in a home that was restored from a backup, the recorded ids are
+//! those of the originals, so each directory gets the records of its path.
 //!
 //! The known directories are JSON lines in the file `directories` of the state directory.
 
@@ -38,6 +39,8 @@ struct KnownDirectory {
     name: String,
     path: StoredPath,
     id: DirectoryId,
+    /// The id of the state directory when this line was written.
+    state: Option<DirectoryId>,
 }
 
 /// The old and the new path of a directory.
@@ -59,7 +62,7 @@ pub(crate) fn name_of(directory: &Path) -> String {
     }
     let mut registry = Registry::open();
     let name = registry.find_with_ancestors(directory).unwrap_or_else(|| registry.add(directory, id));
-    found.push(KnownDirectory { name: name.clone(), path: directory.into(), id });
+    found.push(registry.line(&name, directory, id));
     name
 }
 
@@ -113,6 +116,8 @@ struct Registry {
     /// `None` if the state directory cannot be written.
     file: Option<(Journal, PathBuf)>,
     known: BTreeMap<String, KnownDirectory>,
+    /// The state directory and its id.
+    state: Option<(PathBuf, DirectoryId)>,
 }
 
 impl Registry {
@@ -126,7 +131,17 @@ impl Registry {
             }
             None => path.and_then(|path| File::open(path).ok()).map(|file| read(&file)).unwrap_or_default(),
         };
-        Registry { file, known }
+        let state = state_directory().ok().and_then(|path| DirectoryId::at(&path).map(|id| (path, id)));
+        Registry { file, known, state }
+    }
+
+    fn line(&self, name: &str, path: &Path, id: DirectoryId) -> KnownDirectory {
+        KnownDirectory { name: name.to_owned(), path: path.into(), id, state: self.state.as_ref().map(|(_, id)| *id) }
+    }
+
+    /// Whether this line was written in a state directory of which the present one is a copy.
+    fn is_copied(&self, known: &KnownDirectory) -> bool {
+        known.state.zip(self.state.as_ref()).is_some_and(|(then, (path, now))| !then.has_become(*now, path))
     }
 
     fn find_with_ancestors(&mut self, path: &Path) -> Option<String> {
@@ -142,15 +157,17 @@ impl Registry {
         let is_here = |known: &&KnownDirectory| *known.path == *path && known.id.has_become(id, path);
         // A bind mount or a snapshot shows the id at a second path, while the directory is still at the first.
         let was_moved = |known: &&KnownDirectory| known.id == id && !is_at(id, &known.path);
-        let known = self.known.values().find(is_here).or_else(|| self.known.values().find(was_moved))?.clone();
+        let same = self.known.values().find(is_here).or_else(|| self.known.values().find(was_moved));
+        let latest_here = self.known.values().filter(|known| *known.path == *path).max_by_key(|known| known.id.created);
+        let known = same.or(latest_here.filter(|known| self.is_copied(known)))?.clone();
         let name = known.name.clone();
         let step = DirectoryMove { from: &known.path, to: path };
         if step.from == step.to {
-            if known.id != id {
-                self.store(KnownDirectory { id, ..known });
+            if known.id != id || self.is_copied(&known) {
+                self.store(self.line(&name, path, id));
             }
         } else if step.rewrite_records(&name).is_ok() {
-            self.store(KnownDirectory { name: name.clone(), path: path.into(), id });
+            self.store(self.line(&name, path, id));
             let below = self.known.values().filter(|other| other.name != name && other.path.starts_with(step.from));
             for inner in Vec::from_iter(below.map(|other| step.apply(&other.path))) {
                 self.find(&inner);
@@ -165,7 +182,7 @@ impl Registry {
         if self.known.contains_key(&name) {
             name = json_lines::name_for(&path.join(format!("{}-{}", id.inode, id.created)));
         }
-        self.store(KnownDirectory { name: name.clone(), path: path.into(), id });
+        self.store(self.line(&name, path, id));
         name
     }
 
