@@ -1,5 +1,5 @@
-//! Generates the command reference `docs/commands.md` and the launcher's word list from the parser's definitions. Tests
-//! check that both files are up to date.
+//! Generates the command reference, which has a page for each command in `docs/commands`, and the launcher's word list
+//! from the parser's definitions. Tests check that these files are up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,6 +8,8 @@ use std::path::Path;
 
 use clap::{Arg, Command};
 use mutirao_cli_support::ProgramName;
+use mutirao_lab::roster::MemberRole;
+use mutirao_supervisor::machine::{MachineConfig, NEW_MASTER_OPTION};
 
 use super::old_spellings::{OptionChange, SPELLINGS};
 use super::{credentials, exit, help};
@@ -15,25 +17,24 @@ use super::{credentials, exit, help};
 /// If this variable is set, the test writes the page instead of comparing it.
 const WRITE_VARIABLE: &str = "MUTIRAO_WRITE_COMMANDS";
 
+const DIRECTORY: &str = "docs/commands";
+
 const INTRODUCTION: &str = "\
 # Commands
 
-Every command, option, default and exit code. `node` and `mutirao` accept the same ones; `mutirao help COMMAND` shows them in a terminal.
-This page is generated from the program's source. An option shared by several commands is described once, and the others link to it.
-
-The defaults shown apply to standalone masters and workers. [A lab](labs.md) overrides some of them.
+Each command has a page with its options and their defaults, generated from the program's source. `mutirao help COMMAND` shows the same in a terminal.
+`node` accepts the same commands. Without a command, both start a [master](master.md).
 
 ";
 
-const SHARED_HEADING: &str = "Shared options";
+const SHARED_NOTE: &str = "\
+On a machine in a lab, commands find the master and their credentials without these options.
+Command-line credentials take precedence, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.
+
+";
 
 /// The options, other than credentials, shared by most commands that contact a node.
 const COMMON_OPTIONS: [&str; 3] = ["to", "timeout", "json"];
-
-/// Maps an option's table row to the section that describes it.
-type SectionsByRow = BTreeMap<String, String>;
-
-const TABLE_HEADER: &str = "| argument or option | environment | default | meaning |\n|---|---|---|---|\n";
 
 const SOURCES: &str = "\
 ## Configuration file
@@ -71,7 +72,7 @@ With `--output json` a master or worker writes one JSON object on each line of s
 `cpu_threshold`. Each of `nodes` has `server_id`, `host`, `port`, `last_seen` (seconds since 1970), `status`, `name`, `role`, `group`, `rtt_ms`,
 `load`, `score`, `learnt` and `reason`.
 
-With `--json`, commands that query a node print its raw responses; [protocol.md](../protocol.md) describes them. `mutirao submit --file FILE
+With `--json`, commands that query a node print its raw responses; [protocol.md](../../protocol.md) describes them. `mutirao submit --file FILE
 --wait` writes an object for each job, in order of completion:
 
 | field | |
@@ -104,40 +105,62 @@ that differs from the new one. `member group`, `member masters` and `member work
 |---|---|---|
 ";
 
-/// Generates the page.
-fn page() -> String {
-    let mut command = super::command(ProgramName::Mutirao);
+/// A row of a table of options, as Markdown.
+#[derive(Debug, PartialEq)]
+struct OptionRow {
+    name: String,
+    variable: String,
+    default: String,
+    meaning: String,
+}
+
+/// Generates all pages, by file name.
+fn pages() -> BTreeMap<String, String> {
+    let mut program = super::command(ProgramName::Mutirao);
     // Arguments can only be printed after the definitions are built.
-    command.build();
-    let mut page = INTRODUCTION.to_owned();
-    page += "| command | what it does |\n|---|---|\n| [`mutirao`](#mutirao) | Start a master |\n";
-    for (path, command) in subcommands("", &command) {
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        let _ = writeln!(page, "| [`mutirao {path}`](#{}) | {} |", anchor(&path), cell(&about));
+    program.build();
+    let shared = shared_options(&program);
+    let mut pages = BTreeMap::from([("README.md".to_owned(), index(&program, &shared))]);
+    for (path, command) in subcommands("", &program) {
+        pages.insert(file_name(&path), command_page(&path, command, &shared));
     }
-    let mut described = SectionsByRow::new();
-    page += &shared_options(&command, &mut described);
-    page += "## mutirao\n\nStarts a master.\n\n```text\nmutirao [OPTIONS]\n```\n\n";
-    page += &options("mutirao", &command, &mut described);
-    for (path, command) in subcommands("", &command) {
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        let usage = command.clone().render_usage().to_string();
-        let _ = write!(page, "## {path}\n\n{about}.\n\n```text\n{}\n```\n\n", usage.trim_start_matches("Usage: "));
-        page += &if path == "master" {
-            "Accepts the same options as [`mutirao`](#mutirao).\n\n".to_owned()
-        } else {
-            options(&path, command, &mut described)
-        };
-        if let Some(help) = command.get_after_long_help() {
-            let _ = write!(page, "```text\n{}\n```\n\n", help.to_string().trim_end());
-        }
-    }
-    page += SOURCES;
+    pages
+}
+
+fn index(program: &Command, shared: &[OptionRow]) -> String {
+    let mut page = format!("{INTRODUCTION}{}", subcommand_table("", program));
+    page += &format!("## Shared options\n\n{}{SHARED_NOTE}{SOURCES}", option_table(shared));
     page += "| code | meaning |\n|---|---|\n";
     for (code, meaning) in exit::all().iter() {
         page += &format!("| {code} | {meaning} |\n");
     }
     page + EXIT_CODE_NOTES + &old_spellings()
+}
+
+fn command_page(path: &str, command: &Command, shared: &[OptionRow]) -> String {
+    let usage = command.clone().render_usage().to_string();
+    let usage = usage.trim_start_matches("Usage: ").replace("\n       ", "\n");
+    let mut page = format!("# mutirao {path}\n\n{}.\n\n```text\n{usage}\n```\n\n", about(command));
+    if let Some(help) = command.get_after_long_help() {
+        let _ = write!(page, "```text\n{}\n```\n\n", help.to_string().trim_end());
+    }
+    page += &subcommand_table(&format!("{path} "), command);
+    page += &options(path, command, shared);
+    format!("{}\n", page.trim_end())
+}
+
+fn about(command: &Command) -> String {
+    command.get_about().map(ToString::to_string).unwrap_or_default()
+}
+
+/// Lists the direct subcommands of a command, if it has any.
+fn subcommand_table(prefix: &str, command: &Command) -> String {
+    let mut rows = String::new();
+    for command in help::visible_subcommands(command) {
+        let path = format!("{prefix}{}", command.get_name());
+        let _ = writeln!(rows, "| [`mutirao {path}`]({}) | {} |", file_name(&path), cell(&about(command)));
+    }
+    if rows.is_empty() { rows } else { format!("| command | what it does |\n|---|---|\n{rows}\n") }
 }
 
 /// All subcommands of a command, each with its path.
@@ -150,60 +173,81 @@ fn subcommands<'a>(path: &str, command: &'a Command) -> Vec<(String, &'a Command
     each.collect()
 }
 
-fn anchor(heading: &str) -> String {
-    heading.to_lowercase().replace(' ', "-")
+fn file_name(path: &str) -> String {
+    format!("{}.md", path.replace(' ', "-"))
 }
 
-/// Renders the section on shared options, using the definitions of `batch ls`.
-fn shared_options(program: &Command, described: &mut SectionsByRow) -> String {
+/// The options that most commands share, as `batch ls` defines them.
+fn shared_options(program: &Command) -> Vec<OptionRow> {
     let typical = program.find_subcommand("batch").unwrap().find_subcommand("ls").unwrap();
     let is_shared = |arg: &&Arg| {
         arg.get_help_heading() == Some(credentials::HEADING)
             || COMMON_OPTIONS.contains(&arg.get_long().unwrap_or_default())
     };
-    let rows: Vec<String> = typical.get_arguments().filter(is_shared).map(row).collect();
-    described.extend(rows.iter().map(|row| (row.clone(), SHARED_HEADING.to_owned())));
-    format!(
-        "\n## {SHARED_HEADING}\n\n{TABLE_HEADER}{}\nOn a machine in a lab, commands find the master and their credentials without these options. \
-         Command-line credentials take precedence, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n",
-        rows.concat()
-    )
+    typical.get_arguments().filter(is_shared).map(row).collect()
 }
 
-/// Renders a command's arguments and options, with one table per heading. Options described in an earlier section are
-/// only listed by name.
-fn options(path: &str, command: &Command, described: &mut SectionsByRow) -> String {
+/// The values that `up` gives to a node's options unless the user sets them, by option name.
+fn lab_defaults(node: MemberRole) -> BTreeMap<String, String> {
+    let options = MachineConfig::default().node_options(node);
+    let mut pairs = Vec::from_iter(options.iter().filter_map(|option| option.strip_prefix("--")?.split_once('=')));
+    // The name differs from machine to machine.
+    pairs.retain(|(name, _)| *name != "name");
+    if node == MemberRole::Master {
+        pairs.push(NEW_MASTER_OPTION);
+    }
+    pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
+/// Renders a command's arguments and options, with one table per heading. Shared options are only listed by name.
+fn options(path: &str, command: &Command, shared: &[OptionRow]) -> String {
     let is_shown = |arg: &&Arg| !arg.is_hide_set() && !["help", "version"].contains(&arg.get_id().as_str());
-    let mut tables: Vec<(Option<&str>, String)> = Vec::new();
-    let mut elsewhere = BTreeMap::<String, Vec<String>>::new();
+    let in_lab = lab_defaults(if path == "worker" { MemberRole::Worker } else { MemberRole::Master });
+    let mut tables: Vec<(&str, Vec<OptionRow>)> = Vec::new();
+    let mut shared_names = Vec::new();
     for arg in command.get_arguments().filter(is_shown) {
-        let row = row(arg);
-        if let Some(name) = arg.get_long() {
-            let section = described.entry(row.clone()).or_insert_with(|| path.to_owned());
-            if section != path {
-                elsewhere.entry(section.clone()).or_default().push(format!("--{name}"));
-                continue;
-            }
+        let mut row = row(arg);
+        let name = arg.get_long().unwrap_or_default();
+        if shared.contains(&row) {
+            shared_names.push(format!("--{name}"));
+            continue;
         }
-        match tables.iter_mut().find(|(heading, _)| *heading == arg.get_help_heading()) {
-            Some((_, rows)) => *rows += &row,
-            None => tables.push((arg.get_help_heading(), row)),
+        let is_node_option = ["master", "worker"].contains(&path) || row.default == format!("the master's --{name}");
+        if is_node_option && let Some(value) = in_lab.get(name) {
+            let otherwise = if row.default.is_empty() { "false" } else { &row.default };
+            row.default = format!("{value} in a lab; otherwise {otherwise}");
+        }
+        let heading = arg.get_help_heading().unwrap_or("Options");
+        match tables.iter_mut().find(|(other, _)| *other == heading) {
+            Some((_, rows)) => rows.push(row),
+            None => tables.push((heading, vec![row])),
         }
     }
     let mut text = String::new();
     for (heading, rows) in tables {
-        if let Some(heading) = heading {
-            let _ = write!(text, "**{heading}**\n\n");
-        }
-        let _ = writeln!(text, "{TABLE_HEADER}{rows}");
+        let _ = write!(text, "## {heading}\n\n{}", option_table(&rows));
     }
-    for (section, names) in elsewhere {
-        let _ = write!(text, "From [{section}](#{}): `{}`\n\n", anchor(&section), names.join(" "));
+    if !shared_names.is_empty() {
+        let _ = writeln!(text, "[Shared options](README.md#shared-options): `{}`", shared_names.join(" "));
     }
     text
 }
 
-fn row(arg: &Arg) -> String {
+/// Renders a table without the columns that would be empty.
+fn option_table(rows: &[OptionRow]) -> String {
+    let column = |title, field: fn(&OptionRow) -> &str| [title].into_iter().chain(rows.iter().map(field)).collect();
+    let mut columns: Vec<Vec<&str>> = vec![
+        column("option", |row| &row.name),
+        column("meaning", |row| &row.meaning),
+        column("default", |row| &row.default),
+        column("environment", |row| &row.variable),
+    ];
+    columns.retain(|cells| cells[1..].iter().any(|cell| !cell.is_empty()));
+    let line = |index: usize| format!("| {} |\n", Vec::from_iter(columns.iter().map(|cells| cells[index])).join(" | "));
+    format!("{}{}|\n{}\n", line(0), "|---".repeat(columns.len()), String::from_iter((1..=rows.len()).map(line)))
+}
+
+fn row(arg: &Arg) -> OptionRow {
     let variable = arg.get_env().map(|name| format!("`{}`", name.to_string_lossy())).unwrap_or_default();
     let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
     let (mut meaning, mut default) = match help.split_once(" [default") {
@@ -233,7 +277,12 @@ fn row(arg: &Arg) -> String {
     if !values.is_empty() {
         let _ = write!(meaning, ": {}", values.join(", "));
     }
-    format!("| `{}` | {variable} | {} | {} |\n", cell(&arg.to_string()), cell(&default), cell(&meaning))
+    OptionRow {
+        name: format!("`{}`", cell(&arg.to_string())),
+        variable,
+        default: cell(&default),
+        meaning: cell(&meaning),
+    }
 }
 
 /// Escapes text for a table cell.
@@ -259,22 +308,34 @@ fn old_spellings() -> String {
 }
 
 #[test]
-fn the_page_matches_the_definitions() {
-    compare("docs/commands.md", &page());
+fn the_pages_match_the_definitions() {
+    let pages = pages();
+    for (name, page) in &pages {
+        compare(&format!("{DIRECTORY}/{name}"), page);
+    }
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(DIRECTORY)).unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        assert!(pages.contains_key(&name), "{DIRECTORY}/{name} belongs to no command; delete it");
+    }
 }
 
 #[test]
-fn no_option_is_described_twice() {
-    let mut seen = BTreeSet::new();
-    for row in page().lines().filter(|line| line.starts_with("| `--")) {
-        assert!(seen.insert(row.to_owned()), "{row}");
+fn a_default_that_differs_in_a_lab_is_shown_first() {
+    let pages = pages();
+    for (page, default) in [
+        ("master.md", "| none in a lab; otherwise 10m |"),
+        ("master.md", "| 1T in a lab; otherwise 1G |"),
+        ("worker.md", "| true in a lab; otherwise false |"),
+        ("each.md", "| none in a lab; otherwise the master's --job-timeout |"),
+    ] {
+        assert!(pages[page].contains(default), "{page}: {default}");
     }
 }
 
 #[test]
 fn text_after_a_default_is_part_of_the_description() {
-    let arg = Arg::new("keep").long("keep").num_args(0).help("Workers to keep [default: 1]. Only whole ones");
-    assert_eq!(row(&arg), "| `--keep` |  | 1 | Workers to keep. Only whole ones |\n");
+    let row = row(&Arg::new("keep").long("keep").num_args(0).help("Workers to keep [default: 1]. Only whole ones"));
+    assert_eq!([row.default, row.meaning], ["1", "Workers to keep. Only whole ones"]);
 }
 
 #[test]

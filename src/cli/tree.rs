@@ -1,6 +1,6 @@
 //! Declares the command tree, and dispatches each command to its implementation.
 //!
-//! The help, completions, man page, `docs/commands.md` and the launcher's word list are all generated from this
+//! The help, completions, man page, `docs/commands` and the launcher's word list are all generated from this
 //! declaration. A top-level command is either a frequently used verb or a noun, and nouns share the same subcommands:
 //! `ls`, `show`, `set`, `run`, `rm`. Former names are in [`super::old_spellings`].
 

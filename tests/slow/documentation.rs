@@ -12,7 +12,7 @@
 //!
 //! A block preceded by `<!-- tested by FILE, FILE -->` or `<!-- untested: REASON -->` is skipped. For those blocks, and
 //! for commands and options in prose and tables, `tests/it/documentation.rs` only checks the names against the
-//! generated docs/commands.md.
+//! generated pages in docs/commands.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -178,6 +178,8 @@ fn is_long_running(command: &str) -> bool {
 /// The state of one page: its own directory, and the nodes and workers that it has started.
 struct PageSession {
     directory: tempfile::TempDir,
+    /// Where commands run: `directory`, until a line `cd PATH` changes it.
+    current: PathBuf,
     /// The address of the node for commands that have no `--to`.
     default_address: String,
     /// Whether a lab is up. Commands then get no `NODE_TO`, so that they find its master by themselves.
@@ -200,6 +202,7 @@ impl PageSession {
         symlink(root().join("examples"), directory.path().join("examples")).expect("a new link");
         fs::copy(root().join("Cargo.toml"), directory.path().join("Cargo.toml")).expect("a new file");
         PageSession {
+            current: directory.path().to_owned(),
             directory,
             default_address: default_address.to_owned(),
             has_lab: false,
@@ -229,12 +232,16 @@ impl PageSession {
         if runs(line, "down") {
             self.has_lab = false;
         }
-        shell.env("XDG_STATE_HOME", self.directory.path().join("state")).current_dir(self.directory.path());
+        shell.env("XDG_STATE_HOME", self.directory.path().join("state")).current_dir(&self.current);
         shell
     }
 
     fn run(&mut self, page: &Path, shown: &DocumentedCommand) {
         let what = format!("{}:{}: `{}`", page.display(), shown.line, shown.command);
+        if let Some(path) = shown.command.strip_prefix("cd ").filter(|path| !path.contains(' ')) {
+            self.current.push(path);
+            return assert!(self.current.is_dir(), "{what}: no such directory");
+        }
         if runs(&shown.command, "up") && !self.has_lab {
             self.stop_all();
         }

@@ -1,4 +1,4 @@
-//! The metrics of a node in the Prometheus text format. `docs/monitoring.md` describes them.
+//! The metrics of a node in the Prometheus text format. `docs/reference/metrics.md` is generated from them.
 //!
 //! Recording only increments integers, and allocates only on the first use of a route, status or error code. The core's
 //! state is read at scrape time. The event loop records metrics at these points:
@@ -147,7 +147,11 @@ impl Metrics {
         add_node(&mut page, node, &statistics, now);
         page.scalar("connections", "Open inbound connections.", Gauge(connections as u64));
         if let Some(free) = self.free_bytes {
-            page.scalar("disk_free_bytes", "Free space on the disk of the state directory.", Gauge(free));
+            page.scalar(
+                "disk_free_bytes",
+                "Free space on the disk of the state directory; not on Windows.",
+                Gauge(free),
+            );
         }
         self.add_traffic(&mut page);
         self.add_http(&mut page);
@@ -174,13 +178,13 @@ impl Metrics {
     fn add_traffic(&self, page: &mut MetricsPage) {
         let delay = Durations(self.loop_delay.clone().into());
         page.scalar("event_loop_delay_seconds", "How late this node's timers fired.", delay);
-        page.scalar("lines_received", "Lines received.", Counter(self.lines_received));
-        page.scalar("lines_sent", "Lines sent.", Counter(self.lines_sent));
+        page.scalar("lines_received", "Messages received in the line protocol.", Counter(self.lines_received));
+        page.scalar("lines_sent", "Messages sent in the line protocol.", Counter(self.lines_sent));
         let errors = page.metric("errors", "Error answers sent.");
         for (code, count) in self.errors.iter() {
             errors.add(&[("code", code.as_str())], Counter(count));
         }
-        let events = page.metric("events", "Events on this node.");
+        let events = page.metric("events", "Events on this node, except those of finished jobs and of apps.");
         // The core omits most JOB_ENDED events when there are no subscribers, so their count would be wrong.
         for kind in EventKind::ALL.into_iter().filter(|kind| *kind != EventKind::JobEnded) {
             events.add(&[("event", kind.as_str())], self.event_count(kind));
@@ -200,7 +204,10 @@ impl Metrics {
         for ((path, status), count) in counts {
             requests.add(&[("route", path), ("code", &status.to_string())], Counter(count));
         }
-        let durations = page.metric("http_request_duration_seconds", "Time from an HTTP request to its response.");
+        let durations = page.metric(
+            "http_request_duration_seconds",
+            "Time to answer an HTTP request, including any wait that it asked for.",
+        );
         for (path, histogram) in took {
             durations.add(&[("route", path)], Durations(histogram));
         }
@@ -263,13 +270,14 @@ fn add_node(page: &mut MetricsPage, node: CoreView<'_>, statistics: &Statistics,
     page.scalar("load_cpu_ratio", "CPU use of the whole machine.", Ratio(load.cpu));
     page.scalar("load_memory_ratio", "Memory use of the whole machine.", Ratio(load.memory));
     page.scalar("load_pending_jobs", "Jobs that wait for a worker.", Gauge(load.pending));
-    page.scalar("load_running_jobs", "Jobs that run.", Gauge(load.running));
+    page.scalar("load_running_jobs", "Running jobs.", Gauge(load.running));
     page.scalar("load_saturated", "1 if this node is overloaded.", Gauge(load.saturated.into()));
     page.scalar("heartbeats", "Heartbeats answered.", Counter(statistics.heartbeats));
     let registry = node.registry(now);
     let notes = node.registry_notes(now);
     // Alert rules watch TIMEOUT, so a peer that has stopped cleanly stays LEFT here.
-    let peers = page.metric("peers", "Nodes in the registry.");
+    let peers =
+        page.metric("peers", "Nodes in the registry. One that has stopped cleanly stays LEFT, and raises no alert.");
     for status in Status::ALL {
         let count = registry.iter().filter(|peer| notes.status_for_alerts(peer) == status).count();
         peers.add(&[("status", status.as_str())], Gauge(count as u64));

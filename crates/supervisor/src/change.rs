@@ -24,7 +24,7 @@ use mutirao_os::PROGRAM;
 use mutirao_store::PlaintextLeftovers;
 use mutirao_wire::Address;
 
-use crate::machine::MachineConfig;
+use crate::machine::{MachineConfig, NEW_MASTER_OPTION};
 use crate::readiness::{self, NotReady};
 use crate::{CliHooks, SUPERVISOR, autostart, clones, gpus, launch, lifetime, slurm, variables, waiting};
 
@@ -80,9 +80,8 @@ impl MachineChange {
     pub fn complete(&mut self) -> LabResult<()> {
         let MachineChange { home, before, after, .. } = self;
         if after.role == MemberRole::Master && !(before.exists() && before.role == MemberRole::Master) {
-            // Store this limit in each new master's options. Changing the built-in default would also affect masters
-            // that were set up by an earlier release.
-            after.master.entry("max-file-bytes".to_owned()).or_insert(vec!["1T".to_owned()]);
+            let (option, value) = NEW_MASTER_OPTION;
+            after.master.entry(option.to_owned()).or_insert(vec![value.to_owned()]);
         }
         after.only_stored_variables |= !before.exists();
         if !after.exists() {

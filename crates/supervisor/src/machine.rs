@@ -25,6 +25,10 @@ pub type OptionValues = SortedMap<String, Vec<String>>;
 
 const MASTER_DEFAULTS: [(&str, &str); 3] = [("host", "0.0.0.0"), ("job-timeout", "none"), ("keep-for", "30d")];
 
+/// An option and its value, which is stored with each new master. As one of the defaults above, it would also change
+/// masters that were set up by an earlier release.
+pub const NEW_MASTER_OPTION: (&str, &str) = ("max-file-bytes", "1T");
+
 /// Name prefixes of container and virtual machine bridge interfaces, whose addresses are listed last.
 const BRIDGE_PREFIXES: [&str; 6] = ["docker", "br-", "virbr", "lxc", "cni", "podman"];
 

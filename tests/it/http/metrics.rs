@@ -1,7 +1,5 @@
-//! Checks that `/metrics` reflects a node's activity, and is consistent with the documentation, the Grafana dashboard
-//! and the alert rules.
+//! Checks that `/metrics` reflects a node's activity, and that Prometheus can use it.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::process::Command;
 
@@ -17,8 +15,8 @@ use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_until};
 
 const MANUAL: &str = include_str!("../../../docs/monitoring.md");
-const DASHBOARD: &str = include_str!("../../../packaging/grafana-dashboard.json");
-const RULES: &str = include_str!("../../../packaging/prometheus-alerts.yml");
+pub(super) const DASHBOARD: &str = include_str!("../../../packaging/grafana-dashboard.json");
+pub(super) const RULES: &str = include_str!("../../../packaging/prometheus-alerts.yml");
 
 /// Scrapes the value of a sample, given without the `mutirao_` prefix. Returns 0 if it is missing.
 fn value(node: &NodeProcess, sample: &str) -> f64 {
@@ -33,7 +31,7 @@ fn wait_positive(node: &NodeProcess, sample: &str) {
 }
 
 /// Triggers an error, an HTTP request, a buried job, a call and an app, so that the master exports every metric.
-fn trigger_all_metrics(node: &NodeProcess) {
+pub(super) fn trigger_all_metrics(node: &NodeProcess) {
     node.ask("nonsense");
     get(node.port, "/health");
     node.ask(r#"{"TASK":"SUBMIT","SERVICE":"absent","KEY":"k"}"#);
@@ -131,27 +129,6 @@ fn a_loan_an_election_and_a_lost_quorum_show() {
     wait_positive(masters.node(survivor), "consensus_has_quorum");
     masters.kill((leader + 2) % 3);
     wait_until("no quorum", || value(masters.node(survivor), "consensus_has_quorum") == 0.0);
-}
-
-#[test]
-fn the_manual_lists_every_metric_and_nothing_names_a_missing_one() {
-    fn names(text: &str) -> BTreeSet<&str> {
-        let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-        words.filter(|word| word.starts_with("mutirao_")).collect()
-    }
-    let site = crate::support::site::SecuredDir::new();
-    let [certificate, key] = ["pem", "key"].map(|it| site.path(&format!("certs/localhost.{it}")).display().to_string());
-    let mut master = TestMaster::start(&["--tls-cert", &certificate, "--tls-key", &key]);
-    let account = r#"{"format":1,"peers":{"B":{"name":"beta","lent_ms":1500,"borrowed_ms":0}}}"#;
-    fs::write(master.state("favours.json"), account).unwrap();
-    master.crash();
-    trigger_all_metrics(&master.node);
-    let page = get(master.node.port, "/metrics");
-    assert_eq!(page.field("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
-    // Free disk space is not reported on Windows.
-    let page = page.text().to_owned() + if cfg!(unix) { "" } else { "# TYPE mutirao_disk_free_bytes" };
-    assert_eq!(names(MANUAL), page.lines().filter(|line| line.starts_with("# TYPE")).flat_map(names).collect());
-    assert_eq!(&(&names(DASHBOARD) | &names(RULES)) - &names(&page), BTreeSet::new());
 }
 
 #[test]

@@ -13,6 +13,8 @@ mod browser_timeline;
 mod browser_views;
 mod dashboard;
 mod metrics;
+#[cfg(target_os = "linux")]
+mod metrics_page;
 mod openapi;
 #[cfg(unix)]
 mod reach;

@@ -54,10 +54,6 @@ fn status_and_metrics_count_requests_retries_and_ejections() {
     ] {
         assert!(metrics.text().contains(&format!("mutirao_proxy_backend_{line}\n")), "{line}: {}", metrics.text());
     }
-    for line in metrics.text().lines().filter_map(|line| line.strip_prefix("# TYPE mutirao_proxy_")) {
-        let name = format!("`{}`", line.split(' ').next().unwrap());
-        assert!(include_str!("../../../docs/proxy.md").contains(&name), "{name} is not documented");
-    }
 }
 
 #[test]

@@ -16,7 +16,9 @@ pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
             metric.add(&[("service", service), ("method", method), ("where", place.as_str())], value(stats));
         }
     };
-    add("calls", "Calls answered.", |stats| Counter(stats.latency.buckets.iter().sum()));
+    add("calls", "Calls answered here, by a worker or by a peer. Leave out peer when summing over nodes.", |stats| {
+        Counter(stats.latency.buckets.iter().sum())
+    });
     add("call_errors", "Calls answered with an error.", |stats| Counter(stats.errors));
     add("call_duration_seconds", "Time from a call to its answer.", |stats| Durations(stats.latency.clone().into()));
 }

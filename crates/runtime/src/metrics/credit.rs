@@ -15,7 +15,7 @@ const MAX_PEERS: usize = 100;
 pub(super) fn add_to(page: &mut MetricsPage, mut account: Vec<CreditTotals>) {
     account.order_by_key(|credit| Reverse(credit.exchanged()));
     account.truncate(MAX_PEERS);
-    let times = page.metric("loan_slot_seconds", "Slot time lent to and borrowed from a peer, across restarts.");
+    let times = page.metric("loan_slot_seconds", "Slot time lent to and borrowed from a peer, across restarts. A crash lowers it slightly, so query it with delta.");
     for credit in &account {
         times.add(&labels(credit, "lent"), TotalSeconds(credit.lent));
         times.add(&labels(credit, "borrowed"), TotalSeconds(credit.borrowed));
