@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, ValueEnum};
 use mutirao_cli_support::CliResult;
-use mutirao_cli_support::option_types::{self, DurationArg};
+use mutirao_cli_support::option_types::{self, DurationArg, whole_number};
 use mutirao_demo::web::{self, WebOptions};
 use mutirao_demo::{ClusterOptions, DemoLendingRule, ScheduledKill};
 use mutirao_proxy::Algorithm;
@@ -39,19 +39,19 @@ pub(super) struct DemoArgs {
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct ClusterArgs {
     /// Number of connected masters
-    #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=9))]
+    #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = whole_number::<u32>(1..=9))]
     masters: u32,
 
     /// Number of workers for each master
-    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
+    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = whole_number::<u32>(1..=50))]
     workers: u32,
 
     /// Number of jobs for the first master
-    #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=50_000))]
+    #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = whole_number::<u32>(1..=50_000))]
     jobs: u32,
 
     /// Duration of each job
-    #[arg(long, value_name = "MILLISECONDS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(0..=60_000))]
+    #[arg(long, value_name = "MILLISECONDS", default_value_t = 100, value_parser = whole_number::<u64>(0..=60_000))]
     job_ms: u64,
 
     /// When the masters borrow, and what they lend
@@ -118,15 +118,15 @@ restarts them one by one without losing a request.";
 ])]
 struct WebArgs {
     /// Number of web servers
-    #[arg(short, long, value_name = "COUNT", default_value_t = 2, value_parser = value_parser!(u16).range(1..=64))]
+    #[arg(short, long, value_name = "COUNT", default_value_t = 2, value_parser = whole_number::<u16>(1..=64))]
     nodes: u16,
 
     /// Port of the first server; the others use the following ones
-    #[arg(short, long, value_name = "PORT", default_value_t = 5000, value_parser = value_parser!(u16).range(1..))]
+    #[arg(short, long, value_name = "PORT", default_value_t = 5000, value_parser = whole_number::<u16>(1..=u16::MAX))]
     base_port: u16,
 
     /// Port of the proxy
-    #[arg(short, long, value_name = "PORT", default_value_t = 8000, value_parser = value_parser!(u16).range(1..))]
+    #[arg(short, long, value_name = "PORT", default_value_t = 8000, value_parser = whole_number::<u16>(1..=u16::MAX))]
     proxy_port: u16,
 
     /// Let the proxy listen on 0.0.0.0 instead of 127.0.0.1

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use mutirao_cli_support::CliResult;
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_dashboard::health::FindingLevel;
 use mutirao_doctor::DoctorFinding;
 use serde_json::json;
@@ -18,7 +19,7 @@ pub(crate) struct DoctorArgs {
     node: NodeArgs,
 
     /// Number of peers to check, up to 200: first those that are not ALIVE, then random ones
-    #[arg(long, value_name = "COUNT", default_value = "8", value_parser = clap::value_parser!(u8).range(..=200))]
+    #[arg(long, value_name = "COUNT", default_value = "8", value_parser = whole_number::<u8>(0..=200))]
     peers: u8,
 
     /// Also exit with code 1 on warnings, such as an absent machine; for cron

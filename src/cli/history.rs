@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_cli_support::CliResult;
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::question::{WithLines, question};
 use mutirao_sorted::{SliceOrder, SortedSet};
@@ -49,7 +50,7 @@ pub(crate) struct HistoryArgs {
     kind: Option<HistoryKind>,
 
     /// Maximum number of entries to show
-    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = whole_number::<u32>(1..=u32::MAX))]
     limit: u32,
 
     #[command(flatten)]

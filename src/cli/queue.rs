@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_batch::fields::parse_name;
 use mutirao_cli_support::CliResult;
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_client::Client;
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::failover::is_standby;
@@ -31,7 +32,7 @@ pub(crate) struct QueueArgs {
     name: Option<ServiceName>,
 
     /// The queue's share of the workers; relative to other queues with waiting jobs, initially 1
-    #[arg(long, value_name = "1-100", requires = "name", value_parser = clap::value_parser!(u8).range(1..=100))]
+    #[arg(long, value_name = "1-100", requires = "name", value_parser = whole_number::<u8>(1..=100))]
     weight: Option<u8>,
 
     /// Maximum running jobs per master; 0 pauses the queue, none removes the limit

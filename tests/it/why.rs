@@ -185,7 +185,7 @@ fn a_job_has_ended() {
     assert_eq!(why(&master, "KEY", "k"), why(&master, "JOB_ID", &key));
     let cancelled = submit(&master, &json!({"DELAY_MS": 60_000}));
     master.ask(&json!({"TASK": "CANCEL", "JOB_ID": cancelled}));
-    wait_why(&master, "JOB_ID", &cancelled, "cancelled at attempt 0");
+    wait_why(&master, "JOB_ID", &cancelled, "cancelled before it started");
 }
 
 // ---- workers ----------------------------------------------------------------------------------------------------

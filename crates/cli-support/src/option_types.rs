@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -16,6 +17,17 @@ use serde::de::{self, Deserializer, Unexpected, Visitor};
 
 /// The longest duration that an option accepts. Anything longer is probably a typo.
 const MAX_SECONDS: f64 = 366.0 * 86_400.0;
+
+/// A parser for a whole number in `range`. Its error states the range in words, which that of clap does not.
+pub fn whole_number<T>(range: RangeInclusive<T>) -> impl Fn(&str) -> Result<T, String> + Clone
+where
+    T: FromStr + PartialOrd + fmt::Display + Clone,
+{
+    move |text| match text.parse() {
+        Ok(number) if range.contains(&number) => Ok(number),
+        _ => Err(format!("expected a whole number from {} to {}", range.start(), range.end())),
+    }
+}
 
 /// A duration: `2`, `2.5` (seconds), `500ms`, `2s`, `5min`, `1h` or `7d`; in TOML also a plain number of seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

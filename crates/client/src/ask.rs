@@ -195,8 +195,12 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
             "; if you joined as a user, that master is older than 0.7.0 and must be upgraded"
         }
         ErrorCode::Unauthorized if for_display::lacks_secret(answer) => "",
-        ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
-        ErrorCode::Forbidden => &format!("; `{PROGRAM} admin token` creates tokens with other rights"),
+        ErrorCode::Unauthorized => {
+            "; give a valid token in --token-file or NODE_TOKEN, or in a lab, join with a new invitation"
+        }
+        ErrorCode::Forbidden => {
+            &format!("; in a lab, type the command on its master, or create a token there with `{PROGRAM} admin token`")
+        }
         ErrorCode::NotFound if matches!(answer.task.as_str(), "RESULT" | "CANCEL") => {
             &format!("; `{PROGRAM} job ls` lists the jobs and their ids")
         }

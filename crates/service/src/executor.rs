@@ -292,7 +292,7 @@ pub(super) fn submit_to_pool(runs: &Arc<RunTable>, running: Arc<ActiveRun>, serv
 
 fn no_method(offer: &ServiceOffer, method: &ServiceName) -> Failure {
     let methods: Vec<&str> = offer.methods.iter().map(ServiceName::as_str).collect();
-    Failure::refused(format!("{} has no method {method}; it has {}", offer.name, methods.join(", ")))
+    Failure::refused(format!("{} has no method {method}; its methods: {}", offer.name, methods.join(", ")))
 }
 
 /// Calls a service and converts a panic into a failure.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_cli_support::ProgramName;
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_lab::LabResult;
 use mutirao_lab::certificates::{self, LOOPBACK, master_alt_names, sign};
 use mutirao_transport::tls::server_name;
@@ -27,7 +28,7 @@ pub(crate) struct CertArgs {
     dir: PathBuf,
 
     /// How many days new certificates are valid, 1 to 3650
-    #[arg(long, value_name = "COUNT", default_value = "730", value_parser = clap::value_parser!(u32).range(1..=3650))]
+    #[arg(long, value_name = "COUNT", default_value = "730", value_parser = whole_number::<u32>(1..=3650))]
     days: u32,
 }
 

@@ -18,7 +18,7 @@ use std::{env, fs, io};
 
 use clap::Args;
 use mutirao_auth::{TokenRequest, TokenRole};
-use mutirao_cli_support::option_types::AdvertiseArg;
+use mutirao_cli_support::option_types::{AdvertiseArg, whole_number};
 use mutirao_cli_support::{CliResult, ProgramName};
 use mutirao_lab::certificates::write_new;
 use mutirao_lab::keys::ClusterKeys;
@@ -75,7 +75,7 @@ pub(crate) struct SetupArgs {
     renew: bool,
 
     /// How many days new tokens and certificates are valid, 1 to 3650
-    #[arg(long, value_name = "COUNT", default_value = "730", value_parser = clap::value_parser!(u32).range(1..=3650))]
+    #[arg(long, value_name = "COUNT", default_value = "730", value_parser = whole_number::<u32>(1..=3650))]
     days: u32,
 }
 

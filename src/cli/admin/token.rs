@@ -25,8 +25,6 @@ type TokenCommandResult = Result<u8, Box<dyn std::error::Error>>;
 /// The default lifetime of a neighbour's token. It is long because renewing it involves the operators of two clusters.
 const NEIGHBOUR_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
-const NAME_HINT: &str = "; on a master of a lab, a name from `mutirao invite --list` works too";
-
 /// The value of `--role`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum RoleArg {
@@ -171,9 +169,11 @@ fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> TokenCommandResul
             let text = io::read_to_string(TextDecoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;
             Some(AnyClaims::inspect(&Token::new(text))?)
         }
-        Some(path) => {
-            Some(read_any_token("FILE", &path).map_err(|error| format!("{error}{}", PROGRAM.substitute(NAME_HINT)))?.1)
+        Some(path) if !path.exists() => {
+            let hint = format!("on a master of a lab, `{PROGRAM} invite --list` shows the names");
+            return Err(format!("`{}` is neither a member's name nor a token file; {hint}", path.display()).into());
         }
+        Some(path) => Some(read_any_token("FILE", &path)?.1),
         None => None,
     };
     let (claimed, expires) = claims.map(|claims| (claims.id().to_owned(), claims.expires())).unzip();

@@ -11,6 +11,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
@@ -74,7 +75,7 @@ pub(crate) enum AppCommand {
         name: AppName,
 
         /// Number of instances, 0 to 100
-        #[arg(value_name = "INSTANCES", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_INSTANCES)))]
+        #[arg(value_name = "INSTANCES", value_parser = whole_number::<u32>(0..=MAX_INSTANCES))]
         copies: u32,
 
         #[command(flatten)]

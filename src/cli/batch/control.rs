@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use clap::Args;
 use mutirao_batch::fields::parse_name;
-use mutirao_cli_support::option_types::JobTimeout;
+use mutirao_cli_support::option_types::{JobTimeout, whole_number};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::batches::BatchSummary;
 use mutirao_os::PROGRAM;
@@ -43,7 +43,7 @@ pub(crate) struct SetArgs {
     jobs: Option<u64>,
     /// New priority from 0 to 9, highest first; above 4, the batch goes before your other batches
     #[arg(long, value_name = "0-9", requires = "names")]
-    #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_PRIORITY)))]
+    #[arg(value_parser = whole_number::<u32>(0..=MAX_PRIORITY.into()))]
     priority: Option<u32>,
     /// New time limit per attempt, or none; also for running jobs, counted from their start
     #[arg(long, value_name = "SECONDS", requires = "names")]

@@ -91,5 +91,5 @@ pub(crate) fn note_unsaved<'a>(mut jobs: impl Iterator<Item = &'a JobRecord>, sa
         Some(batch) => format!("in the directory where the run started: {PROGRAM} batch results {batch} --wait"),
         None => format!("this: {PROGRAM} job show {} --wait --output PATH", job.view.job_id),
     };
-    eprintln!("note: to save the --output files, run {command}");
+    eprintln!("note: to save the output files, run {command}");
 }

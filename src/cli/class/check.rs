@@ -14,7 +14,7 @@ use mutirao_classroom::check::{
     CaseVerdict, CheckCase, CheckOptions, CheckRun, CheckedGeneration, CheckedRole, cases, cli_name,
 };
 use mutirao_cli_support::interrupts::{interrupts, is_hangup_ignored, is_interrupted};
-use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::option_types::{DurationArg, whole_number};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_wire::{Address, InvalidInput};
 
@@ -80,10 +80,10 @@ pub(crate) struct ClassCheckArgs {
     #[arg(long, alias = "collector", value_name = "HOST:PORT", value_parser = parse_socket_address)]
     supervisor: Option<SocketAddr>,
     /// UDP port on which the checked master or worker does discovery
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", value_parser = whole_number::<u16>(1..=u16::MAX))]
     discovery: Option<u16>,
     /// Port on which the checked master serves workers, if that is not the port of HOST:PORT
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", value_parser = whole_number::<u16>(1..=u16::MAX))]
     worker_port: Option<u16>,
     /// Time limit for an answer
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_timeout)]

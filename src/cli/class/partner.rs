@@ -3,12 +3,12 @@
 use std::io::ErrorKind;
 use std::net::TcpListener;
 
-use clap::{Args, value_parser};
+use clap::Args;
 use mutirao_classroom::check::CheckedGeneration;
 use mutirao_classroom::partner;
 use mutirao_classroom::partner::{Misbehaviour, PartnerOptions};
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port};
+use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port, whole_number};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_wire::Address;
 
@@ -34,7 +34,7 @@ pub(crate) struct PartnerArgs {
     #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse_user_input)]
     peer: Vec<Address>,
     /// Initial tasks, at most 10000. The master borrows above 10 and lends at 3 or fewer
-    #[arg(long, value_name = "COUNT", default_value = "10", value_parser = value_parser!(u32).range(..=10_000))]
+    #[arg(long, value_name = "COUNT", default_value = "10", value_parser = whole_number::<u32>(0..=10_000))]
     tasks: u32,
     /// Name in messages [default: the address of a master, a random id for a worker]
     #[arg(long)]
@@ -53,7 +53,7 @@ pub(crate) struct PartnerArgs {
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     seed: u64,
     /// Exit abruptly after sending this many messages
-    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "COUNT", value_parser = whole_number::<u64>(1..=u64::MAX))]
     die_after: Option<u64>,
 }
 

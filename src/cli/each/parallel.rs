@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::inputs::{ColumnSeparator, InputLayout};
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_os::PROGRAM;
 use mutirao_wire::MAX_ATTEMPTS;
 
@@ -58,7 +59,7 @@ pub(super) struct ParallelArgs {
     max_procs: Option<usize>,
 
     /// The same as --attempts COUNT --retry-on-exit
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
+    #[arg(long, value_name = "COUNT", value_parser = whole_number::<u32>(1..=MAX_ATTEMPTS))]
     #[arg(conflicts_with = "attempts")]
     retries: Option<u32>,
 

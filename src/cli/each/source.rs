@@ -93,7 +93,7 @@ impl<'a> EachJobSource<'a> {
         self.progress.refused.print("input");
         sent.outcome.map_err(|error| watch.failure(error))?;
         if let Some(what) = self.progress.input_error {
-            return Err(CommandError::usage(format!("{what}\nerror: {}", watch.unfinished())));
+            return Err(CommandError::usage(watch.with_progress(what)));
         } else if self.progress.refused.count > 0 {
             return Err(watch.unfinished().into());
         } else if is_finished {
@@ -110,10 +110,7 @@ impl<'a> EachJobSource<'a> {
         }
         let is_postponed = self.template.args.detach && self.template.paths.edits.is_some();
         if is_postponed {
-            eprintln!(
-                "to save the --output files, run in this directory: {PROGRAM} batch results {} --wait",
-                self.batch
-            );
+            eprintln!("to save the output files, run in this directory: {PROGRAM} batch results {} --wait", self.batch);
         }
         // Outputs left over from earlier runs can be removed only if all current outputs are known. If saving is
         // postponed, named `--output` paths are still known, but those of `--output .` are not.

@@ -157,7 +157,10 @@ pub(super) fn show_provenance(master: &Connection, record: &JobRecord) {
     let mut provenance = Provenance::of(record);
     let loaded = provenance.load_inputs(master, record);
     let mut lines = summary_lines(record, &provenance);
-    let mut hashes = provenance.hashes();
+    // The many hidden files of a project, such as those in `.git`, would otherwise fill the list.
+    let (hidden, visible): (Vec<_>, Vec<_>) =
+        provenance.hashes().partition(|(name, _)| name.to_string().starts_with('.'));
+    let mut hashes = visible.into_iter().chain(hidden);
     lines.extend(hashes.by_ref().take(MAX_LISTED_INPUTS).map(|(name, hash)| row("input", &format!("{hash} {name}"))));
     if let more @ 1.. = hashes.count() {
         lines.push(row("inputs", &format!("{more} more; --reproduce lists all")));

@@ -86,7 +86,7 @@ impl RetryArgs {
             Err(error) if error.is_code(&ErrorCode::WrongState) && !self.cancelled => {
                 match ask_about(&mut master, job, &status_query(job.clone(), None)).map(|reply| reply.message.body) {
                     Ok(Body::JobAnswer(answer)) if answer.job.status == JobStatus::Cancelled => {
-                        CommandOutput::error(format!("{error}; --cancelled retries it"))
+                        CommandOutput::error(format!("{error}; to run it anyway, add --cancelled"))
                     }
                     _ => CommandOutput::error(error),
                 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce, parse_user_name};
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_cli_support::{CliResult, ProgramName, credentials};
 use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_lab::admission::{AdmissionRequest, DAY};
@@ -73,7 +74,7 @@ pub(crate) struct InviteArgs {
     master: bool,
 
     /// How many machines can use the invitation
-    #[arg(long, value_name = "COUNT", default_value = "1", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "COUNT", default_value = "1", value_parser = whole_number::<u32>(1..=u32::MAX))]
     uses: u32,
 
     /// How long the invitation is valid; in seconds or as 15m, 12h, 7d
@@ -152,8 +153,8 @@ pub(crate) fn run(args: &InviteArgs) -> CliResult<CommandOutput> {
     let invitation = invitation.to_string();
     let until = Iso8601(Duration::from_secs(expires)).to_string();
     let times = if args.uses == 1 { "once".to_owned() } else { format!("{} times", args.uses) };
-    let joiner = args.circle.as_ref().map_or(role.as_str().to_owned(), |circle| format!("member of {circle}"));
-    let err = format!("Type this on the new {joiner}. It works {times}, until {until}; keep it private.\n");
+    let joiner = args.circle.as_ref().map_or(role.as_str().to_owned(), |circle| format!("{circle} member"));
+    let err = format!("Type this on the new {joiner}'s machine. It works {times}, until {until}; keep it private.\n");
     let line = format!("{} join {}", ProgramName::invocation(), shell_word(&invitation));
     let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
     Ok(CommandOutput { err, ..style.text_or_json(line, &fields) })

@@ -161,8 +161,7 @@ fn join_as_member(
         message += &change.home.move_aside()?;
     }
     if role == MemberRole::User {
-        message +=
-            "Your commands run in a sandbox, so send their files with --input. The lab's members can see your jobs.\n";
+        message += "Your commands run in a sandbox, so send their files with --project. The lab's members can see your jobs.\n";
     }
     if role >= MemberRole::Worker && !change.after.uses_sandbox() {
         let unless = if sandbox().unavailable_reason().is_none() { ", unless you add --confine" } else { "" };

@@ -66,7 +66,7 @@ pub(crate) fn run(args: &LeaveArgs) -> CliResult<String> {
     ["seed", "token", "client.token"].into_iter().for_each(|file| home.remove(file));
     let kept = home.move_aside()?;
     home.save(&change.after.without_lab())?;
-    Ok(format!("This machine has left its lab. {kept}`{program} up` starts a new lab, and `{program} join` joins one."))
+    Ok(format!("Left the lab. {kept}`{program} up` starts a new lab, and `{program} join` joins one."))
 }
 
 /// Removes this master from its consensus group, so that the others keep their quorum. Fails if the lab still depends

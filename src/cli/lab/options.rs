@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use mutirao_cli_support::CliResult;
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_lab::LabResult;
 use mutirao_lab::roster::{MemberRole, parse_name};
 use mutirao_os::PROGRAM;
@@ -91,8 +92,7 @@ fn machine_options() -> [Arg; 5] {
     let name = Arg::new("name").long("name").value_name("NAME").value_parser(parse_name);
     let data_dir = Arg::new("data_dir").long("data-dir").value_name("DIR").value_parser(crate::cli::path::parser());
     let autostart = Arg::new("autostart").long("autostart").value_name("BOOL");
-    let slurm =
-        Arg::new("slurm").long("slurm").value_name("MOST").value_parser(clap::value_parser!(u16).range(1..=1000));
+    let slurm = Arg::new("slurm").long("slurm").value_name("MOST").value_parser(whole_number::<u16>(1..=1000));
     let sbatch =
         Arg::new("sbatch").long("sbatch").value_name("OPTIONS").allow_hyphen_values(true).action(ArgAction::Append);
     [

@@ -45,7 +45,8 @@ pub(crate) fn load() {
             let advice = format!("this machine's lab is down, so the default port was tried; `{PROGRAM} up` starts it");
             advise_if_unreachable(vec![DEFAULT_NODE.to_owned()], advice);
         } else if machine.role != MemberRole::Master {
-            let advice = format!("if the master's address has changed, run `{PROGRAM} up --master HOST:PORT`");
+            let advice =
+                format!("the lab's master may be down; if it has a new address, run `{PROGRAM} up --master HOST:PORT`");
             advise_if_unreachable(masters.clone(), advice);
         }
         let to = (!masters.is_empty()).then(|| masters.join(","));

@@ -15,7 +15,7 @@ use mutirao_lab::{CredentialError, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::SandboxSupport;
 use mutirao_supervisor::change::MachineChange;
-use mutirao_supervisor::machine::{MachineConfig, sandbox};
+use mutirao_supervisor::machine::{MachineConfig, NEW_MASTER_OPTION, sandbox};
 use mutirao_supervisor::{SUPERVISOR, local_disk, other_hosts, slurm, variables, waiting};
 use mutirao_wire::shell::shell_word;
 
@@ -207,6 +207,7 @@ fn report(home: &LabHome, machine: &MachineConfig, survival: &str, inherits_vari
     let mut text = format!("{} is up, with {what}.\n{survival}\n\n", machine.display_name());
     let mut given = machine.master.clone();
     given.remove("port");
+    given.retain(|option, values| option != NEW_MASTER_OPTION.0 || *values != [NEW_MASTER_OPTION.1]);
     given.extend(machine.worker.clone().into_iter().chain(machine.up_options.clone()));
     let given = given.iter().flat_map(|(name, all)| all.iter().map(move |it| format!(" --{name}={}", shell_word(it))));
     text.extend(Some(given.collect::<String>()).filter(|it| !it.is_empty()).map(|it| format!("options   {it}\n")));
@@ -271,5 +272,8 @@ pub(crate) fn down() -> CliResult<String> {
     mutirao_supervisor::shut_down(&change.home, change.after)?;
     let program = ProgramName::invocation();
     let name = change.before.display_name();
+    if change.before.role < MemberRole::Worker {
+        return Ok(format!("Commands on this machine no longer go to the lab. `{program} up` connects them again."));
+    }
     Ok(format!("{name} is down. Its data stays in {}, and `{program} up` starts it again.", change.home.0.display()))
 }

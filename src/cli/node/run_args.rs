@@ -6,7 +6,7 @@ use clap::builder::BoolishValueParser;
 use clap::{Arg, Args, ValueEnum};
 use mutirao_cli_support::option_types::{
     self, AdvertiseArg, BindHost, ByteSizeArg, DiscoveryArg, DurabilityArg, DurationArg, NameArg, PeerListArg, Percent,
-    SupervisorArg,
+    SupervisorArg, whole_number,
 };
 use serde::Deserialize;
 
@@ -187,7 +187,7 @@ pub(crate) struct RunArgs {
     pub(crate) durability: Option<DurabilityArg>,
 
     /// Default number of masters that store each job; with 2, a job survives the loss of a disk [default: 1]
-    #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = clap::value_parser!(u32).range(1..=2))]
+    #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = whole_number::<u32>(1..=2))]
     pub(crate) copies: Option<u32>,
 
     /// Maximum number of waiting and running jobs [default: 1000000]

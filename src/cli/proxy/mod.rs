@@ -16,7 +16,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
 use mutirao_auth::Secret;
 use mutirao_builders::setup::listen;
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port};
+use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port, whole_number};
 use mutirao_cli_support::options::{OptionError, read_text};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::connection::Connection;
@@ -64,7 +64,7 @@ pub(crate) struct ProxyArgs {
     registry: Vec<Address>,
 
     /// Threads that forward requests [default: one for each core, at most 8]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(long, value_name = "N", value_parser = whole_number::<u16>(1..=256))]
     threads: Option<u16>,
 
     /// Time that running requests get to finish when the proxy stops

@@ -387,8 +387,9 @@ impl OutputSaver<'_> {
             [path] if self.files.len() == 1 && at_top.len() <= 1 => path,
             _ => {
                 let paths = Vec::from_iter(missing.iter().map(|path| path.display().to_string())).join(", ");
-                let names = Vec::from_iter(own.iter().take(10).map(|(name, _)| name));
-                return Err(io::Error::other(format!("{paths}: the job wrote no such file, only {names:?}")));
+                let names = Vec::from_iter(own.iter().take(10).map(|(name, _)| format!("{name:?}"))).join(", ");
+                let others = if names.is_empty() { names } else { format!(", only {names}") };
+                return Err(io::Error::other(format!("{paths}: the job wrote no such file{others}")));
             }
         };
         // The requested file is missing, so another output may be saved in its place. That guess is harmless if the

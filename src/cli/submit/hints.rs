@@ -23,8 +23,10 @@ pub(in crate::cli) fn with_separator_tip(mut error: clap::Error, typed: &[String
         && !context(ContextKind::InvalidArg).starts_with("--")
         && !context(ContextKind::InvalidArg).contains(' ')
         && !context(ContextKind::InvalidValue).starts_with(['{', '[', '"']);
-    if is_word_of_command && typed.get(1).is_some_and(|word| word == "submit") && !typed.iter().any(|word| word == "--")
-    {
+    let lacks_command =
+        error.kind() == ErrorKind::MissingRequiredArgument && context(ContextKind::InvalidArg).contains("SERVICE");
+    let is_submit = typed.get(1).is_some_and(|word| word == "submit");
+    if (is_word_of_command || lacks_command) && is_submit && !typed.iter().any(|word| word == "--") {
         let word = context(ContextKind::InvalidValue);
         let is_script = context(ContextKind::InvalidArg).contains("SERVICE") && Path::new(&word).is_file();
         let example = if is_script { script_command(&word) } else { "submit --wait -- python3 fit.py".to_owned() };
@@ -105,7 +107,7 @@ mod tests {
     fn only_a_command_without_the_separator_gets_the_tip() {
         let has_tip =
             |line: &str| parsed(&format!("node {line}")).unwrap_err().to_string().contains("put -- before it");
-        for line in ["submit echo hi", "submit python3 a.py 3", "submit ls -l", "submit --wait ./run.sh"] {
+        for line in ["submit", "submit echo hi", "submit python3 a.py 3", "submit ls -l", "submit --wait ./run.sh"] {
             assert!(has_tip(line), "{line}");
         }
         for line in ["submit a {x}", "submit --priority 10 a", "submit --wiat a", "submit a.b.c -- ls", "job ls -l"] {

@@ -32,6 +32,7 @@ use mutirao_client::waiting::check_no_worker;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
+use mutirao_wire::text::counted;
 use mutirao_wire::text::{TextDecoder, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Capability, JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName};
@@ -203,12 +204,10 @@ impl<'a> JobFile<'a> {
         }
         stats.bad.print("line");
         if stats.bad.count > 0 && !args.skip_bad {
-            let advice = "so nothing was sent; correct them, or add --skip-bad to skip them";
-            return Err(CommandError::usage(format!(
-                "{} invalid lines in {}, {advice}",
-                stats.bad.count,
-                path.display()
-            )));
+            let advice = "so nothing was sent; add --skip-bad to submit only the valid ones";
+            let file = if *path == Path::new("-") { "standard input".into() } else { path.to_string_lossy() };
+            let lines = counted(stats.bad.count as u64, "invalid line");
+            return Err(CommandError::usage(format!("{file} has {lines}, {advice}")));
         } else if stats.total == 0 && args.job.update {
             return Err(empty_update());
         } else if stats.total + stats.bad.count == 0 {
@@ -471,7 +470,7 @@ fn summary(jobs: &SendWindow, unsure: usize, before: usize, bad: usize, took: Du
         text += &format!(", {} already submitted with the same key", jobs.known);
     }
     if bad > 0 {
-        text += &format!(", {bad} invalid lines skipped");
+        text += &format!(", {} skipped", counted(bad as u64, "invalid line"));
     }
     text
 }

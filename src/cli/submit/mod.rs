@@ -673,8 +673,8 @@ mod tests {
         for (words, what) in [
             (&["a", "{\"n\":x}"][..], "not JSON: expected value at column 6"),
             (&["a.b.c"], "SERVICE.METHOD"),
-            (&["--priority", "10", "a"], "0..=9"),
-            (&["--attempts", "0", "a"], "1..=100"),
+            (&["--priority", "10", "a"], "from 0 to 9"),
+            (&["--attempts", "0", "a"], "from 1 to 100"),
             (&["--delay", "31days", "a"], "expected seconds"),
             (&["--delay", "721h", "a"], "0 to 30 days"),
             (&["--timeout", "0", "a"], "1 ms to 365 days"),

@@ -181,10 +181,15 @@ impl SubmitMonitor {
         watched.progress = progress;
     }
 
-    /// Builds the error for a failed run. If some jobs were accepted, it also explains how to resume.
+    /// Builds the error for a failed run.
     pub(crate) fn failure(&self, error: impl fmt::Display) -> CommandError {
+        CommandError::from(self.with_progress(error))
+    }
+
+    /// Adds to an error's text how to resume, if some jobs were accepted.
+    pub(crate) fn with_progress(&self, error: impl fmt::Display) -> String {
         let has_begun = self.lock().progress.accepted > 0;
-        CommandError::from(if has_begun { format!("{error}\nerror: {}", self.unfinished()) } else { error.to_string() })
+        if has_begun { format!("{error}\nerror: {}", self.unfinished()) } else { error.to_string() }
     }
 
     /// A message such as `412 of 1000 jobs were accepted; ...`, with the hint on how to resume.

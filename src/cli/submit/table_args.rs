@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_memory, parse_name};
-use mutirao_cli_support::option_types::{DurationArg, JobTimeout};
+use mutirao_cli_support::option_types::{DurationArg, JobTimeout, whole_number};
 use mutirao_wire::option_table::{JOB_OPTIONS, JobOption, OptionKind};
 use mutirao_wire::{InvalidInput, JobOptions, Json, MAX_JOB_TIME, RetryOptions, ServiceName, Submit, SubmitWith};
 
@@ -82,7 +82,7 @@ fn argument(option: &JobOption) -> Arg {
     let arg = switch.clone().value_name(option.value_name);
     match option.kind {
         OptionKind::Switch(_) => switch.action(ArgAction::SetTrue),
-        OptionKind::Count(min, max, _) => arg.value_parser(value_parser!(u32).range(i64::from(min)..=i64::from(max))),
+        OptionKind::Count(min, max, _) => arg.value_parser(whole_number::<u32>(min..=max)),
         OptionKind::Time(min, max, expected, _) => arg.value_parser(move |text: &str| {
             let time = if max == MAX_JOB_TIME { text.parse::<JobTimeout>()?.0 } else { text.parse::<DurationArg>()? };
             let is_valid = (Duration::from_millis(min)..=max).contains(&time.0);

@@ -4,10 +4,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Args, value_parser};
+use clap::Args;
 use mutirao_classroom::load;
 use mutirao_classroom::load::{LoadTestPlan, LoadTestReport, LoadTestRequest, TargetUrl};
-use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::option_types::{DurationArg, whole_number};
 use mutirao_cli_support::{CliResult, CommandError, interrupts};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::{InvalidInput, text};
@@ -30,13 +30,13 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "N", value_parser = parse_rate)]
     rate: Option<f64>,
     /// Open connections [default: 100; thread mode: 1/thread]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", value_parser = whole_number::<u16>(1..=u16::MAX))]
     concurrent: Option<u16>,
     /// Number of threads that send requests [default: 1; in thread mode 10]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=4096))]
+    #[arg(long, value_name = "N", value_parser = whole_number::<u16>(1..=4096))]
     workers: Option<u16>,
     /// Requests in flight on each connection
-    #[arg(long, value_name = "N", default_value = "1", value_parser = value_parser!(u16).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = whole_number::<u16>(1..=1024))]
     pipeline: u16,
     /// Duration of the test
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_time)]

@@ -58,7 +58,7 @@ fn invalid_calls_are_refused_with_a_reason() {
     let harness = ExecutorHarness::builtin();
     for (what, params, part, retries) in [
         ("nobody.run", json!(1), "no service nobody", true),
-        ("sleep.fly", json!(1), "sleep has no method fly; it has run", false),
+        ("sleep.fly", json!(1), "sleep has no method fly; its methods: run", false),
         ("sleep.run", json!({"ms": "1"}), "`ms` is \"1\"", false),
         ("query.run", json!({}), "`USER` is null", false),
         ("primes.count", json!({"n": 1.5}), "`n` is 1.5", false),

@@ -35,7 +35,7 @@ fn a_program_exchanges_requests_and_answers_as_lines() {
     });
     assert_eq!(request, expected);
     let (detail, _, retry) = failed(harness.call("e.fly", json!(1)));
-    assert_eq!((detail.as_str(), retry), ("e has no method fly; it has run, ping", false));
+    assert_eq!((detail.as_str(), retry), ("e has no method fly; its methods: run, ping", false));
     assert_eq!(harness.lines("pids").len(), 1, "one process for all");
 }
 

@@ -158,7 +158,10 @@ pub fn save_folder(
 
 /// Creates a directory for outputs. The error names it.
 pub fn make_dir(dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
-    saved.make_dir(dir).map_err(|error| io::Error::other(format!("cannot write to {}: {error}", dir.display())))
+    saved.make_dir(dir).map_err(|error| {
+        let why = if dir.is_file() { "it is a file; expected a directory".to_owned() } else { error.to_string() };
+        io::Error::other(format!("cannot write to {}: {why}", dir.display()))
+    })
 }
 
 /// Saves the files that a job wrote, excluding its streams and result, in the subdirectory `within` of `dir`.

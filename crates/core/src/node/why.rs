@@ -215,6 +215,7 @@ impl Explainer<'_> {
                 format!("attempt {attempt} runs{worker}{transfers}{past}")
             }
             JobStatus::Ok => format!("succeeded at attempt {attempt}{worker}{past}"),
+            JobStatus::Cancelled if attempt == 0 => format!("cancelled before it started: {reason}{past}"),
             status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status_words::word(status)),
         };
         let why = match view.result.as_ref().or(self.queue.partial_output(number)).and_then(denial_in) {

@@ -10,10 +10,10 @@ use std::thread;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use clap::{Args, value_parser};
+use clap::Args;
 use mutirao_builders::{Master, Setup, Worker};
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::option_types::{DurationArg, whole_number};
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, question};
 use mutirao_client::waiting::{check_no_worker, status_query};
@@ -37,7 +37,7 @@ const SENDERS: u32 = 16;
 #[derive(Args, Debug)]
 struct TaskLoadArgs {
     /// Number of tasks, at most 10000
-    #[arg(long, value_name = "COUNT", default_value = "200", value_parser = value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "COUNT", default_value = "200", value_parser = whole_number::<u32>(1..=10_000))]
     tasks: u32,
     /// Time between two tasks
     #[arg(long, value_name = "SECONDS", default_value = "20ms")]

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand, value_parser};
+use clap::{Args, Subcommand};
 use mutirao_classroom::manifest::TeamManifest;
-use mutirao_cli_support::option_types::{CollectorArg, GroupLabel};
+use mutirao_cli_support::option_types::{CollectorArg, GroupLabel, whole_number};
 use mutirao_client::connection::Connection;
 use mutirao_client::user_files::UserFiles;
 use mutirao_os::PROGRAM;
@@ -52,10 +52,10 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     host: Option<Host>,
     /// Port of a master; repeat it for further masters [default: 9101]
-    #[arg(long, value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, value_parser = whole_number::<u16>(1..=u16::MAX))]
     port: Vec<u16>,
     /// Number of workers of each master, at most 99 [default: 2]
-    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u8).range(..=99))]
+    #[arg(long, value_name = "COUNT", value_parser = whole_number::<u8>(0..=99))]
     workers: Option<u8>,
     /// The collector of the class [default: none]
     #[arg(long, value_name = "HOST:PORT")]

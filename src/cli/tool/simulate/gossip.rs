@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::option_types::{DurationArg, whole_number};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::user_files::UserFiles;
 use mutirao_sim::gossip;
@@ -21,7 +21,7 @@ pub(super) struct GossipArgs {
     pub(super) gossip: bool,
 
     /// Size of the largest cluster; 10000 nodes need about 1 GB of memory
-    #[arg(long, value_name = "N", default_value_t = 1000, requires = "gossip", value_parser = clap::value_parser!(u16).range(10..=10_000))]
+    #[arg(long, value_name = "N", default_value_t = 1000, requires = "gossip", value_parser = whole_number::<u16>(10..=10_000))]
     nodes: u16,
 
     /// Simulated length of the partition, at least a minute

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 use mutirao_cli_support::CliResult;
+use mutirao_cli_support::option_types::whole_number;
 use mutirao_client::user_files::UserFiles;
 use mutirao_sim::scale::{self, ArrivalPattern, ClusterSize, LendingMeasurement};
 
@@ -21,7 +22,7 @@ pub(super) struct LendingArgs {
     pub(super) lending: bool,
 
     /// Size of the largest cluster, in masters with 100 slots each; 100 masters take minutes
-    #[arg(long, value_name = "N", default_value_t = 10, requires = "lending", value_parser = clap::value_parser!(u16).range(2..=250))]
+    #[arg(long, value_name = "N", default_value_t = 10, requires = "lending", value_parser = whole_number::<u16>(2..=250))]
     masters: u16,
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_cli_support::CliResult;
-use mutirao_cli_support::option_types::DurationArg;
+use mutirao_cli_support::option_types::{DurationArg, whole_number};
 use mutirao_sim as sim;
 
 use crate::cli::{exit, path};
@@ -53,7 +53,7 @@ enum Scenario {
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SimulateArgs {
     /// Number of seeds to run
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = whole_number::<u64>(1..=u64::MAX))]
     seeds: u64,
 
     /// First seed; the others follow it

@@ -55,7 +55,7 @@ impl MergeDifference {
         let discard = || {
             let options = paths.iter().take(MAX_NAMED).map(|path| format!(" --discard {}", pattern_for(path)));
             let options = String::from_iter(options);
-            format!("If you do not need them, repeat the command with{options}, which reruns no job")
+            format!("If you do not need those files, repeat the command with{options}, which reruns no job")
         };
         match self {
             MergeDifference::Trashed => format!("the jobs deleted {names}; for 30 days, {undo}"),
