@@ -24,7 +24,7 @@
   };
 
   /**
-   * Returns a word without its inflection, so that "retry", "retries" and "retried" match. Unlike the theme's stemmer,
+   * Returns a word without its suffixes, so that "retry", "retries" and "retried" match. Unlike the theme's stemmer,
    * it leaves a stem unchanged, which matters because queries pass through it twice.
    * @param {string} word
    * @returns {string}
@@ -32,7 +32,7 @@
   const stem = (word) => {
     const shorter = word
       .replace(/^([a-z]{2,}[^s])s$/, "$1")
-      .replace(/^([a-z]{3,})(ing|ed|e)$/, "$1")
+      .replace(/^([a-z]{3,})(ation|ing|ed|e)$/, "$1")
       .replace(/^([a-z]{2,}([^s]))\2$/, "$1")
       .replace(/^([a-z]{3,})i$/, "$1y");
     return shorter === word ? word : stem(shorter);
