@@ -88,6 +88,9 @@ impl RetryArgs {
                     Ok(Body::JobAnswer(answer)) if answer.job.status == JobStatus::Cancelled => {
                         CommandOutput::error(format!("{error}; to run it anyway, add --cancelled"))
                     }
+                    Ok(Body::JobAnswer(answer)) if !answer.job.status.is_ended() => CommandOutput::error(format!(
+                        "{error}; `{PROGRAM} batch set BATCH` changes the time limit or priority of unfinished jobs"
+                    )),
                     _ => CommandOutput::error(error),
                 }
             }
