@@ -83,7 +83,8 @@ class Promises:
 
     def with_one_old_worker(self) -> None:
         """Both masters are new, and the worker b1 is old."""
-        words = ["submit", "--project", "--batch", "joined", "--needs", "b1", "--", "sh", "-c", "cat a.up b.up > all"]
+        options = ["--project", "--neighbours", "--batch", "joined", "--needs", "b1"]
+        words = ["submit", *options, "--", "sh", "-c", "cat a.up b.up > all"]
         self._change_notes("new", words, RENAMED_NOTES | {"all": "FIRST\nSECOND\n"})
         student = self.machines["student"]
         student.install("new")
