@@ -1,7 +1,7 @@
 //! The token revocation list.
 //!
 //! An entry is removed only after its token has expired. Nodes can therefore merge their lists in any order, without a
-//! majority having to agree.
+//! majority having to agree. The list is not in the ledger, because it must also reach workers and other groups.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{ErrorAnswer, ErrorCode};

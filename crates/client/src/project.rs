@@ -2,6 +2,9 @@
 //! what a job needs to run in it.
 //!
 //! A *typed* path is relative to the directory in which the user works, which is the root or lies below it.
+//!
+//! A command with `--project` changes to the root and translates the typed paths, so that the merge, the trash and
+//! their records need no second notion of a directory. The price is that messages give paths from the root.
 
 use std::path::{Component, Path, PathBuf};
 use std::{env, fs, io};

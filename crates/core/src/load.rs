@@ -7,6 +7,8 @@
 //!   pending > capacity for `hold`  ──> saturated ──  pending < release for `hold` ──> released
 //!   cpu > threshold                ──> hot       ──  cpu <= threshold - 10 points ──> cool
 //! ```
+//!
+//! Saturation ignores the CPU, because several masters on one laptop share it, and would all be saturated together.
 
 use std::time::Duration;
 

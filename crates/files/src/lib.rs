@@ -24,6 +24,15 @@
 //! `StorageFull` and `ResourceBusy` are transient. `InvalidData` means that bytes do not match their hash.
 //!
 //! This crate uses `transport`. Access control for objects is in `transfer`.
+//!
+//! # Design
+//!
+//! Files are named by their content, so that caching, resuming and checking are one mechanism for clients, workers,
+//! lenders and replicas. Each stored file costs a sync, and each request and each level of listings a round trip. That
+//! is why small objects share a pack, small directories share a listing, and tiny outputs are in the result.
+//!
+//! A worker checks copies from its store against a CRC-32 that it computed alongside the hash. That check is only for
+//! accidents, and SHA-256 would take most of the time.
 
 pub mod after;
 pub mod attached;

@@ -1,5 +1,6 @@
 //! Detects whether a run has opened any file below a directory. If that cannot be determined, as always outside Linux,
-//! a file is assumed to have been opened.
+//! a file is assumed to have been opened. This matters for the files in `after`, which change with each new dependency.
+//! Ignoring them in an update would keep stale results, and leaving them out would break scripts.
 
 use std::collections::HashSet;
 use std::fs;

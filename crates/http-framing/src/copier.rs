@@ -1,5 +1,5 @@
 //! Copies an HTTP body from one connection to another. Chunks are re-encoded, so the receiver never parses the sender's
-//! framing.
+//! framing. The proxy also writes every head anew, so it and a backend cannot disagree about where a request ends.
 
 use std::io::Write;
 

@@ -4,6 +4,9 @@
 //! request credentials from a master. After an error, the previous files are kept and the caller retries later.
 //!
 //! A member's *profile* has its key and the masters' addresses. A *route* is the address at which it reaches a master.
+//!
+//! A member authenticates with a key of its own, not with its previous token. It therefore survives any absence and a
+//! new secret, and one id revokes all its tokens.
 
 use std::fs;
 use std::time::Duration;

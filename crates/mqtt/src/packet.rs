@@ -1,5 +1,9 @@
 //! Encodes and decodes the MQTT 5 and 3.1.1 packets that a QoS 0 and 1 client needs. For these packets, version 5 only
 //! adds property lists and reason codes. Decoding never panics on any input.
+//!
+//! Both versions are needed: only MQTT 5 lets a burst of jobs wait for the disk, and older brokers speak only 3.1.1.
+//! The crate `rumqttc` has a separate client for each, and does not let its caller choose packet numbers or give up a
+//! packet.
 
 use std::time::Duration;
 

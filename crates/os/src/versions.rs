@@ -1,4 +1,7 @@
 //! Hashes the metadata of a directory tree. Two machines compare the hashes to check that they see the same files.
+//!
+//! A shared directory is recognised by its inode, because a marker file would change the output of `ls -A` and need
+//! write access.
 
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};

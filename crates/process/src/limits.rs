@@ -2,6 +2,9 @@
 //!
 //! Windows has no such limits. The limit on processes is shared with the user's other programs and with whatever a
 //! command starts, so it can be reached even with few commands. Callers must handle that too.
+//!
+//! A worker's slots are capped by these limits. A job that still exceeds them is handed back, so that masters of every
+//! release leave the attempt uncounted.
 
 use std::io;
 

@@ -5,6 +5,9 @@
 //! blamed on the whole worker.
 //!
 //! A job whose GPU is free gets a slot before the jobs that need none, because the GPU would otherwise idle.
+//!
+//! The master chooses the cards because only it sees all reservations on them. A guest gets whole cards: GPU memory is
+//! not enforced, so a lender cannot vouch for another master's job.
 
 use mutirao_farm::farm::{FarmWorker, WorkerKey};
 use mutirao_queue::queue::{Job, Queue, UndecidedFailure};

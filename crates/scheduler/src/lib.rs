@@ -10,6 +10,17 @@
 //! | Where may a job run? | `matching` | `memory`, `time_left`, `worker_health`, `slow_links`, `software`, `gpus` |
 //! | Why does a job wait? | `wait_reason`, worded by `wait_text` | those of `matching` |
 //! | Is a failure the job's fault? | `attribution`, `lost_guests`, `reviews` | `worker_health`, `datasets`, `gpus` |
+//!
+//! # Adding a policy
+//!
+//! 1. Give it a module. Its state is a field of `WorkloadStats` if it is per workload, and otherwise of `Constraints`
+//!    or `Scheduler`.
+//! 2. If it rules workers out, add a `Constraint` in `matching`. The compiler then asks for its check and its
+//!    `WaitReason`, and for that reason's cause code, sentence and test in the simulator. A new field of
+//!    `JobRequirements` must also be handled in `is_plain`, and in `suits_offer` if it applies to borrowed slots.
+//! 3. If it only prefers some job or worker, add a step to `Scheduler::decide`. A new kind of action is a
+//!    `PlacementDecision`, which `dispatch` carries out.
+//! 4. Test it in `tests`, which needs no node, and extend the model in `properties.rs`.
 
 mod attribution;
 mod borrowed_slots;

@@ -11,6 +11,10 @@
 //! is started in the same step. Otherwise another master of the lab passes the slot on by its fair share, and this one
 //! waits to see the effect before it preempts another job for the same user. Where there are other masters, a claim
 //! first waits for an idle slot of theirs, and then the masters serve it in turn.
+//!
+//! The job's own master knows what it would lose, the lender needs no new message, and the delays replace an agreement
+//! between masters. On another master's worker, whose free resources are unknown here, a preemption that may not help
+//! is tried once, and only if that master could run the waiting job. A job that fits nowhere must stop nothing.
 
 use std::time::Duration;
 

@@ -4,6 +4,9 @@
 //! round trip, and is zero for long jobs. A successor only replaces a job of its own class, so it changes neither
 //! anybody's share nor the worker's load. Successors are sent while the class would get its slots again anyway. They are
 //! recalled when that changes, when a slot is idle, and when the jobs before them turn out to be long.
+//!
+//! A policy that should prevent even a successor belongs in `would_inherit`. The modules `successors` of `queue`,
+//! `farm`, `loans` and `worker` follow such a job until it starts.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -15,6 +15,10 @@
 //!
 //! A bundle has package archives, wheels, sources and declared variables, but no channel or index URLs, because those
 //! may include tokens. Errors do not name the user's path, and mean that nothing was sent.
+//!
+//! The user's own tool installs a project, and the installed files are packed. So no lock file is interpreted, the
+//! tool's credentials stay with it, and a fork or a local build arrives as it is. The `-e` projects of `--conda` still
+//! travel as wheels, because stored identities depend on that form.
 
 mod cache;
 mod choice;

@@ -1,7 +1,8 @@
 //! Receives job checkpoints on the master, and passes them from one attempt to the next.
 //!
 //! The queue starts the next attempt as soon as one is stopped. When the new attempt asks for its inputs, it is told to
-//! wait until the earlier one has reported that it saves nothing more, or has timed out.
+//! wait until the earlier one has reported that it saves nothing more, or has timed out. The queue, the farm and loans
+//! can therefore forget a stopped attempt immediately, and a lender has its slot back without waiting for an upload.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;

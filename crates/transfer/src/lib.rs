@@ -30,6 +30,9 @@
 //!   worker          fetches the inputs before a run, and delivers the outputs after it
 //!   apps            keeps the inputs of apps on every master, and gives each instance a copy
 //! ```
+//!
+//! A job is OK only when the master has its outputs. Caches and other workers are then mere optimisations, and losing
+//! them needs no recomputation. The price is that intermediate files cross the master's link once.
 
 mod admission;
 mod amend;

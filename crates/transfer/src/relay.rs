@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The links between the two masters are opened by the one that opened their slot-lending connection, so one reachable
-//! port is enough. If that is the borrower, it *parks* links at the lender and serves them.
+//! port is enough. If that is the borrower, it *parks* links at the lender and serves them. Each lab also keeps its own
+//! certificate authority, and an input crosses between labs once.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};

@@ -2,7 +2,8 @@
 //!
 //! A *transfer token* (`PASS` on the wire) says what its holder may do on a file transfer link. A master signs it with
 //! its own key, and puts it into an assignment, or into the HELLO of a lender. It has no expiry time, because it is
-//! useless once its job has ended.
+//! useless once its job has ended. The key is not the cluster's secret, so running jobs can deliver their outputs after
+//! the secret has been replaced.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;

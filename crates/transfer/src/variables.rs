@@ -2,7 +2,7 @@
 //!
 //! The variables are one plain file in their own set, so they are encrypted like other files, never enter a cache, and
 //! are deleted with their last job. Only the running attempt of such a job can fetch them, and only on this master's
-//! workers.
+//! workers. They are kept out of the job log and the object store, because those keep deleted data for some time.
 
 use std::io::{self, BufReader, ErrorKind};
 

@@ -17,6 +17,9 @@
 //!                     │ malformed, unknown, too long: answered here
 //!                     └ bare heartbeat: answered here, and only counted
 //! ```
+//!
+//! A node never replies to an answer with an error, because two nodes that misunderstand each other would argue for
+//! ever.
 
 mod address;
 pub mod cause;

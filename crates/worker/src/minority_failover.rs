@@ -2,7 +2,8 @@
 //! leases.
 //!
 //! The master names the voters that it cannot reach. The worker sends them heartbeats, and moves to one only after it
-//! has answered, because the current master's jobs are stopped when another master accepts the worker.
+//! has answered, because the current master's jobs are stopped when another master accepts the worker. The majority may
+//! also be missing only because the other masters are down.
 
 use std::time::Duration;
 

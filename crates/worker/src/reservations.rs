@@ -8,7 +8,8 @@
 //! such job.
 //!
 //! Resources used by app instances are not offered to any master. A new instance waits for the jobs that still hold
-//! them.
+//! them. The worker subtracts the instances' resources before it reports its own, so masters, lenders and older
+//! versions need not account for instances.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 
 It reports what any process of this machine opens, lists and writes, but not which process. It cannot see `stat` or a
 failed lookup. Each observed directory of the project is reported as "watched"; the caller compares the others.
+
+A seccomp filter would see more, but would make `sudo` fail in every call. Names in the call's text stand in for failed
+lookups.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A conversation with a master, through `mutirao tool bridge`. That repeats each request until it has an answer."""
+"""A conversation with a master, through `mutirao tool bridge`. That repeats each request until it has an answer.
+
+The package has no sockets of its own, so credentials, TLS and files are implemented once. The child process also reads
+on while Python is busy, and cancels the calls if Python is killed.
+"""
 
 from __future__ import annotations
 

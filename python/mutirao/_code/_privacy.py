@@ -1,4 +1,8 @@
-"""Asks the program `mutirao` which files must stay in the lab unless the user names them. Only it has that rule."""
+"""Asks the program `mutirao` which files must stay in the lab unless the user names them. Only it has that rule.
+
+It runs the hidden command `tool privacy` instead of using the bridge. Modules are collected while a call is pickled,
+perhaps on the one thread that reads the bridge's answers.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """`project=` of one executor. The bridge finds and sends the project, and merges the changes of each call.
 
 Each upload is a *snapshot*. A call gets a new one if anything has changed, including by the merge of an earlier call.
+
+Merges wait while calls are being submitted, because a snapshot after every merge would slow a `map` to one call per
+scan.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 //! `node help`, `node tool completions` and `node tool man`, all generated from the parser's definitions. This module
 //! also has the text before and after the options in `--help` and the man page.
+//!
+//! `screens` lays out `-h` and the top-level `--help`. `common_options.txt` lists the options that `-h` shows, and
+//! `examples.txt` has each command's examples.
 
 mod common_options;
 pub(super) mod screens;

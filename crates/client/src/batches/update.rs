@@ -5,6 +5,9 @@
 //! mixture of old and new jobs is not mistaken for a complete batch, and the next update reuses all finished work.
 //!
 //! A *run* is one submission of jobs, whose keys share a prefix. A *holder* is a master that has jobs of the batch.
+//!
+//! The client compares commands and inputs, so unchanged jobs send no files. The master compares the outputs of
+//! dependencies, because only it knows with which outputs a job has started.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

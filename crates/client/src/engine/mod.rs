@@ -25,6 +25,15 @@
 //!   checkpoints      carries checkpoints over in an update, and finds outputs that they do not cover
 //!   exchange         pipelined requests;  pipeline: their scheduling;  spill_map: a map that spills to disk
 //! ```
+//!
+//! `tests/it/submit/entrances.rs` runs one table of cases through all five callers:
+//!
+//! | caller | calls | because |
+//! |---|---|---|
+//! | `each`, `submit --file` | `BatchPlan::start`, `BatchRun::submit_all` | there may be millions of jobs |
+//! | `submit` | `BatchPlan::prepare_one`, `single::send` | the job's output is passed on from its start |
+//! | `Client::update_batch` | `BatchPlan::start`, `BatchRun::submit_sequentially` | its error is the first refusal |
+//! | the bridge | `JobRelay` | calls arrive as finished lines, and each can be cancelled |
 
 mod changed_outputs;
 mod changes;

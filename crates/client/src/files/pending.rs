@@ -1,7 +1,8 @@
 //! Finds the outputs that earlier commands in a directory were to save, and have not saved.
 //!
 //! A run records the destinations of a job before it submits that job, under the job's key, because the id is not known
-//! yet. An undo withdraws what its runs have not saved.
+//! yet. An undo withdraws what its runs have not saved. Destinations are recorded that early because a client may be
+//! killed after the master has accepted a job, and before its id arrives.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};

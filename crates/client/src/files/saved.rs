@@ -6,6 +6,8 @@
 //!
 //! A *command* is one invocation of the client. The *journal* records the outputs that commands have saved. To *set
 //! aside* a file is to rename it to a hidden name in the same directory.
+//!
+//! The journal is in the state directory, so that `out/*` matches nothing but the outputs.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;

@@ -3,6 +3,9 @@
 //! No call here follows a symlink, in any component of a path. So a change happens exactly at its canonical path or
 //! fails, whatever a job or another account has put on the disk since that path was chosen. A symlink in place of a
 //! directory gives `NotADirectory`.
+//!
+//! Staying below one open directory of the project would not do. The user's links may lead to other disks, and a link
+//! inside the project could still lead into `.git` or a trash.
 
 use std::ffi::OsStr;
 use std::fs::File;

@@ -8,6 +8,9 @@
 //! those of the originals, so each directory gets the records of its path.
 //!
 //! The known directories are JSON lines in the file `directories` of the state directory.
+//!
+//! A marker file would be copied with the project. Because the records are rewritten, their readers need no notion of a
+//! rename.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

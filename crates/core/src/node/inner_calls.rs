@@ -5,7 +5,7 @@
 //! The node that runs the service serves the call itself if it can. Otherwise a master routes it like a client's call,
 //! and a worker sends it to its master over their session. The worker names the attempt in which the call is nested,
 //! and the master accepts the call only while the worker holds that attempt. Inner calls take no slot and are never
-//! redirected.
+//! redirected. Services therefore need no address, token or certificate.
 
 use mutirao_farm::calls::{CallCandidate, CallKey, CallRoute};
 use mutirao_state_machine::links::{LinkOwner, Reply};

@@ -7,6 +7,9 @@
 //!                             │ its owner is ALIVE again
 //!                             └──────────────────────────> sent home
 //! ```
+//!
+//! Only the master that a worker has registered with proposes its adoption, because it knows that the worker is alive
+//! and free. A returning home master reads the adoption in the ledger, and gives the worker up.
 
 use std::time::Duration;
 

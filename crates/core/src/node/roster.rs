@@ -10,6 +10,9 @@
 //!   loans    the loans and leases of lent and borrowed workers
 //!   ledger   adoptions
 //! ```
+//!
+//! The roster stores nothing, because a table that several state machines wrote would tie them together, and none
+//! could be model-checked alone.
 
 use mutirao_loans::whole::{LoanCounts, WorkerLoans};
 use mutirao_sorted::SortedMap;

@@ -3,6 +3,9 @@
 //! A handler is a method of a *subject*, as in `node.jobs().result(...)`. A subject has no state of its own: it borrows
 //! the node fields listed in its row below. The row therefore shows everything that its handlers can access, and the
 //! compiler enforces this. If a handler needs another field, add it to the row.
+//!
+//! Handlers answer, send and log through the field `outbox`. What needs the whole node, such as closing a link, is left
+//! there as a `FollowUp`, which the node carries out before the next effect.
 
 use super::{Node, Parts};
 

@@ -1,4 +1,8 @@
 //! Keeps each worker's latest report of its GPUs, and tracks which attempt has which of them.
+//!
+//! Any job with a GPU may take any card's extra slot, and a job with a whole card starts without one. A slot that
+//! belonged to its card would spread sharing jobs over all cards during a sweep. The price is up to one more job for
+//! each card that sharing jobs have left free.
 
 use mutirao_state_machine::free_gpus::GpuSet;
 use mutirao_wire::gpus::{GPU, Gpu, GpuJob, MAX_GPUS};

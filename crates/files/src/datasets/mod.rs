@@ -5,6 +5,9 @@
 //! of a dataset therefore share their unchanged files, and users share nothing. All of it is a cache.
 //!
 //! A job sees a dataset through a *view*: a tree of read-only directories with hard links to the cached files.
+//!
+//! Jobs get hard links because mounts need rights that users lack, and `find` skips symbolic links. The files are
+//! checked after each job, because permissions do not stop root.
 
 mod copy;
 #[cfg(all(test, unix))]

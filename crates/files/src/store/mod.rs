@@ -17,6 +17,8 @@
 //!   writer   verifies and stores incoming objects
 //!   trim     evicts cached files;  checkpoints: keeps only the newest checkpoints of each job
 //! ```
+//!
+//! The price of scopes is that each user uploads a file once.
 
 mod checkpoints;
 mod index;

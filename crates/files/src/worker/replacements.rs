@@ -3,6 +3,9 @@
 //!
 //! A replacement has another inode or, since inode numbers are reused, at least a later creation time. On a file system
 //! without creation times, nothing is reported.
+//!
+//! The price is a wait of up to one clock tick before a job that may edit its inputs. A hard link could keep the inode
+//! alive, but `gzip` would then refuse the file, and open files are limited.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write};

@@ -19,6 +19,8 @@
 //!
 //! An instance of an app with `KEEP_RUNNING` needs its lease only to start. It runs until the leader's orders to its
 //! worker omit it, and the leader revokes its lease only once a replacement is stable.
+//!
+//! Apps are stored as ordinary settings and leases of the ledger, so that older members can still read the log.
 
 pub(crate) mod changes;
 mod incidents;

@@ -14,6 +14,8 @@
 //!
 //! An engine lasts for one group membership. It is created from a [`mutirao_state_machine::StoredGroup`] that holds the
 //! membership, and dropped when the node leaves the group.
+//!
+//! `raft` was chosen because it is used in production, by `TiKV`, and has no threads or sockets of its own.
 
 mod clock;
 mod convert;

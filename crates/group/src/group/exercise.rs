@@ -14,6 +14,9 @@
 //!   review_exercise ── GroupNotice::AskExercise ──> on_exercise_answer
 //!                   └─ GroupNotice::Archive ──────> on_archived ──> the next review leaves the group
 //! ```
+//!
+//! The master asks its peer instead of deciding at startup, because only an answer tells a new partner from a typo, a
+//! changed address or an outage.
 
 use std::time::Duration;
 

@@ -8,6 +8,9 @@
 //!
 //! The restored member stops waiting for a voter's report if that voter has lost its state, or has been silent for so
 //! long that the group would remove it.
+//!
+//! It keeps its number in the group, because joining as a new member needs a majority without it, which a restored
+//! group or a group of two does not have.
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LogLevel;

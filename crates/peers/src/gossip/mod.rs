@@ -19,6 +19,9 @@
 //!
 //! `members` is the table, `merge` changes it, `probes` detects failures, `rumors` spreads changes, `pulls` repairs
 //! what rumors have missed, and `packets` sends and admits packets.
+//!
+//! The crate `foca` also implements SWIM. It is not used because gossip must say who suspected a node, fall back to
+//! TCP, send plain JSON, and never declare a node dead only because another one says so.
 
 mod members;
 mod merge;

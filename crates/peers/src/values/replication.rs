@@ -3,6 +3,9 @@
 //!
 //! Records are only ever pulled, with one request to each source at a time. After a failure or an invalid answer the
 //! source is dropped, and a later repair finds what is missing.
+//!
+//! A repair compares the tables with the crate `negentropy`, so its traffic grows with the differences, not with the
+//! number of keys.
 
 use std::collections::VecDeque;
 use std::time::Duration;

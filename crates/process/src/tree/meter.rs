@@ -2,7 +2,8 @@
 //!
 //! The OS reports the CPU time of all processes that the watchdog has reaped, and the peak memory of the largest one.
 //! The combined memory of several processes is known only from sampling `/proc`, so only Linux enforces a limit. A
-//! control group would need privileges that ordinary users lack.
+//! control group would need privileges that ordinary users lack. A limit on the address space would stop programs that
+//! only reserve memory, such as those for GPUs, and would not add up the processes.
 
 use std::time::Duration;
 

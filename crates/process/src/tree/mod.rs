@@ -21,6 +21,9 @@
 //!
 //! In a program that has not called [`use_guards`], the watchdog is a thread. It cannot adopt orphans, so it relies on
 //! the process group and the marker, and it cannot stop anything after the program is killed.
+//!
+//! Because the watchdog adopts orphans, its children are exactly the tree, and it need not search `/proc` for them.
+//! Cgroups would need privileges that users lack.
 
 #[cfg(unix)]
 pub mod budget;

@@ -1,7 +1,8 @@
 //! Retries a finished job with different limits or inputs. The job keeps its id, its key and its position in its batch.
 //!
 //! The change is a [`Revision`]. It is persisted before the resulting state, and is replicated along with every state.
-//! Reports from attempts that predate it are ignored.
+//! Reports from attempts that predate it are ignored. Because the job is rewritten instead of replaced, its batch and
+//! the jobs that wait for it need not know.
 
 use std::time::Duration;
 

@@ -8,6 +8,9 @@
 //!
 //! A job's first [`MAX_OUTAGE_LOSSES`] losses neither count as attempts nor make it a suspect of crashing workers.
 //! Unreachable attempts are not persisted; after a restart only the last attempt is known.
+//!
+//! The farm drops such a worker after the timeout, and only the queue keeps waiting. The wait depends on how long each
+//! attempt has run, so short jobs are repeated immediately.
 
 use std::time::Duration;
 

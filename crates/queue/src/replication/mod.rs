@@ -21,6 +21,9 @@
 //! two is partitioned, both masters run the job.
 //!
 //! The replicator's inputs are queue changes, requests, answers and ticks. Call [`Replicator::step`] after each one.
+//!
+//! Replicas are not kept in the ledger, because a group of two has no majority once one master is lost, and the ledger
+//! would carry every job to every member.
 
 mod exchange;
 mod majority;

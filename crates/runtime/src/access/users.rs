@@ -8,6 +8,10 @@
 //! A sandboxed user's commands are stored as `shell.confined`, the only method that such a token allows.
 //!
 //! An *open-batch mark* is a shared value that says that a batch's jobs are still being submitted.
+//!
+//! The sandbox is a method, not a flag or a need, because no retry changes a method, every release carries it through
+//! logs, replicas and loans, and a worker that does not know it refuses it. Setups and resident processes are also kept
+//! apart by method and user.
 
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;

@@ -4,6 +4,9 @@
 //! A thread looks at the master about once a second, `policy` decides what to report and when, and `command` runs on a
 //! second thread, once at a time. The event loop never waits for either. An event is delivered at least once: one whose
 //! command is interrupted by the master's exit is delivered again after the next start.
+//!
+//! Every master with a hook reports the loss of another master. Hooks are local, so a master cannot know that another
+//! one would report it.
 
 mod command;
 mod policy;

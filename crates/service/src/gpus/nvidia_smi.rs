@@ -1,7 +1,8 @@
 //! Runs NVIDIA's `nvidia-smi` and parses its answers.
 //!
-//! A broken driver can block the tool so that even KILL does not end it. So it runs on a thread of its own, callers wait
-//! only for a limited time, and no second process starts until the first has exited.
+//! A broken driver can block the tool so that even KILL does not end it. So it runs on a thread of its own, callers
+//! wait only for a limited time, and no second process starts until the first has exited. That is also why the worker
+//! does not call NVML itself.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

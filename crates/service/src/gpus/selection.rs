@@ -3,6 +3,9 @@
 //! A job is told its card by index, and CUDA numbers the fastest card first unless it is told to use the bus order. Jobs
 //! on measured cards are told so. That must never change which cards a declared `--has gpu=N` stands for, so if the
 //! declaration cannot be matched with certainty, its cards are only counted.
+//!
+//! Indices are preferred because scripts parse them as integers. A job gets its card's UUID only while CUDA may skip a
+//! card.
 
 use mutirao_wire::gpus::MAX_GPUS;
 use mutirao_wire::quote;

@@ -4,6 +4,9 @@
 //! the ids of another PID namespace. Memory that no visible process accounts for is *anonymous*. Until one of our own
 //! processes has been seen in the list, anonymous memory that appears while our jobs hold the card is presumed to be
 //! theirs, up to what they have reserved.
+//!
+//! A process is ours if its command's environment has the card in `NEEDS_GPU`. That covers jobs, apps and idle Python
+//! processes alike, and a job that asked for no GPU counts as outside use.
 
 use std::fs;
 

@@ -15,6 +15,10 @@
 //! ```
 //!
 //! Everything here can be recreated. The run for which a directory is prepared is not persisted.
+//!
+//! Jobs share the directory, because an environment's scripts name its absolute path, so a copy would not be private.
+//! Permissions do not stop root, so the worker checks it after each job. A sandboxed job can only read it. The worker
+//! then never works where a guest is changing links, and measuring a job's disk need not walk a whole environment.
 
 mod changes;
 mod contents;

@@ -5,6 +5,9 @@
 //! also prints a permission error fails, so that even an older master reruns it. A sandboxed user's job always fails.
 //!
 //! A [`DenialWatch`] finds the same out while the command runs, so that its master need not wait for a useless result.
+//!
+//! The guest's own master decides about the rerun, because only it knows the job's attempts and workers. If it cannot
+//! rerun the job, the outputs are already delivered.
 
 use std::time::{Duration, Instant};
 

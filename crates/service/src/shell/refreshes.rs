@@ -2,6 +2,9 @@
 //!
 //! The worker [refreshes](mutirao_os::refresh_tree) the project before the first job of each run, while the other jobs
 //! of that run wait. It does so again before a later attempt, because the user may have repaired a file and retried.
+//!
+//! The whole project is refreshed, because users cannot change mount options, and nothing tells which files a command
+//! will read.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

@@ -11,6 +11,8 @@
 //! | the same file, or an equal one | is not created |
 //! | another version at the terminal's path | runs it, and the user gets a warning |
 //! | a program from another directory, or none | fails, and so does the job |
+//!
+//! Refusing every worker whose `PATH` differs would instead leave most of them idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

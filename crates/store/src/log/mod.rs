@@ -24,6 +24,8 @@
 //!
 //! **Thread** ([`writer`]). The event loop queues writes and never waits. A thread stores all queued writes as one
 //! batch.
+//!
+//! The logs are our own because an embedded database did not reach the required rate of durable submissions.
 
 pub(super) mod append;
 pub(super) mod disk;

@@ -1,6 +1,7 @@
 //! Support for `--slurm`: a login node runs no worker itself, but starts workers in Slurm allocations while jobs are
 //! waiting. These workers use the login node's membership, and read their credentials and options from its lab
-//! directory.
+//! directory. So the roster never grows, and one revocation ends them all. The price is that compute nodes must see
+//! that directory.
 //!
 //! ```text
 //!   (this file)  support for `up`, `down` and `doctor`, and the persistent state

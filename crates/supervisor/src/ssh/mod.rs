@@ -9,6 +9,10 @@
 //! A host gets one connection, so that a password is asked for once. The host sends [`Reply`]s, and everything that it
 //! asks for goes to its standard input, so nothing secret is on a command line. Both ends are the same executable, so
 //! these messages need not stay compatible.
+//!
+//! The executable is sent first, and that copy inspects the host. So the host needs only `sh`, and no rule is written a
+//! second time in shell. Hosts are handled one at a time, so that password prompts never mix, two masters never restart
+//! together, and hosts that share a home directory find the work done.
 
 mod connection;
 mod executable;

@@ -9,6 +9,10 @@
 //! ```
 //!
 //! Forwarding is best effort. The receiver verifies each hash, and gets whatever is left from the master.
+//!
+//! Forwarding only whole files would gain little, and chunks would change every stored format. The price is that damage
+//! shows only at the end of a file. The master arranges the chain, because only it can tell a slow worker from one that
+//! waits for its own source.
 
 pub(crate) mod feed;
 pub(crate) mod port;

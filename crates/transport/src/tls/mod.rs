@@ -8,6 +8,8 @@
 //! - `stream`: one encrypted connection.
 //! - `trust`: decides which certificates are accepted.
 //! - `errors`: explains failures.
+//!
+//! `rustls` is used with `ring`, because its other backend makes a build much slower.
 
 mod configs;
 mod dates;

@@ -3,6 +3,10 @@
 //!
 //! Masters learn that jobs may be missing from two kinds of shared values (gossiped key-value pairs). An *open mark*
 //! says that a client has not finished submitting the batch. A *part* says that a given master has jobs of the batch.
+//!
+//! Missing jobs are recorded in shared values and in the job log, not in a file of their own. Other masters must know
+//! of them while one is away, the count of expired jobs must be stored before the jobs go, and backups and encryption
+//! at rest cover both places.
 
 pub use mutirao_primitives::fingerprint::digest;
 

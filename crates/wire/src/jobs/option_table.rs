@@ -1,7 +1,39 @@
 //! The table of the options that a user can give to a job.
 //!
 //! The command line, job files, `retry`, the guards against older masters, a job's identity and the Python package's
-//! `_options.py` are all derived from it. `docs/contributing/architecture.md` shows how to add a row.
+//! `_options.py` are all derived from it.
+//!
+//! # Adding an option
+//!
+//! Each option is a row of `JOB_OPTIONS`. The row gives its key, flag, part in a job's identity, type and range, help,
+//! Python keyword, and the capability that a master needs:
+//!
+//! ```text
+//! option("NICE", "nice", Appended, Count(1, 19, |job, level| job.options.nice = Some(level)))
+//!     .help("LEVEL", "Run the command at this niceness")
+//!     .python("nice")
+//!     .requires(Niceness, |options| options.nice.is_some()),
+//! ```
+//!
+//! `submit`, `each`, job files and Python's `Client` then accept it, and no client sends it to a master that would
+//! ignore it. `Appended` adds `NICE=5` to the identity and to the key of an interrupted run, but only if the option is
+//! given. `Ignored` leaves it out. The `Frozen` texts of the older options must never change. Besides its row and the
+//! code that acts on it, a plain option needs these changes:
+//!
+//! | file | change |
+//! |---|---|
+//! | `job_options.rs` | the field of `JobOptions`, which is not written while it is absent |
+//! | `runtime/access/users.rs` | list the field as ignored, unless it names something that belongs to a user |
+//! | `python/mutirao/_executor.py` | the keyword, its description, and its entry in `optional` |
+//! | `docs/protocol/batches.md` | the key in both tables of the fields of SUBMIT |
+//! | `_options.py`, the command reference | run `MUTIRAO_WRITE_COMMANDS=1 cargo test --lib commands_page` |
+//!
+//! The options of one release share a capability. The first of them declares it in `capability.rs`, and lists its flag
+//! under HELLO in `protocol.md`. Word its error text so that it also covers the release's other options.
+//!
+//! If an older worker, lender or backup must not run the job without the option, add an internal need that newer
+//! workers meet (`AS_NEEDS` in `capability.rs`). To let `retry` change an option, add `.retry(HELP)` to its row, and
+//! its key to `RetryOptions` and `Revision`.
 
 use std::mem::take;
 use std::time::Duration;

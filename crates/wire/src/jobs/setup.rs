@@ -4,6 +4,9 @@
 //!
 //! A *need* is a named resource that a job requires, and that only workers with the feature have. A *run* is the jobs
 //! that one invocation of a client submits.
+//!
+//! A master marks the origin of a result with the key of its job (`with_origin`). Worker ids would prove nothing,
+//! because a lender chooses them. A lender never sees the key, so a result without the right mark is not trusted.
 
 use serde::{Deserialize, Serialize};
 

@@ -3,6 +3,9 @@
 //! The client sends a [`TerminalSnapshot`], which has names and digests but no values. The worker compares it with the
 //! command's actual environment, and reports the [`TerminalDifferences`]. Values are sent only with `--inherit-env`, as
 //! [`InheritedVariables`].
+//!
+//! The comparison is the worker's task because only it knows what the command gets. It uses digests because values may
+//! be secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

@@ -9,6 +9,11 @@
 //!   edit_log  stores what each job was sent and has changed;  history: compares that with the files as they are
 //!   rule      decides whether a finished job is kept, run or refused;  report: tells the user
 //! ```
+//!
+//! These records are separate from job identities, because an identity must change with its inputs, and such a job
+//! changes them itself. A repeated job's changes are taken back on the user's disk before the project is sent. The job
+//! then starts from files that the user can see, and the merge needs no second kind of base. The price is that all
+//! inputs are read first.
 
 mod edit_log;
 mod history;

@@ -4,8 +4,9 @@
 //! that cannot be merged go to [`CONFLICTS_DIR`]. Results are untrusted: nothing is changed in `.git`, and nothing
 //! outside the project except through the user's own symlinks.
 //!
-//! The *project* is the current directory, to which a command with `--project` has changed. A *run* is one submission of jobs, which a later invocation may resume. A
-//! *local loop* is a shell loop that would run the same commands in the project, one after another.
+//! The *project* is the current directory, to which a command with `--project` has changed. A *run* is one submission
+//! of jobs, which a later invocation may resume. A *local loop* is a shell loop that would run the same commands in the
+//! project, one after another.
 //!
 //! ```text
 //!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan
@@ -13,6 +14,9 @@
 //!   log      what the run has sent and changed
 //!   report   how the result differs from that of a local loop
 //! ```
+//!
+//! A merge removes before it writes, and a renamed file moves through the trash. A disk that ignores case then needs no
+//! special rule, and a rename needs neither a download nor a copy.
 
 mod commit;
 mod log;

@@ -11,6 +11,10 @@
 //!   id                 other trashes only: see `registry`
 //!   JOB_ID/            home trash only: files kept by release 0.5.0, which never expire
 //! ```
+//!
+//! Versions are kept by renaming, because a second hard link makes `gzip` refuse the file, and `exFAT` has none. Where
+//! two files cannot be swapped atomically, the path is missing between two renames. An earlier output has one place,
+//! named after its path, so that replacing it again drops the older generation without a search.
 
 mod registry;
 

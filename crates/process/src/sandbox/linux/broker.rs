@@ -3,6 +3,10 @@
 //!
 //! A call continues in the kernel only if its integer arguments are enough to check it, or if Landlock checks it there.
 //! Otherwise the broker emulates or refuses it. Without the broker, all these calls fail.
+//!
+//! Without namespaces, nothing else can limit `kill`, `chmod` and `/dev/shm` to the command's own things. The broker
+//! uses the crate `seccompy`, because `seccompiler` has no notifications and `libseccomp` needs a C library. `seccompy`
+//! is young, so its version is pinned.
 #![allow(non_upper_case_globals, reason = "the names of system calls are those of `libc`")]
 
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};

@@ -10,7 +10,9 @@
 //! leads a session that the command cannot leave.
 //!
 //! The broker also watches the calls that Landlock decides, because a command may hide an error. It records every
-//! denial as a violation, unless the denial is known to be `harmless`.
+//! denial as a violation, unless the denial is known to be `harmless`. So the broker answers every `open`, also with
+//! namespaces, where a mount would not show that a file was denied or hidden. One list then decides about `/proc` and
+//! `/sys` in both modes. The price is a round trip for each file.
 
 mod broker;
 mod caller;

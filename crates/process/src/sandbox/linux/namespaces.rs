@@ -6,7 +6,8 @@
 //!
 //! The namespaces only provide private resources; Landlock and the seccomp filter protect the machine owner. The user
 //! id is unchanged. Only the watchdog's main thread has capabilities, valid only inside the namespaces, and it mounts
-//! each command's directories.
+//! each command's directories. The namespaces belong to the watchdog, which reuses them, because making them takes
+//! longer than a short command.
 
 use std::fs::{self, File, Permissions};
 use std::io;

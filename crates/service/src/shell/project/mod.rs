@@ -2,6 +2,9 @@
 //!
 //! An unsandboxed command sees that copy at the project's *own path* if a [`View`] can be built. Any other gets the
 //! *plain* layout, in the job's directory itself, unless it needs the own path: then it is refused before it starts.
+//!
+//! If planning or mounting the view fails, nothing has run, so the command can be prepared again for the plain layout.
+//! A resident process keeps its namespace, in which its watchdog mounts each job's directory.
 
 mod entries;
 

@@ -18,6 +18,8 @@
 //! identity of a job is a digest of this text. If older workers would ignore it, add a name to the needs of the job.
 //!
 //! Whether a command is sandboxed is not part of its spec. The worker decides that, and sets [`SANDBOXED_VARIABLE`].
+//!
+//! The Python package writes the `PARAMS` of its calls itself, and `legacy` reads their time limit.
 
 mod check;
 mod legacy;
