@@ -67,7 +67,7 @@ pub(crate) fn run(args: &CallArgs) -> CliResult {
         |address: &Address| Box::new(credentials::connection(address, to.timeout.0)) as Box<dyn RequestChannel>;
     let mut first = open(&to.first_reachable());
     let output = match wanted {
-        Some(call) if args.all => broadcast(first.as_mut(), call, args.request.style()),
+        Some(call) if args.all => broadcast(first.as_mut(), call, args.request.style())?,
         wanted => format_reply(call(first, wanted, &mut open), args.request.style()),
     };
     Ok(output.print())
@@ -98,13 +98,10 @@ impl CallArgs {
 }
 
 /// Calls the method on all nodes. The command fails if any node's result is missing.
-fn broadcast(channel: &mut dyn RequestChannel, call: Call, style: OutputStyle) -> CommandOutput {
+fn broadcast(channel: &mut dyn RequestChannel, call: Call, style: OutputStyle) -> CliResult<CommandOutput> {
     let Call { service, method, params, timeout, .. } = call;
     let request = Broadcast { service, method, params, timeout, role: None, local: false, ignored: None };
-    let (lines, answer): (_, BroadcastAnswer) = match question(channel, Body::Broadcast(Box::new(request)), timeout) {
-        Ok(messages) => messages,
-        Err(error) => return CommandOutput::error(error),
-    };
+    let (lines, answer): (_, BroadcastAnswer) = question(channel, Body::Broadcast(Box::new(request)), timeout)?;
     let mut out = String::new();
     let mut errors = Vec::new();
     for node in answer.results {
@@ -122,7 +119,7 @@ fn broadcast(channel: &mut dyn RequestChannel, call: Call, style: OutputStyle) -
             .then(|| format!("{} results were omitted because the response was too large", answer.omitted)),
     );
     let out = if style.json { style.value(&lines.concat()) + "\n" } else { out };
-    CommandOutput { out, ..CommandOutput::default() }.with_errors(errors)
+    Ok(CommandOutput { out, ..CommandOutput::default() }.with_errors(errors))
 }
 
 fn call(
@@ -179,11 +176,8 @@ fn offers(instances: &[Instance], style: OutputStyle) -> String {
         return "no service is offered here; start a worker or a master with --services DIR".to_owned();
     }
     rows.order();
-    if rows.iter().any(|[.., version, description]| !version.is_empty() || !description.is_empty()) {
-        return table::grid(&DESCRIBED_OFFERS, &rows, style.viewport()).join("\n");
-    }
-    let rows: Vec<[String; 4]> = rows.into_iter().map(|[plain @ .., _, _]| plain).collect();
-    table::grid(&OFFERS, &rows, style.viewport()).join("\n")
+    let is_described = rows.iter().any(|[.., version, description]| !version.is_empty() || !description.is_empty());
+    table::grid(if is_described { &DESCRIBED_OFFERS } else { &OFFERS }, &rows, style.viewport()).join("\n")
 }
 
 /// Formats a service's methods as in `list, read*`, where an asterisk marks an idempotent method.

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal};
 
-use mutirao_client::ask::AskError;
+use mutirao_cli_support::CliResult;
 use mutirao_client::batches::{BatchSummary, current_user};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::ask_about;
@@ -18,16 +18,6 @@ use mutirao_wire::{BatchName, Body, JobRecord, JobRef, JobStatus, RecordsQuery};
 use super::stderr;
 
 const TERMINAL: &str = if cfg!(windows) { "CONIN$" } else { "/dev/tty" };
-
-/// Why a command does not go ahead. Nothing was changed.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum NotConfirmed {
-    #[error("not confirmed, so nothing was changed")]
-    Declined,
-    /// The owner could not be looked up.
-    #[error(transparent)]
-    Ask(#[from] AskError),
-}
 
 /// Whether a user can see a question and answer it.
 pub(super) fn is_possible() -> bool {
@@ -49,12 +39,12 @@ pub(super) fn ask(question: &str) -> bool {
     read.is_ok() && ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes))
 }
 
-fn require(question: &str) -> Result<(), NotConfirmed> {
-    if ask(question) { Ok(()) } else { Err(NotConfirmed::Declined) }
+fn require(question: &str) -> CliResult<()> {
+    if ask(question) { Ok(()) } else { Err("not confirmed, so nothing was changed".into()) }
 }
 
 /// Confirms an action such as `Cancel`, if the job is another user's and the action could still change it.
-pub(super) fn for_job(connection: &mut Connection, action: &str, job: &JobRef) -> Result<(), NotConfirmed> {
+pub(super) fn for_job(connection: &mut Connection, action: &str, job: &JobRef) -> CliResult<()> {
     if !is_possible() {
         return Ok(());
     }
@@ -77,7 +67,7 @@ pub(super) fn for_job(connection: &mut Connection, action: &str, job: &JobRef) -
 pub(super) fn for_cancelling<'a>(
     connection: &mut Connection,
     jobs: impl Iterator<Item = &'a JobRecord>,
-) -> Result<(), NotConfirmed> {
+) -> CliResult<()> {
     let mut owners = Vec::from_iter(jobs.filter_map(|job| job.options.owner.as_deref()));
     if !owners.is_empty() && is_possible() {
         let user = current_user(connection);
@@ -91,7 +81,7 @@ pub(super) fn for_cancelling<'a>(
 }
 
 /// Confirms removing a batch, if other users have jobs in it.
-pub(super) fn for_removing(summary: &BatchSummary, name: &BatchName) -> Result<(), NotConfirmed> {
+pub(super) fn for_removing(summary: &BatchSummary, name: &BatchName) -> CliResult<()> {
     let others = if is_possible() { summary.other_users(name).join(", ") } else { String::new() };
     if others.is_empty() {
         return Ok(());

@@ -172,12 +172,7 @@ impl RequestArgs {
 
     /// Sends a request that may need consensus, and prints the response. Returns the exit code.
     pub(super) fn ask_group<T: TypedAnswer>(&self, body: Body, text: impl FnOnce(T) -> String) -> u8 {
-        CommandOutput::answer(
-            question(&mut self.to.open(), body, CONSENSUS_TIMEOUT),
-            OutputStyle::for_stdout(self.json),
-            text,
-        )
-        .print()
+        CommandOutput::answer(question(&mut self.to.open(), body, CONSENSUS_TIMEOUT), self.style(), text).print()
     }
 }
 

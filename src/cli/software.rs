@@ -89,15 +89,12 @@ pub(crate) fn run_conda(args: &CondaArgs) -> CliResult {
 }
 
 pub(crate) fn run(args: &SoftwareArgs) -> CliResult {
+    let project = args.project.as_deref().map(ProjectCopy::Project);
     print_bundle(SoftwareRequest {
         python: args.python.as_deref(),
         interpreter: args.interpreter.as_deref(),
         variables_from: args.variables_from.as_deref(),
-        project: args
-            .project
-            .as_deref()
-            .map(ProjectCopy::Project)
-            .or(args.sources_in.as_deref().map(ProjectCopy::Input)),
+        project: project.or(args.sources_in.as_deref().map(ProjectCopy::Input)),
         ..request(&args.path, false, args.solve_again)
     })
 }

@@ -71,19 +71,8 @@ enum NodeReport {
     ThirdParty { heartbeat: Value, rtt: Duration },
 }
 
-/// An error while querying a node's status.
-#[derive(Debug, thiserror::Error)]
-enum StatusError {
-    #[error(transparent)]
-    Connection(#[from] ConnectionError),
-    #[error(transparent)]
-    Ask(#[from] AskError),
-    #[error("the peer at {0} speaks another protocol: it answered `{1}`")]
-    UnknownProtocol(Address, String),
-}
-
 impl NodeReport {
-    fn fetch(address: &Address, wait: Duration) -> Result<NodeReport, StatusError> {
+    fn fetch(address: &Address, wait: Duration) -> CliResult<NodeReport> {
         let mut client = credentials::connection(address, wait.min(HELLO_TIMEOUT));
         let started = Instant::now();
         match client.ask(r#"{"TASK":"HELLO"}"#) {
@@ -92,11 +81,8 @@ impl NodeReport {
                 if let Ok(Message { body: Body::HelloAnswer(hello), .. }) = wire::decode(answer.as_bytes()) {
                     // Close this connection first, in case the node serves only one at a time.
                     drop(client);
-                    return NodeReport::native(
-                        &mut credentials::connection(address, wait),
-                        (vec![answer], *hello),
-                        rtt,
-                    );
+                    let mut node = credentials::connection(address, wait);
+                    return NodeReport::native(&mut node, (vec![answer], *hello), rtt);
                 }
             }
             // Many programs ignore unknown tasks or close the connection.
@@ -108,35 +94,34 @@ impl NodeReport {
         NodeReport::third_party(address, client)
     }
 
-    fn native(node: &mut Connection, hello: WithLines<HelloAnswer>, rtt: Duration) -> Result<NodeReport, StatusError> {
+    fn native(node: &mut Connection, hello: WithLines<HelloAnswer>, rtt: Duration) -> CliResult<NodeReport> {
         let load = question(node, Body::Load, Duration::ZERO)?;
         // Workers and very old nodes refuse this request.
         let group = mutirao_client::question::elect(node).ok();
         let mut lines = Vec::new();
         let mut nodes = Vec::new();
         let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
-        let all = each_page(node, Duration::ZERO, page, |_, line, page: NodesAnswer| {
+        let all: Result<(), Option<AskError>> = each_page(node, Duration::ZERO, page, |_, line, page: NodesAnswer| {
             lines.push(line);
             nodes.extend(page.nodes);
             if nodes.len() < MAX_ENTRIES { Ok(()) } else { Err(None) }
         });
-        match all {
-            Err(Some(error)) => Err(StatusError::Ask(error)),
-            Ok(()) | Err(None) => {
-                let neighbours = crate::cli::loan::guests::neighbours(node);
-                Ok(NodeReport::Native { hello, load, group, nodes: (lines, nodes), neighbours, rtt })
-            }
+        if let Err(Some(error)) = all {
+            return Err(error.into());
         }
+        let neighbours = crate::cli::loan::guests::neighbours(node);
+        Ok(NodeReport::Native { hello, load, group, nodes: (lines, nodes), neighbours, rtt })
     }
 
-    fn third_party(address: &Address, mut client: Connection) -> Result<NodeReport, StatusError> {
+    fn third_party(address: &Address, mut client: Connection) -> CliResult<NodeReport> {
         let started = Instant::now();
         // All versions of the classroom protocol accept this: some need `SERVER_UUID`, the others ignore it.
         let answer = client.ask(r#"{"TASK":"HEARTBEAT","SERVER_UUID":"mutirao-status"}"#)?;
         let rtt = started.elapsed();
         let heartbeat: Value = serde_json::from_str(&answer).unwrap_or(Value::Null);
         if heartbeat["RESPONSE"] != "ALIVE" {
-            return Err(StatusError::UnknownProtocol(address.clone(), excerpt(&answer)));
+            let answer = excerpt(&answer);
+            return Err(format!("the peer at {address} speaks another protocol: it answered `{answer}`").into());
         }
         Ok(NodeReport::ThirdParty { heartbeat, rtt })
     }
@@ -261,7 +246,7 @@ pub(crate) fn peers(nodes: &[NodeEntry], lines: &[String], viewport: Viewport) -
     let reasons: Vec<String> =
         unavailable.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();
     let gap = (!reasons.is_empty()).then(String::new);
-    [String::new()].into_iter().chain(table::peers(&rows, viewport)).chain(gap).chain(reasons).collect()
+    [String::new()].into_iter().chain(table::grid(&table::PEERS, &rows, viewport)).chain(gap).chain(reasons).collect()
 }
 
 /// Summarises the answer to `ELECT`: the leader, and how many voters may fail.
@@ -445,7 +430,7 @@ mod tests {
             stream.read_line(&mut String::new()).unwrap();
             stream.get_mut().write_all(b"220 mail ready\x1b[2J\n").unwrap();
         });
-        let error = NodeReport::fetch(&address, WAIT).unwrap_err().to_string();
+        let error = NodeReport::fetch(&address, WAIT).unwrap_err().message();
         assert!(error.contains("speaks another protocol") && error.contains("220 mail ready\\u001b"), "{error}");
     }
 

@@ -21,6 +21,7 @@ use mutirao_store::group;
 use mutirao_store::group::GroupStore;
 use mutirao_store::jobs::{JobStore, Recovered};
 use mutirao_store::{Owner, SealError, StateDir, StateError, Writer, default_base};
+use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId, TargetError};
 use uuid::Uuid;
@@ -328,10 +329,9 @@ impl Setup {
         // Open the group store first, because the job store may use up the remaining disk space.
         let group = is_master.then(|| open_group(dir.as_ref(), &identity.server_id)).transpose()?;
         let (group, stored_group) = group.unzip();
-        let (jobs, recovered) = match dir.as_ref().filter(|_| is_master) {
-            Some(dir) => open_jobs(dir, config.queue.durability, &identity.server_id)?,
-            None => (None, None),
-        };
+        let master_dir = dir.as_ref().filter(|_| is_master);
+        let opened = master_dir.map(|dir| open_jobs(dir, config.queue.durability, &identity.server_id));
+        let (jobs, recovered) = opened.transpose()?.unzip();
         let storage = storage.restore_history(jobs.as_ref().map(JobStore::restore_history).unwrap_or_default());
         let jobs = jobs.filter(|_| config.queue.durability != Durability::Memory);
         let (boot, stored) = recovered.map_or((1, Vec::new()), |found| (found.boot, found.jobs));
@@ -363,30 +363,25 @@ impl Setup {
 }
 
 /// Adds to `resources` the capabilities that a worker advertises if it runs commands, such as its Python versions.
-pub fn add_capabilities(
-    resources: &mut mutirao_wire::needs::WorkerResources,
-    services: &[Box<dyn mutirao_service::Service>],
-) {
-    let newer = [mutirao_wire::setup::NEED_ONCE, mutirao_wire::checkpoint::NEED_PATHS].map(str::to_owned);
+pub fn add_capabilities(resources: &mut WorkerResources, services: &[Box<dyn mutirao_service::Service>]) {
+    use mutirao_wire::{checkpoint, conda, datasets, project, setup, terminal};
+
     let software = [mutirao_service::pythons::names(), mutirao_service::platform::names()].concat();
-    for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(software).chain(newer) {
-        // The name is skipped if `--has` already lists it, or if that list is full.
-        let _: Result<(), _> = resources.named.add(&name);
-    }
-    let _: Result<(), _> = resources.named.add(mutirao_wire::datasets::NEED);
-    let _: Result<(), _> = resources.named.add(mutirao_wire::setup::NEED_OUTPUTS);
-    let _: Result<(), _> = resources.named.add(mutirao_wire::terminal::NEED);
-    if cfg!(unix) {
-        let _: Result<(), _> = resources.named.add(mutirao_wire::conda::NEED);
-        let _: Result<(), _> = resources.named.add(mutirao_wire::conda::NEED_PYTHON_PARTS);
-    }
-    // The newest names come last, so that a full list keeps what it had in earlier releases.
     let capabilities = services.iter().flat_map(|service| service.capabilities());
-    let (own_path, older): (Vec<_>, Vec<_>) =
-        capabilities.partition(|name| name == mutirao_wire::project::NEED_OWN_PATH);
-    let newest = [mutirao_wire::checkpoint::NEED_RESIDENT, mutirao_wire::project::NEED].map(str::to_owned);
-    for name in older.into_iter().chain(newest).chain(own_path) {
-        let _: Result<(), _> = resources.named.add(&name);
+    let (own_path, older): (Vec<_>, Vec<_>) = capabilities.partition(|name| name == project::NEED_OWN_PATH);
+    // The newest names come last, so that a full list keeps what it had in earlier releases.
+    let mut names = vec![setup::NEED];
+    names.extend(software.iter().map(String::as_str));
+    names.extend([setup::NEED_ONCE, checkpoint::NEED_PATHS, datasets::NEED, setup::NEED_OUTPUTS, terminal::NEED]);
+    if cfg!(unix) {
+        names.extend([conda::NEED, conda::NEED_PYTHON_PARTS]);
+    }
+    names.extend(older.iter().map(String::as_str));
+    names.extend([checkpoint::NEED_RESIDENT, project::NEED]);
+    names.extend(own_path.iter().map(String::as_str));
+    for name in names {
+        // The name is skipped if `--has` already lists it, or if that list is full.
+        let _: Result<(), _> = resources.named.add(name);
     }
 }
 
@@ -454,11 +449,7 @@ fn open_group(dir: Option<&StateDir>, master: &ServerId) -> Result<(GroupStore, 
 }
 
 /// Opens the stored jobs of a master and logs what was found.
-fn open_jobs(
-    dir: &StateDir,
-    durability: Durability,
-    master: &ServerId,
-) -> Result<(Option<JobStore>, Option<Recovered>), StateError> {
+fn open_jobs(dir: &StateDir, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
     let (store, recovered) = JobStore::open_in(&dir.dir(), durability, master)?;
     for text in recovered.rolled_back.iter().chain(&recovered.left_alone) {
         log::warn!("jobs: {text}");
@@ -471,12 +462,12 @@ fn open_jobs(
     }
     if durability == Durability::Memory {
         log::info!("jobs: kept in memory, lost when this process ends (--durability memory)");
-        return Ok((Some(store), Some(recovered)));
+        return Ok((store, recovered));
     }
     let Recovered { boot, jobs, bytes, segments, .. } = &recovered;
     let count = jobs.len();
     log::debug!("jobs: {count} found in {bytes} bytes of {segments} log files; this is start {boot} of this master");
-    Ok((Some(store), Some(recovered)))
+    Ok((store, recovered))
 }
 
 /// A random seed from the operating system.

@@ -106,12 +106,8 @@ impl Connection {
             }
         }
         let Some((is_replica, address, view)) = found.into_iter().min_by_key(|(is_replica, ..)| *is_replica) else {
-            return self
-                .masters()
-                .possible_holders(job, &not_found_at)
-                .into_iter()
-                .next()
-                .map_or(JobLocation::Nowhere, JobLocation::Unavailable);
+            let holder = self.masters().possible_holders(job, &not_found_at).into_iter().next();
+            return holder.map_or(JobLocation::Nowhere, JobLocation::Unavailable);
         };
         self.switch_to(&address);
         self.is_at_replica = is_replica;

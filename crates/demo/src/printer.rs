@@ -39,11 +39,6 @@ impl Printer {
         Printer { out: Box::new(io::stdout()), colour: use_colour() }
     }
 
-    /// Prints a node's log line, prefixed with the time and the node's name.
-    fn node_line(&mut self, plan: &ClusterPlan, at: Duration, node: NodeIndex, text: &str) -> io::Result<()> {
-        self.named_line(at, node.0, &plan.name(node), text)
-    }
-
     /// Prints a line prefixed with the time and a process name. `number` selects the colour.
     pub(super) fn named_line(&mut self, at: Duration, number: usize, name: &str, text: &str) -> io::Result<()> {
         self.coloured(number, &with_prefix(at, name, text))
@@ -121,7 +116,7 @@ impl Presenter for Printer {
             OutputItem::Log { node, level, text } => {
                 let level_prefix =
                     if matches!(level.as_str(), "DEBUG" | "INFO" | "") { String::new() } else { format!("{level} ") };
-                self.node_line(plan, at, *node, &format!("{level_prefix}{text}"))
+                self.named_line(at, node.0, &plan.name(*node), &format!("{level_prefix}{text}"))
             }
             OutputItem::Counts { node, counts } => {
                 self.bold(&with_prefix(at, &format!("-- {}", plan.name(*node)), &counts_text(*counts)))

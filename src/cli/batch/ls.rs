@@ -15,7 +15,7 @@ use super::{grouped, merged_views, pages, remaining, throttle_note, total};
 use crate::cli::all_masters::ReportUnreachable;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
-use crate::cli::output::table::{TableColumns, grid};
+use crate::cli::output::table::{TableColumns, grid_with_optional};
 
 const BATCHES: TableColumns = TableColumns {
     titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT", "SIZE", "OWNER"],
@@ -46,15 +46,14 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
     let lines = lines.iter().map(|line| with_sizes(line, &sizes)).collect();
     let table = |mut batches: Vec<BatchView>| {
         let has_owners = batches.iter().any(|batch| !batch.owners.is_empty());
-        let columns =
-            TableColumns { titles: &BATCHES.titles[..BATCHES.titles.len() - usize::from(!has_owners)], ..BATCHES };
+
         let row = |batch: &BatchView| {
             let size = sizes.get(&batch.name).map(|bytes| indicatif::HumanBytes(*bytes).to_string());
             let mut row = vec![batch.name.to_string(), total(&batch.counts).to_string()];
             row.extend(grouped(&batch.counts).map(|count| count.to_string()));
             row.push(age_text(batch.age));
             row.extend([remaining(batch), size].map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
-            row.extend(has_owners.then(|| quote(&batch.owners.join(","), 80)));
+            row.push(quote(&batch.owners.join(","), 80));
             row
         };
         let own = || batches.iter().filter(|batch| batch.is_own != Some(false));
@@ -64,7 +63,8 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
         batches.iter().filter_map(throttle_note).for_each(|note| eprintln!("note: {note}"));
         own().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
         batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
-        grid(&columns, &batches.iter().map(row).collect::<Vec<_>>(), style.viewport()).join("\n")
+        let rows: Vec<_> = batches.iter().map(row).collect();
+        grid_with_optional(&BATCHES, &[("OWNER", has_owners)], &rows, style.viewport()).join("\n")
     };
     Ok(CommandOutput::answer(Ok((lines, batches)), style, table).print())
 }

@@ -44,7 +44,7 @@ use super::names::{self, Access, Noun, Work};
 use super::submit::interruption::{say_on_interrupt, warn_on_interrupt};
 use super::submit::work::WaitLimit;
 use crate::cli::all_masters::ReportUnreachable;
-use crate::cli::confirmation::{self, NotConfirmed};
+use crate::cli::confirmation;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
@@ -275,7 +275,7 @@ impl BatchArgs {
 
     fn change(
         &self,
-        confirm: fn(&BatchSummary, &ServiceName) -> Result<(), NotConfirmed>,
+        confirm: fn(&BatchSummary, &ServiceName) -> CliResult<()>,
         change: fn(&mut Client, &ServiceName) -> Result<(), mutirao_client::Error>,
         done: &str,
     ) -> CliResult {

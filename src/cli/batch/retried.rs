@@ -59,9 +59,7 @@ impl BatchArgs {
             // Only jobs submitted by `node each` have an input row.
             let save = || match job.options.row {
                 Some(_) => save_named(outputs, files, saved),
-                None => OutputSaver { files, dir: dir.as_deref(), inputs: None, saved, edits: None, merge: None }
-                    .save(outputs, &view)
-                    .map(drop),
+                None => OutputSaver::new(files, dir.as_deref(), saved).save(outputs, &view).map(drop),
             };
             if let Err(error) = saver.apply(&JobToMerge { id, is_ok: true, line, outputs }, files, saved, save) {
                 code = CommandError::from(format!("job {id}: {error}")).report();

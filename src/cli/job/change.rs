@@ -98,7 +98,7 @@ pub(crate) fn run(command: ChangeCommand) -> CliResult {
             if jobs.len() > 1 {
                 changes.check_for_several().map_err(CommandError::usage)?;
             }
-            Ok(names::for_each(jobs, |work| Ok(changes.retry_one(&work.job("retry")?, &request).print())))
+            Ok(names::for_each(jobs, |work| changes.retry_one(&work.job("retry")?, &request)))
         }
         ChangeCommand::Kick { changes, request, scope, .. } => {
             let changed =

@@ -4,22 +4,23 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use mutirao_cli_support::CliResult;
 use mutirao_client::ask::job_line;
 use mutirao_client::batches::jobs_of;
 use mutirao_client::command_result::{command_text, runs_command};
-use mutirao_client::failover::ask_about;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::edits::outdated_by_retry;
 use mutirao_client::files::{format_paths, is_dash};
 use mutirao_client::project::Project;
 use mutirao_client::retry::{RetriedJob, request, retry};
 use mutirao_client::user_files::undo::LogSubject;
-use mutirao_client::waiting::{record_of, status_query};
+use mutirao_client::waiting::record_of;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSummary;
-use mutirao_wire::{Address, Body, ErrorCode, JobRecord, JobRef, JobStatus, RetryOptions, RetryRequest, literal};
+use mutirao_wire::{Address, ErrorCode, JobRecord, JobRef, JobStatus, RetryOptions, RetryRequest, literal};
 
 use super::change::{BulkChange, change_at};
+use super::show::status_of;
 use crate::cli::batch::retried::note_unsaved;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::CommandOutput;
@@ -61,8 +62,8 @@ impl RetryArgs {
         self.input.iter().map(|path| locate(project, path)).collect()
     }
 
-    /// Retries one job, and formats its new status.
-    pub(super) fn retry_one(&self, job: &JobRef, request: &RequestArgs) -> CommandOutput {
+    /// Retries one job, and prints its new status.
+    pub(super) fn retry_one(&self, job: &JobRef, request: &RequestArgs) -> CliResult {
         let mut master = request.to.open();
         let record = match job {
             JobRef::Id(id) if !self.input.is_empty() => record_of(&mut master, id, Default::default()),
@@ -70,31 +71,26 @@ impl RetryArgs {
         };
         let root = record.as_ref().and_then(project_of);
         let project = root.as_ref().and_then(InProject::get);
-        let exclusions = match self.exclude.exclusions(master.duplicate(), None, project) {
-            Ok(exclusions) => exclusions,
-            Err(error) => return CommandOutput::error(error),
-        };
+        let exclusions = self.exclude.exclusions(master.duplicate(), None, project)?;
         match retry(&mut master, job, &self.options(self.cancelled), &self.inputs_in(project), &exclusions) {
             Ok(RetriedJob { line, job, before }) => {
                 note_unsaved(before.iter(), false);
                 self.note_unchanged_files(before.iter());
                 self.warn_of_outdated_jobs(&request.to, &Vec::from_iter(&before), project);
-                CommandOutput::answer(Ok((vec![line], &job)), request.style(), |job| {
-                    job_line(job, request.style().terminal)
-                })
+                let style = request.style();
+                Ok(CommandOutput::answer(Ok((vec![line], &job)), style, |job| job_line(job, style.terminal)).print())
             }
             Err(error) if error.is_code(&ErrorCode::WrongState) && !self.cancelled => {
-                match ask_about(&mut master, job, &status_query(job.clone(), None)).map(|reply| reply.message.body) {
-                    Ok(Body::JobAnswer(answer)) if answer.job.status == JobStatus::Cancelled => {
-                        CommandOutput::error(format!("{error}; to run it anyway, add --cancelled"))
+                let hint = match status_of(&mut master, job).map(|job| job.status) {
+                    Ok(JobStatus::Cancelled) => "; to run it anyway, add --cancelled",
+                    Ok(status) if !status.is_ended() => {
+                        &format!("; `{PROGRAM} batch set BATCH` changes the time limit or priority of unfinished jobs")
                     }
-                    Ok(Body::JobAnswer(answer)) if !answer.job.status.is_ended() => CommandOutput::error(format!(
-                        "{error}; `{PROGRAM} batch set BATCH` changes the time limit or priority of unfinished jobs"
-                    )),
-                    _ => CommandOutput::error(error),
-                }
+                    _ => "",
+                };
+                Err(format!("{error}{hint}").into())
             }
-            Err(error) => CommandOutput::error(error),
+            Err(error) => Err(error.into()),
         }
     }
 

@@ -21,7 +21,7 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::text::{printable, printable_with_tabs};
 use mutirao_wire::{
-    Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, RecordsQuery, Watch, conda, literal, shell,
+    Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, JobView, RecordsQuery, Watch, conda, literal, shell,
 };
 
 use super::inspect::{InspectArgs, show_provenance};
@@ -137,14 +137,8 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
             gpu_remarks_on(&mut master, job).iter().for_each(|remark| eprintln!("warning: {remark}"));
         }
     }
-    let saving = OutputSaver {
-        merge: None,
-        files: &args.save,
-        dir: args.save_dir.as_deref(),
-        inputs: None,
-        saved: &Default::default(),
-        edits: None,
-    };
+    let saved = Default::default();
+    let saving = OutputSaver::new(&args.save, args.save_dir.as_deref(), &saved);
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
     saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print()
 }
@@ -159,10 +153,15 @@ fn show_packages(master: &Connection, record: &JobRecord) {
     }
 }
 
+/// The current state of a job, from whichever master has it.
+pub(crate) fn status_of(master: &mut Connection, job: &JobRef) -> Result<JobView, AskError> {
+    let reply = ask_about(master, job, &status_query(job.clone(), None))?;
+    reply.read(master.address()).map(|(_, JobAnswer { job, .. })| job)
+}
+
 /// What a job without a GPU has had to do with its worker's GPUs so far. Empty if the master does not answer.
 pub(crate) fn gpu_remarks_on(master: &mut Connection, job: &JobRef) -> Vec<String> {
-    let reply = ask_about(master, job, &status_query(job.clone(), None));
-    let Ok((_, JobAnswer { job, .. })) = reply.and_then(|reply| reply.read(master.address())) else {
+    let Ok(job) = status_of(master, job) else {
         return Vec::new();
     };
     let result = if job.status == JobStatus::Running {
@@ -196,8 +195,7 @@ fn lock(printed: &Mutex<OutputWriter>) -> MutexGuard<'_, OutputWriter> {
 /// Writes a command's output so far, and then polls the job's progress reports for more, until the caller drops
 /// `printed`. Errors are ignored, because the code that waits for the job hits them too.
 fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<OutputWriter>>) {
-    let reply = ask_about(master, job, &status_query(job.clone(), None));
-    let Ok((_, JobAnswer { job, .. })) = reply.and_then(|reply| reply.read(master.address())) else { return };
+    let Ok(job) = status_of(master, job) else { return };
     if job.status.is_ended() {
         return;
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::tz::TimeZone;
+use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::Client;
 use mutirao_client::ask::{AskError, RequestChannel};
@@ -113,26 +114,16 @@ fn filter_page(line: &str, kept: &[Lease]) -> String {
     page.to_string()
 }
 
-/// Why a schedule could not be reset.
-#[derive(Debug, thiserror::Error)]
-enum ResetError {
-    #[error("there is no schedule `{}`; `{PROGRAM} schedule ls` lists them", printable(.0))]
-    Unknown(String),
-    #[error(
-        "the leader runs version 0.1, which cannot reset a schedule; update it first, or use another name for the schedule"
-    )]
-    LeaderTooOld,
-    #[error(transparent)]
-    Ask(#[from] AskError),
-}
+const LEADER_TOO_OLD: &str =
+    "the leader runs version 0.1, which cannot reset a schedule; update it first, or use another name for the schedule";
 
 /// Resets a schedule whose last recorded run (its tick) is in the future, by setting the tick to `unix`, the current
 /// time in seconds since 1970.
-fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> Result<String, ResetError> {
+fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> CliResult<String> {
     let (_, leases) = leases(connection, false)?;
     let lease = leases.into_iter().find(|lease| lease.name == name);
-    let lease = lease.ok_or_else(|| ResetError::Unknown(name.to_owned()))?;
     let shown = printable(name);
+    let lease = lease.ok_or_else(|| format!("there is no schedule `{shown}`; `{PROGRAM} schedule ls` lists them"))?;
     if lease.tick <= unix {
         return Ok(format!("nothing to reset: no run of `{shown}` is recorded with a future time"));
     }
@@ -156,7 +147,7 @@ fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> Result<S
         send(LeaseAction::Release { holder, fence })?;
     }
     match done {
-        Err(error) if error.is_code(&ErrorCode::Claimed) => Err(ResetError::LeaderTooOld),
+        Err(error) if error.is_code(&ErrorCode::Claimed) => Err(LEADER_TOO_OLD.into()),
         Err(error) => Err(error.into()),
         Ok(_) => {
             let ahead = DurationArg(Duration::from_secs(lease.tick - unix));
@@ -180,14 +171,9 @@ const LEASES: TableColumns = TableColumns {
 };
 
 const SCHEDULES: TableColumns = TableColumns {
-    titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT"],
+    titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT", "OWNER"],
     droppable: &[3, 4, 2, 5, 1],
     ..LEASES
-};
-
-const SCHEDULES_WITH_OWNER: TableColumns = TableColumns {
-    titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT", "OWNER"],
-    ..SCHEDULES
 };
 
 fn listing(leases: &[Lease], schedules: &ScheduleStatuses, style: OutputStyle) -> String {
@@ -198,8 +184,9 @@ fn listing(leases: &[Lease], schedules: &ScheduleStatuses, style: OutputStyle) -
     let cells = |lease: &Lease| schedules.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();
     let owner = |lease: &Lease| schedules.get(&lease.name).and_then(|it| it.owner.clone()).unwrap_or_default();
     let rows: Vec<_> = leases.iter().map(|lease| [&row(lease)[..], &cells(lease), &[owner(lease)]].concat()).collect();
-    let columns = if schedules.values().any(|it| it.owner.is_some()) { &SCHEDULES_WITH_OWNER } else { &SCHEDULES };
-    table::grid(if schedules.is_empty() { &LEASES } else { columns }, &rows, style.viewport()).join("\n")
+    let columns = if schedules.is_empty() { &LEASES } else { &SCHEDULES };
+    let has_owners = schedules.values().any(|it| it.owner.is_some());
+    table::grid_with_optional(columns, &[("OWNER", has_owners)], &rows, style.viewport()).join("\n")
 }
 
 fn row(lease: &Lease) -> [String; 5] {
@@ -274,9 +261,9 @@ mod tests {
         let claimed = ErrorAnswer::new("LEASE", ErrorCode::Claimed, "");
         let mut old =
             ScriptedNode::new("a:1", [found(Some("me"), 3700), ScriptStep::Answer(Body::Error(Box::new(claimed)))]);
-        assert!(reset(&mut old, "report", 100).unwrap_err().to_string().contains("version 0.1"));
+        assert!(reset(&mut old, "report", 100).unwrap_err().message().contains("version 0.1"));
         let mut none = ScriptedNode::new("a:1", [found(None, 3700)]);
-        assert!(reset(&mut none, "reprot", 100).unwrap_err().to_string().contains("no schedule `reprot`"));
+        assert!(reset(&mut none, "reprot", 100).unwrap_err().message().contains("no schedule `reprot`"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! group.
 
 use clap::{Args, Subcommand};
-use comfy_table::Color;
+
 use mutirao_client::question::elect;
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::{one_line, printable};
@@ -157,17 +157,8 @@ const MEMBERS: TableColumns = TableColumns {
     titles: &["NO", "NAME/ID", "ADDRESS", "STATUS", "PART"],
     numbers: &[0],
     droppable: &[2],
-    coloured: Some((3, colour)),
+    coloured: Some((3, table::status_colour)),
 };
-
-fn colour(status: &str) -> Color {
-    match Status::parse(status) {
-        Some(Status::Alive) => table::HEALTHY,
-        Some(Status::Timeout) => table::BROKEN,
-        Some(Status::Left) => table::ENDED,
-        _ => table::UNUSUAL,
-    }
-}
 
 /// One sentence about the leader of the group.
 pub(crate) fn leader_line(answer: &ElectAnswer) -> String {

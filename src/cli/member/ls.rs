@@ -126,16 +126,13 @@ pub(crate) fn run(args: &MemberListArgs) -> CliResult {
     let to = args.node.to();
     match args.follow {
         true => follow(&to, args.scope, args.service.as_ref()),
-        false => Ok(list(&to, args.scope, args.service.as_ref(), OutputStyle::for_stdout(args.json)).print()),
+        false => list(&to, args.scope, args.service.as_ref(), OutputStyle::for_stdout(args.json)),
     }
 }
 
-/// Builds the member table. The exit code is 1 if the group has lost its quorum.
-fn list(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>, style: OutputStyle) -> CommandOutput {
-    let all = match scope.gather(to, |connection| fetch_listing(connection, service)) {
-        Ok(all) => all,
-        Err(error) => return CommandOutput::error(error),
-    };
+/// Prints the member table. The exit code is 1 if the group has lost its quorum.
+fn list(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>, style: OutputStyle) -> CliResult {
+    let all = scope.gather(to, |connection| fetch_listing(connection, service))?;
     let unreached: Vec<String> = all.unreachable.iter().map(ToString::to_string).collect();
     let parts = all.report_unreachable();
     let group = parts[0].answer.group.as_ref();
@@ -149,7 +146,7 @@ fn list(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>, styl
     let has_lost_majority = group.is_some_and(|group| group.group_id.is_some() && !group.quorum);
     let fields = json!({"QUORUM": group.is_some_and(|group| group.quorum), "MEMBERS": members, "UNREACHED": unreached});
     let shown = style.text_or_json(listing(group, &members, style), &fields);
-    CommandOutput { code: if has_lost_majority { exit::FAILURE } else { exit::OK }, ..shown }
+    Ok(CommandOutput { code: if has_lost_majority { exit::FAILURE } else { exit::OK }, ..shown }.print())
 }
 
 /// Prints each member, and then each change of its status. Switching between idle and busy does not count as a change.
@@ -407,21 +404,11 @@ fn worker(view: &WorkerView, facts: Facts, loans: &[LoanView]) -> MemberRow {
 const MEMBERS: TableColumns = TableColumns {
     titles: &[
         "NAME/ID", "ROLE", "FARM", "ADDRESS", "STATUS", "RUNNING", "WAITING", "DONE", "FAILED", "SEEN", "SERVICES",
-        "HAS", "TAG",
-    ],
-    numbers: &[5, 6, 7, 8, 9],
-    droppable: &[11, 9, 10, 8, 7, 2, 12, 3, 6],
-    coloured: Some((4, colour)),
-};
-
-/// The columns if the members' versions differ.
-const WITH_VERSIONS: TableColumns = TableColumns {
-    titles: &[
-        "NAME/ID", "ROLE", "FARM", "ADDRESS", "STATUS", "RUNNING", "WAITING", "DONE", "FAILED", "SEEN", "SERVICES",
         "HAS", "VERSION", "TAG",
     ],
+    numbers: &[5, 6, 7, 8, 9],
     droppable: &[11, 9, 10, 8, 7, 2, 13, 3, 6],
-    ..MEMBERS
+    coloured: Some((4, colour)),
 };
 
 fn colour(status: &str) -> Color {
@@ -439,7 +426,7 @@ impl MemberRow {
         name_and_id(Some(self.name.as_str()).filter(|name| !name.is_empty()), id.as_ref().map(ServerId::tag))
     }
 
-    fn row(&self, with_version: bool) -> Vec<String> {
+    fn row(&self) -> [String; 14] {
         let number = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
         let reported = |count, field: LoadField| match self.unreported.contains(&field.as_str()) {
             true => table::UNREPORTED.to_owned(),
@@ -447,7 +434,7 @@ impl MemberRow {
         };
         let more = self.group_role.map(str::to_owned).or_else(|| Some(format!("lent to {}", self.lent_to.as_ref()?)));
         let farm = self.farm.clone().unwrap_or_default();
-        let mut cells = vec![
+        [
             self.title() + &self.kind.map(|kind| format!(" ({kind})")).unwrap_or_default(),
             more.map_or_else(|| self.role.to_owned(), |more| format!("{}, {more}", self.role)),
             // A neighbour is not part of the farm of the master that reports it.
@@ -462,10 +449,9 @@ impl MemberRow {
             self.last_seen_ms.map(Duration::from_millis).map(age_text).unwrap_or_default(),
             self.services.join(" "),
             self.has.clone(),
-        ];
-        cells.extend(with_version.then(|| quote(self.version.as_deref().unwrap_or_default(), MAX_NAME_BYTES)));
-        cells.push(quote(self.tag.as_deref().unwrap_or_default(), MAX_NAME_BYTES));
-        cells
+            quote(self.version.as_deref().unwrap_or_default(), MAX_NAME_BYTES),
+            quote(self.tag.as_deref().unwrap_or_default(), MAX_NAME_BYTES),
+        ]
     }
 }
 
@@ -478,7 +464,7 @@ fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -
     }
     let others = || all.iter().filter(|member| member.in_circle.is_none());
     let do_versions_differ = SortedSet::from_iter(others().filter_map(|member| member.version.as_ref())).len() > 1;
-    let rows: Vec<_> = others().map(|member| member.row(do_versions_differ)).collect();
+    let rows: Vec<_> = others().map(MemberRow::row).collect();
     let reason = |member: &MemberRow| {
         let who = member.address.clone().filter(|_| member.name.is_empty()).unwrap_or_else(|| member.title());
         (!member.reason.is_empty()).then(|| one_line(&format!("{who}: {}", member.reason)))
@@ -488,12 +474,11 @@ fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -
         notes.push(format!("no workers yet: start one with {PROGRAM} worker --master HOST:PORT"));
     }
     let has_tags = all.iter().any(|member| member.tag.is_some());
-    let columns = if do_versions_differ { WITH_VERSIONS } else { MEMBERS };
-    let columns = TableColumns { titles: &columns.titles[..columns.titles.len() - usize::from(!has_tags)], ..columns };
+    let optional = [("VERSION", do_versions_differ), ("TAG", has_tags)];
+    let table = table::grid_with_optional(&MEMBERS, &optional, &rows, style.viewport());
     // Leaders and terms mean nothing to a healthy master that is alone.
     let group = group.filter(|it| it.leader.is_none() || it.reason.is_some() || group::roles(it).count() > 1);
-    let paragraphs =
-        [group.map(group::status_lines).unwrap_or_default(), table::grid(&columns, &rows, style.viewport()), notes];
+    let paragraphs = [group.map(group::status_lines).unwrap_or_default(), table, notes];
     let gpus = gpus::paragraphs(all.iter().map(|member| (member.name.as_str(), &member.gpus[..])), style);
     let paragraphs = paragraphs.into_iter().chain(gpus).chain(circles::paragraphs(all, style));
     paragraphs.filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")

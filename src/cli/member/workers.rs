@@ -46,16 +46,10 @@ fn slot_loans(connection: &mut dyn RequestChannel) -> String {
 }
 
 const FARM: TableColumns = TableColumns {
-    titles: &["NAME/ID", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER"],
-    numbers: &[2, 3, 4, 5],
-    droppable: &[7, 5, 4, 3, 6],
-    coloured: Some((1, colour)),
-};
-
-const WITH_RESOURCES: TableColumns = TableColumns {
     titles: &["NAME/ID", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER", "HAS"],
+    numbers: &[2, 3, 4, 5],
     droppable: &[7, 5, 4, 3, 6, 8],
-    ..FARM
+    coloured: Some((1, colour)),
 };
 
 /// The worker columns of a master's live display. On a narrow terminal, the owner column is dropped last.
@@ -88,25 +82,17 @@ fn listing(workers: &[WorkerView], sent: &[Facts], style: OutputStyle) -> String
     if workers.is_empty() {
         return format!("no workers yet: start one with {PROGRAM} worker --master HOST:PORT");
     }
-    let mut rows: Vec<Vec<String>> = workers.iter().map(|worker| row(worker, Duration::ZERO).into()).collect();
-    let resources = Vec::from_iter(workers.iter().map(|it| Facts::of_worker(it, sent).resources.unwrap_or_default()));
-    let has_resources = resources.iter().any(|text| !text.is_empty());
-    for (row, text) in rows.iter_mut().zip(resources).filter(|_| has_resources) {
-        row.push(text);
-    }
-    let mut lines = table::grid(if has_resources { &WITH_RESOURCES } else { &FARM }, &rows, style.viewport());
+    let resources = |worker| Facts::of_worker(worker, sent).resources.unwrap_or_default();
+    let rows = Vec::from_iter(workers.iter().map(|it| [&row(it, Duration::ZERO)[..], &[resources(it)]].concat()));
+    let has_resources = workers.iter().any(|worker| !resources(worker).is_empty());
+    let mut lines = table::grid_with_optional(&FARM, &[("HAS", has_resources)], &rows, style.viewport());
     // Explain why a worker gets no jobs.
     let unavailable = workers.iter().filter(|worker| !matches!(worker.status, WorkerState::Idle | WorkerState::Busy));
-    let reasons: Vec<String> = unavailable
-        .filter(|worker| !worker.reason.is_empty())
-        .map(|worker| {
-            one_line(&format!(
-                "{}: {}",
-                name_and_id(Some(&worker.name), Some(worker.worker.tag())),
-                Facts::of_worker(worker, sent).why.unwrap_or_default()
-            ))
-        })
-        .collect();
+    let reason = |worker: &WorkerView| {
+        let who = name_and_id(Some(&worker.name), Some(worker.worker.tag()));
+        one_line(&format!("{who}: {}", Facts::of_worker(worker, sent).why.unwrap_or_default()))
+    };
+    let reasons: Vec<String> = unavailable.filter(|worker| !worker.reason.is_empty()).map(reason).collect();
     if !reasons.is_empty() {
         lines.push(String::new());
         lines.extend(reasons);

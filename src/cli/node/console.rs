@@ -97,7 +97,7 @@ impl Console {
     pub(crate) fn start(output: OutputArg, level: LogLevelArg, is_worker: bool, address: &str) -> io::Result<Console> {
         let mode = choose_mode(output, io::stdout().is_terminal(), io::stderr().is_terminal(), supports_ansi());
         let live = matches!(mode, ConsoleMode::Table { live: true, .. });
-        let colour = live && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        let colour = live && mutirao_cli_support::use_colour();
         let viewport = move || {
             let (width, height) = if live { terminal_size() } else { (u16::MAX, u16::MAX) };
             Viewport { width, height, colour }
@@ -109,11 +109,8 @@ impl Console {
         let uses_short_messages = output == OutputArg::Auto
             && level == LogLevelArg::Info
             && matches!(mode, ConsoleMode::Table { shared: true, .. });
-        let formatter = if uses_short_messages {
-            address.parse().ok().map(|at: Address| (EventFormatter::default(), at.for_this_machine()))
-        } else {
-            None
-        };
+        let own_address = address.parse::<Address>().ok().filter(|_| uses_short_messages);
+        let formatter = own_address.map(|at| (EventFormatter::default(), at.for_this_machine()));
         start_log(level, uses_short_messages, console.sender.clone());
         let shows_registry = match mode {
             ConsoleMode::None => false,

@@ -65,11 +65,11 @@ pub(crate) struct TableColumns {
 }
 
 /// Columns of the peer table.
-const PEERS: TableColumns = TableColumns {
+pub(crate) const PEERS: TableColumns = TableColumns {
     titles: &TITLES,
     numbers: &[4, 5, 6, 7, 8],
     droppable: &[9, 2, 8, 7, 5, 6, 4],
-    coloured: Some((3, colour)),
+    coloured: Some((3, status_colour)),
 };
 
 /// Columns of the peer table of a node that only exchanges heartbeats.
@@ -77,7 +77,7 @@ const HEARTBEATS: TableColumns = TableColumns {
     titles: &["NAME/ID", "ADDRESS", "STATUS", "SEEN"],
     numbers: &[3],
     droppable: &[3],
-    coloured: Some((2, colour)),
+    coloured: Some((2, status_colour)),
 };
 
 /// Builds a peer's table row. `since` is the age of the data, and is added to the last-seen time.
@@ -312,14 +312,20 @@ fn no_peers(view: &ConsoleView, viewport: Viewport) -> Vec<String> {
     vec![fit(&text, viewport.width)]
 }
 
-/// The peer table, no wider than the viewport.
-pub(crate) fn peers(rows: &[PeerRow], viewport: Viewport) -> Vec<String> {
-    grid(&PEERS, rows, viewport)
-}
-
 /// Formats a table no wider than the viewport. Each row needs a cell for each title.
 pub(crate) fn grid(table: &TableColumns, rows: &[impl AsRef<[String]>], viewport: Viewport) -> Vec<String> {
-    let mut columns: Vec<usize> = (0..table.titles.len()).collect();
+    grid_with_optional(table, &[], rows, viewport)
+}
+
+/// Like [`grid`]. `optional` has the titles of the columns that may be left out, and whether each is shown.
+pub(crate) fn grid_with_optional(
+    table: &TableColumns,
+    optional: &[(&str, bool)],
+    rows: &[impl AsRef<[String]>],
+    viewport: Viewport,
+) -> Vec<String> {
+    let is_shown = |column: &usize| !optional.contains(&(table.titles[*column], false));
+    let mut columns: Vec<usize> = (0..table.titles.len()).filter(is_shown).collect();
     let mut dispensable = table.droppable.iter();
     loop {
         let mut table = build(table, rows, &columns, viewport);
@@ -394,7 +400,8 @@ fn build(definition: &TableColumns, rows: &[impl AsRef<[String]>], columns: &[us
     table
 }
 
-fn colour(status: &str) -> Color {
+/// The colour of a node's status.
+pub(crate) fn status_colour(status: &str) -> Color {
     match Status::parse(status) {
         Some(Status::Alive) => HEALTHY,
         Some(Status::Timeout) => BROKEN,

@@ -9,8 +9,10 @@ use mutirao_client::credentials::{Credentials, TokenSource};
 use mutirao_runtime::expiry;
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::expiry::{CredentialLifetime, ExpiryQuery};
-use mutirao_wire::{Address, Body, Message, encode};
+use mutirao_wire::{Address, Body};
 use serde_json::Value;
+
+use crate::cli::output::command_output::OutputStyle;
 
 /// The interval between reports, which is also the timeout for each.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,13 +36,10 @@ pub(super) fn publish(
         let lifetimes = lifetimes.clone();
         thread::Builder::new().name("expiry".to_owned()).spawn(move || {
             loop {
-                let mut line = Vec::new();
-                encode(
-                    &Message::plain(Body::Expiry(Box::new(ExpiryQuery { expiry: false, own: lifetimes() }))),
-                    &mut line,
-                );
+                let line =
+                    OutputStyle::encoded(Body::Expiry(Box::new(ExpiryQuery { expiry: false, own: lifetimes() })));
                 // Ignore errors, because service discovery already reports an unreachable registry.
-                let _ = connection.post::<Value>("/tasks/doctor", &serde_json::from_slice(&line).unwrap_or_default());
+                let _ = connection.post::<Value>("/tasks/doctor", &serde_json::from_str(&line).unwrap_or_default());
                 thread::sleep(REPORT_INTERVAL);
             }
         })?;

@@ -75,7 +75,7 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
     {
         match outcome {
             Ok(shares) => masters.push((master, shares)),
-            Err(error) if error.is_unavailable() || error.is_unreachable() => {
+            Err(error) if error.is_unavailable() => {
                 caveat = format!(", unless it is on an unreachable master ({error})")
             }
             Err(error) => return Err(error.to_string()),

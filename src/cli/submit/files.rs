@@ -130,14 +130,7 @@ pub(crate) struct OutputSaver<'a> {
 
 impl SubmitFileArgs {
     pub(crate) fn saver<'a>(&'a self, saved: &'a SavedOutputs) -> OutputSaver<'a> {
-        OutputSaver {
-            files: &self.output,
-            dir: self.output_dir.as_deref(),
-            inputs: None,
-            saved,
-            edits: None,
-            merge: None,
-        }
+        OutputSaver::new(&self.output, self.output_dir.as_deref(), saved)
     }
 
     /// Rewrites the paths for the root of the project, and adds that to the inputs.
@@ -210,7 +203,12 @@ impl SubmitFileArgs {
     }
 }
 
-impl OutputSaver<'_> {
+impl<'a> OutputSaver<'a> {
+    /// A saver for a job that neither edits nor merges, and whose inputs are not known locally.
+    pub(crate) fn new(files: &'a [PathBuf], dir: Option<&'a Path>, saved: &'a SavedOutputs) -> OutputSaver<'a> {
+        OutputSaver { files, dir, inputs: None, saved, edits: None, merge: None }
+    }
+
     pub(crate) fn is_wanted(&self) -> bool {
         !self.files.is_empty() || self.dir.is_some() || self.merge.is_some()
     }

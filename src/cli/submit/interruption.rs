@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
-use mutirao_cli_support::interrupts::{interrupts, is_interrupted, reraise_signal};
+use mutirao_cli_support::interrupts::{interrupts, is_hangup_ignored, is_interrupted, reraise_signal};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::ask_about;
 use mutirao_client::user_files::stop_changes;
@@ -65,10 +65,7 @@ pub(crate) fn say_on_interrupt(message: String) -> io::Result<()> {
 
 /// Spawns a thread that cancels the job with this key when a signal arrives. Call it just before submitting the job.
 pub(super) fn cancel_on_interrupt(mut master: Connection, key: String, target: Option<MakeTarget>) -> io::Result<()> {
-    #[cfg(unix)]
-    let signals = interrupts(!mutirao_os::is_ignored(signal_hook::consts::SIGHUP))?;
-    #[cfg(not(unix))]
-    let signals = interrupts(false)?;
+    let signals = interrupts(!is_hangup_ignored())?;
     let wait = move || {
         let Ok(()) = signals.recv() else { return };
         let written = target.as_ref().and_then(MakeTarget::written);

@@ -222,20 +222,18 @@ impl<'a> JobFile<'a> {
         let (text, digest) = text.finish().map_err(read_error)?;
         let bar = progress_bar(stats.total);
         let refused = InputProblems::default();
-        Ok((
-            FileJobSource {
-                file: self,
-                reader: JobFileReader::new(text),
-                stats,
-                bar,
-                supplied: 0,
-                refused,
-                unsure: 0,
-                advisors: Vec::new(),
-                rejected: None,
-            },
-            digest,
-        ))
+        let jobs = FileJobSource {
+            file: self,
+            reader: JobFileReader::new(text),
+            stats,
+            bar,
+            supplied: 0,
+            refused,
+            unsure: 0,
+            advisors: Vec::new(),
+            rejected: None,
+        };
+        Ok((jobs, digest))
     }
 
     /// Sets the plan's shared inputs, and resumes any interrupted run with the same file, variables, setup and inputs.

@@ -86,17 +86,17 @@ pub(crate) fn run(args: &LoadArgs) -> CliResult {
         [before, after] => {
             (exit::OK, compare(before, after).map_err(|error| CommandError::usage(text::printable(&error)))?)
         }
-        _ => measure(args).map_err(|(code, error)| CommandError::new(code, text::printable(&error)))?,
+        _ => measure(args)?,
     };
     writeln!(io::stdout(), "{}", text::printable(text.trim_end()))?;
     Ok(code)
 }
 
-/// Runs the load test. Returns the exit code together with either the report or the error message.
-fn measure(args: &LoadArgs) -> Result<(u8, String), (u8, String)> {
-    let plan = plan(args).map_err(|error| (exit::USAGE, error))?;
-    let interrupt = interrupts::interrupts(false).map_err(|error| (exit::FAILURE, error.to_string()))?;
-    let report = load::run(&plan, &interrupt).map_err(|error| (exit::FAILURE, error.to_string()))?;
+/// Runs the load test. Returns the exit code and the report.
+fn measure(args: &LoadArgs) -> CliResult<(u8, String)> {
+    let plan = plan(args).map_err(|error| CommandError::usage(text::printable(&error)))?;
+    let interrupt = interrupts::interrupts(false).map_err(|error| text::printable(&error.to_string()))?;
+    let report = load::run(&plan, &interrupt).map_err(|error| text::printable(&error.to_string()))?;
     let code = if report.errors.is_empty() { exit::OK } else { exit::FAILURE };
     let text = if args.json { serde_json::json!(report).to_string() } else { show(&report) };
     Ok((if report.interrupted { exit::INTERRUPTED } else { code }, text))

@@ -117,8 +117,7 @@ impl BatchUpdate {
         let is_busy = |name| match BatchSummary::fetch(&self.connection, Some(name)) {
             Ok(summary) => summary.answers.iter().flat_map(|answer| &answer.batches).any(|batch| {
                 let is_stuck = batch.cause() == Some(Cause::AwaitsRetry);
-                batch.gaps.is_growing()
-                    || !is_stuck && batch.counts.delayed + batch.counts.queued + batch.counts.running > 0
+                batch.gaps.is_growing() || !is_stuck && super::unfinished(&batch.counts) > 0
             }),
             Err(error) => error.is_unavailable(),
         };

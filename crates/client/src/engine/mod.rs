@@ -87,8 +87,6 @@ pub enum EngineEvent<'a> {
     UnsentFiles(&'a [String]),
     /// The batch already contains jobs from another run.
     AddsToBatch(&'a BatchName),
-    /// Other users have jobs in the batch, or a batch of the same name. The text is safe for a terminal.
-    OtherUsers(&'a str),
     /// The batch cannot be marked as open.
     MarkOpenFailed(AskError),
     /// All jobs were submitted, but the batch's open mark cannot be removed.
@@ -112,9 +110,7 @@ pub enum EngineEvent<'a> {
 impl fmt::Display for EngineEvent<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            EngineEvent::Answer(text) | EngineEvent::Explanation(text) | EngineEvent::OtherUsers(text) => {
-                f.write_str(text)
-            }
+            EngineEvent::Answer(text) | EngineEvent::Explanation(text) => f.write_str(text),
             EngineEvent::RecordFailed(why) => {
                 write!(f, "note: cannot record progress, so after an interruption all jobs would be sent again: {why}")
             }

@@ -44,7 +44,7 @@ const MAX_RUNS: usize = 64;
 const DIRECTORY: &str = "submissions";
 
 /// The on-disk progress record of one submission run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SubmissionRecord {
     /// Id of this run, the prefix of its keys.
     pub run: String,
@@ -91,23 +91,7 @@ impl Drop for RecordLock {
 impl SubmissionRecord {
     /// Creates a record that is not stored.
     pub fn in_memory() -> SubmissionRecord {
-        SubmissionRecord {
-            run: new_key(),
-            accepted: SpillMap::default(),
-            count: 0,
-            last: None,
-            masters: Vec::new(),
-            inputs: HashSet::new(),
-            has_all_inputs: false,
-            since_start: Duration::ZERO,
-            records_inputs: false,
-            was_halted: false,
-            has_conflicts: false,
-            discarded_run: None,
-            age: Duration::ZERO,
-            file: None,
-            lock: None,
-        }
+        SubmissionRecord { run: new_key(), ..SubmissionRecord::default() }
     }
 
     /// A prefix of the run's id, short enough to use in a name that users type.

@@ -187,11 +187,9 @@ impl BatchRun {
                 master.require(plan.required.max(Some(Capability::BatchRecords)))?;
                 master.refresh_masters();
                 let update = BatchUpdate::new(&master, batch, None, plan.show)?;
-                update
-                    .summary
-                    .notes_for_update(batch)?
-                    .iter()
-                    .for_each(|note| (plan.show)(EngineEvent::OtherUsers(note)));
+                for note in update.summary.notes_for_update(batch)? {
+                    (plan.show)(EngineEvent::Explanation(&note));
+                }
                 if plan.options.after.is_none() {
                     update.switch_to_holder(&mut master);
                 }
@@ -243,9 +241,9 @@ impl BatchRun {
             return;
         }
         // Skip a batch that is named after this run: it is new, so no master can have jobs in it.
-        for batch in self.plan.batches.iter().filter(|batch| !batch.as_str().ends_with(self.plan.record.short_id())) {
+        for batch in self.plan.named_batches() {
             let Ok(summary) = BatchSummary::fetch_own(&self.master, batch) else { continue };
-            summary.notes(batch).iter().for_each(|note| (self.plan.show)(EngineEvent::OtherUsers(note)));
+            summary.notes(batch).iter().for_each(|note| (self.plan.show)(EngineEvent::Explanation(note)));
             if summary.holders().next().is_some() {
                 (self.plan.show)(EngineEvent::AddsToBatch(batch));
             }

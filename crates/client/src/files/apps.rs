@@ -62,8 +62,7 @@ impl AppArchive {
     }
 
     fn send_to(&self, master: &Connection, address: &Address) -> io::Result<FileSetHold> {
-        let mut master = master.duplicate();
-        master.switch_to(address);
+        let master = master.pinned_to(address);
         let remote = remote(&master, format!("/files/{}", self.set));
         remote.hold(true)?;
         let hold = FileSetHold { remote, _renewing: None };

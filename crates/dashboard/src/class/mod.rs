@@ -13,6 +13,7 @@ use std::net::IpAddr;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::InvalidInput;
+use mutirao_wire::text::counted;
 use report::{FarmReport, ReportedLoan};
 use serde_json::Value;
 
@@ -147,7 +148,7 @@ impl ClassMonitor {
         note(old.hot && !new.hot, "COOL", "has normal CPU load again".into());
         if let Some((before, after)) = old.owned.zip(new.owned) {
             let kind = if after > before { "WORKER_JOINED" } else { "WORKER_LEFT" };
-            note(before != after, kind, format!("now has {}", workers(after)));
+            note(before != after, kind, format!("now has {}", counted(after, "worker")));
         }
         let mut moved = SortedMap::new();
         for (loan, step) in old.loans.iter().map(|it| (it, -1)).chain(new.loans.iter().map(|it| (it, 1))) {
@@ -161,7 +162,7 @@ impl ClassMonitor {
                 (false, true) => ("WORKER_BORROWED", "borrowed", "from"),
                 (false, false) => ("LOAN_ENDED", "returned", "to"),
             };
-            note(change != 0, kind, format!("{verb} {} {direction} {peer}", workers(change.unsigned_abs())));
+            note(change != 0, kind, format!("{verb} {} {direction} {peer}", counted(change.unsigned_abs(), "worker")));
         }
         changes
     }
@@ -298,8 +299,4 @@ impl ReportingFarm {
             ..MasterOverview { cpu, hot, saturated, waiting, running, capacity, release, ..MasterOverview::default() }
         }
     }
-}
-
-fn workers(count: u64) -> String {
-    format!("{count} worker{}", if count == 1 { "" } else { "s" })
 }

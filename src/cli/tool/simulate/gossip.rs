@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_cli_support::option_types::{DurationArg, whole_number};
 use mutirao_cli_support::{CliResult, CommandError};
-use mutirao_client::user_files::UserFiles;
 use mutirao_sim::gossip;
 
 use crate::cli::exit;
@@ -36,11 +35,7 @@ pub(super) fn run(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64)
             "--partition is too short for the nodes to detect; expected at least 60 seconds",
         ));
     }
-    report(args, plot, seed, seeds)?;
-    Ok(exit::OK)
-}
 
-fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Result<(), String> {
     let broken = |seed: u64| {
         move |what: mutirao_sim::ScenarioError| format!("invariant violated: {what}; repeat it with --seed {seed}")
     };
@@ -54,11 +49,7 @@ fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Resu
         println!("{nodes:6}{join:8.2}{leave:8.2}{kill:8.2}{unplug:10.2}   {idle}{busy}");
         sizes.push(size);
     }
-    if let Some(file) = plot {
-        UserFiles::default()
-            .write(file, 0o666, &mut gossip::plot(&sizes).as_bytes())
-            .map_err(|error| format!("--plot {}: {error}", file.display()))?;
-    }
+    super::write_plot(plot, || gossip::plot(&sizes))?;
     for percent in [0, 5, 10, 20, 30] {
         let (suspicions, timeouts) = gossip::measure_packet_loss(percent, LOSS_TIME, seed);
         println!(
@@ -74,5 +65,5 @@ fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Resu
         "all nodes ended with the same shared values in {seeds} runs, despite nodes coming and going, network \
          splits, lost packets and wrong clocks"
     );
-    Ok(())
+    Ok(exit::OK)
 }

@@ -6,7 +6,6 @@ use std::path::Path;
 use clap::Args;
 use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::whole_number;
-use mutirao_client::user_files::UserFiles;
 use mutirao_sim::scale::{self, ArrivalPattern, ClusterSize, LendingMeasurement};
 
 use crate::cli::exit;
@@ -27,11 +26,7 @@ pub(super) struct LendingArgs {
 }
 
 pub(super) fn run(args: &LendingArgs, plot: Option<&Path>, seed: u64) -> CliResult {
-    report(args.masters.into(), plot, seed)?;
-    Ok(exit::OK)
-}
-
-fn report(max_masters: usize, plot: Option<&Path>, seed: u64) -> Result<(), String> {
+    let max_masters = usize::from(args.masters);
     println!("seed {seed}; only messages between masters about slots and loans are counted, not heartbeats or gossip");
     println!("                                         time / that of an ideal pool");
     println!("masters   slots  workload        jobs    last result   mean of a job   messages per job");
@@ -52,8 +47,6 @@ fn report(max_masters: usize, plot: Option<&Path>, seed: u64) -> Result<(), Stri
         }
         rows.push((masters, row));
     }
-    let Some(file) = plot else { return Ok(()) };
-    UserFiles::default()
-        .write(file, 0o666, &mut scale::plot(&rows).as_bytes())
-        .map_err(|error| format!("--plot {}: {error}", file.display()))
+    super::write_plot(plot, || scale::plot(&rows))?;
+    Ok(exit::OK)
 }

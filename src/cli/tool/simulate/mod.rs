@@ -4,12 +4,13 @@ pub(super) mod gossip;
 pub(super) mod lending;
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::{DurationArg, whole_number};
+use mutirao_client::user_files::UserFiles;
 use mutirao_sim as sim;
 
 use crate::cli::{exit, path};
@@ -172,4 +173,11 @@ pub(crate) fn run(args: &SimulateArgs) -> CliResult {
         started_at.elapsed().as_secs_f64()
     );
     Ok(exit::OK)
+}
+
+/// Writes a measurement's plot, if `--plot` names a file.
+fn write_plot(file: Option<&Path>, plot: impl FnOnce() -> String) -> Result<(), String> {
+    let Some(file) = file else { return Ok(()) };
+    let written = UserFiles::default().write(file, 0o666, &mut plot().as_bytes());
+    written.map_err(|error| format!("--plot {}: {error}", file.display()))
 }

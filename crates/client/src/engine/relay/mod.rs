@@ -14,7 +14,7 @@ mod requests;
 mod sessions;
 mod variables;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -28,6 +28,7 @@ use super::terminal::exported;
 use crate::batches::OpenBatches;
 use crate::connection::Connection;
 use crate::user_files::UserFiles;
+use crate::user_files::locked;
 pub use project::SoftwareFinder;
 use requests::RelayHead;
 use sessions::RelaySessions;
@@ -61,10 +62,6 @@ impl SharedRelay {
     fn emit_event(&self, event: &str, detail: impl ToString) {
         self.emit(&json!({"EVENT": event, "DETAIL": detail.to_string()}));
     }
-}
-
-fn locked<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The relay for one program. Its per-master threads run until the process exits.

@@ -78,6 +78,7 @@ struct ScriptMentions {
 }
 
 /// Finds what the jobs of one run take from the user's terminal, and caches the lookups.
+#[derive(Default)]
 pub struct TerminalSurvey {
     /// Whether a worker that has only a copy of the working directory must refuse the command. Sets
     /// [`TerminalSnapshot::refuses_copy`].
@@ -104,20 +105,8 @@ impl TerminalSurvey {
         exported.0.retain(|name, value| !value.is_empty() && !is_listed(SHELL_VARIABLES, name));
         let functions =
             exported.0.keys().filter_map(|name| Some((exported_function_name(name)?.to_owned(), name.clone())));
-        TerminalSurvey {
-            refuses_copy: false,
-            functions: functions.collect(),
-            exported,
-            cwd,
-            root: None,
-            run: checksum(mutirao_auth::nonce()),
-            directory: None,
-            programs: HashMap::new(),
-            scripts: HashMap::new(),
-            versions: HashMap::new(),
-            sbatch_script: None,
-            has_warned: false,
-        }
+        let run = checksum(mutirao_auth::nonce());
+        TerminalSurvey { functions: functions.collect(), exported, cwd, run, ..TerminalSurvey::default() }
     }
 
     /// Describes the parts of the terminal's environment that the command's worker should compare with its own.
