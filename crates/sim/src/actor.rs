@@ -19,7 +19,7 @@ pub(super) trait SimActor {
     fn on_arrival(&mut self, arrival: NetworkEvent, context: &mut SimContext) -> InvariantResult;
 
     /// Called when fault injection stops.
-    fn on_faults_stopped(&mut self, context: &mut SimContext);
+    fn on_faults_stopped(&mut self, _context: &mut SimContext) {}
 
     /// Describes what the actor is still waiting for after faults have stopped. `None` if the run may end.
     fn waiting_for(&self) -> Option<String> {

@@ -62,18 +62,16 @@ pub(super) fn plan(seed: u64) -> Plan {
     let faults =
         if seed.is_multiple_of(4) { FaultPlan::OneAtATime { repair: ms(10_000) } } else { FaultPlan::Everything };
     let agreement = Some(AgreementPlan::random(vec![0; count], ms(500), &mut rng));
-    let first_fault = ms(8000);
     let fault_every = rng.duration(ms(1000), ms(12_000));
-    let safety = ms(45_000);
     let jobs = super::jobs::JobPlan { grace: ms(20_000), ..plan.jobs.clone() };
     Plan {
         programs,
         masters: count,
         faults,
         agreement,
-        first_fault,
+        first_fault: ms(8000),
         fault_every,
-        safety,
+        safety: ms(45_000),
         jobs,
         recovery: ms(90_000),
         ..plan
@@ -364,7 +362,6 @@ impl Oracle for AppsOracle {
 /// A client that deploys the app, keeps changing it while faults are injected, and then waits for it to converge.
 #[derive(Default)]
 pub(super) struct AppClient {
-    request_count: u64,
     is_declared: bool,
     faults_stopped: bool,
     is_settled: bool,
@@ -394,10 +391,8 @@ impl SimClient for AppClient {
             1 if changes => json!({"ACTION": "SCALE", "COPIES": MIN_INSTANCES + context.rng.pick(3) as u32}),
             _ => json!({}),
         };
-        self.request_count += 1;
         line["TASK"] = json!("FLEET");
         line["NAME"] = json!("web");
-        line["ID"] = json!(self.request_count.to_string());
         Some(ClientRequest { line, timeout: Duration::from_secs(15), operation: () })
     }
 

@@ -23,6 +23,9 @@ pub(super) trait SimClient {
     /// Describes the operation that a request performs.
     type Operation;
 
+    /// Whether each request gets its number as `ID`, by which its answer is recognised.
+    const NUMBERS_REQUESTS: bool = true;
+
     /// Chooses the machine for the next request. `connected` is the machine that the client is connected to, if any.
     fn choose_server(&mut self, connected: Option<HostId>, context: &mut SimContext) -> HostId;
 
@@ -41,10 +44,12 @@ pub(super) trait SimClient {
     fn on_failure(&mut self, _asked: Option<SentRequest<Self::Operation>>) {}
 
     /// Called when fault injection stops.
-    fn on_faults_stopped(&mut self, context: &mut SimContext);
+    fn on_faults_stopped(&mut self, _context: &mut SimContext) {}
 
     /// Describes what the client is still waiting for after faults have stopped.
-    fn waiting_for(&self) -> Option<String>;
+    fn waiting_for(&self) -> Option<String> {
+        None
+    }
 }
 
 /// A request that a client wants to send.
@@ -86,6 +91,7 @@ enum ClientConnState {
 pub(super) struct ClientActor<C: SimClient> {
     host: HostId,
     client: C,
+    request_count: u64,
     server: HostId,
     state: ClientConnState,
     pending: Option<SentRequest<C::Operation>>,
@@ -94,7 +100,15 @@ pub(super) struct ClientActor<C: SimClient> {
 
 impl<C: SimClient> ClientActor<C> {
     pub(super) fn new(host: HostId, client: C, now: Time) -> ClientActor<C> {
-        ClientActor { host, client, server: host, state: ClientConnState::Down, pending: None, due: now }
+        ClientActor {
+            host,
+            client,
+            request_count: 0,
+            server: host,
+            state: ClientConnState::Down,
+            pending: None,
+            due: now,
+        }
     }
 
     fn disconnect(&mut self, context: &mut SimContext) {
@@ -110,10 +124,14 @@ impl<C: SimClient> ClientActor<C> {
     }
 
     fn send_request(&mut self, conn: SimConnId, context: &mut SimContext) -> InvariantResult {
-        let Some(ClientRequest { line, timeout, operation }) = self.client.next_request(context) else {
+        let Some(ClientRequest { mut line, timeout, operation }) = self.client.next_request(context) else {
             self.due = context.random_time(10, 2000);
             return Ok(());
         };
+        if C::NUMBERS_REQUESTS {
+            self.request_count += 1;
+            line["ID"] = self.request_count.to_string().into();
+        }
         let server = self.server;
         let sent = context.now;
         self.pending = Some(SentRequest { id: line["ID"].clone(), deadline: sent + timeout, operation, server, sent });

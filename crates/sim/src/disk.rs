@@ -84,19 +84,26 @@ struct JobOnDisk {
 #[derive(Clone, Debug)]
 pub(super) struct DiskSnapshot {
     jobs: SortedMap<JobNumber, JobOnDisk>,
-    highest: Option<JobNumber>,
-    group: StoredGroup,
-    values: Vec<(Duration, Entry)>,
+    /// The highest job number ever stored.
+    pub(super) highest: Option<JobNumber>,
+    /// The consensus state that the master loads at start-up.
+    pub(super) group: StoredGroup,
+    /// The shared values that the master loads at start-up.
+    pub(super) values: Vec<(Duration, Entry)>,
+}
+
+impl DiskSnapshot {
+    /// The contents of a disk that has never been written to.
+    fn empty(rng: &mut SimRng) -> DiskSnapshot {
+        let state_id = GroupId::new(format!("{:016x}", rng.next())).expect("hexadecimal digits");
+        DiskSnapshot { jobs: SortedMap::new(), highest: None, group: StoredGroup::fresh(state_id), values: Vec::new() }
+    }
 }
 
 /// The disk of a machine.
 #[derive(Clone, Debug)]
 pub(super) struct SimDisk {
-    jobs: SortedMap<JobNumber, JobOnDisk>,
-    /// The highest job number ever stored.
-    highest: Option<JobNumber>,
-    group: StoredGroup,
-    values: Vec<(Duration, Entry)>,
+    pub(super) stored: DiskSnapshot,
     queues: [LogWriteQueue; 3],
     /// Most batches of writes fail until this time.
     pub(super) failing_until: Time,
@@ -113,10 +120,7 @@ impl SimDisk {
     /// An empty disk. `loses_outcomes` injects a fault that drops the outcomes of finished jobs.
     pub(super) fn new(loses_outcomes: bool, rng: &mut SimRng) -> SimDisk {
         SimDisk {
-            jobs: SortedMap::new(),
-            highest: None,
-            group: fresh_group(rng),
-            values: Vec::new(),
+            stored: DiskSnapshot::empty(rng),
             queues: Default::default(),
             failing_until: Time::ZERO,
             slowdown: (Time::ZERO, Duration::ZERO),
@@ -225,30 +229,13 @@ impl SimDisk {
 
     /// Simulates the loss of the data directory.
     pub(super) fn wipe(&mut self, rng: &mut SimRng) {
-        self.jobs.clear();
-        self.highest = None;
-        self.values.clear();
-        self.was_lost = true;
-        self.group = fresh_group(rng);
-    }
-
-    pub(super) fn back_up(&self) -> DiskSnapshot {
-        DiskSnapshot {
-            jobs: self.jobs.clone(),
-            highest: self.highest,
-            group: self.group.clone(),
-            values: self.values.clone(),
-        }
+        self.restore(DiskSnapshot::empty(rng));
     }
 
     /// Replaces the data directory with an older copy.
     pub(super) fn restore(&mut self, backup: DiskSnapshot) {
-        DiskSnapshot { jobs: self.jobs, highest: self.highest, group: self.group, values: self.values } = backup;
+        self.stored = backup;
         self.was_lost = true;
-    }
-
-    pub(super) fn highest_job(&self) -> Option<JobNumber> {
-        self.highest
     }
 
     /// The jobs that the master loads at start-up.
@@ -260,22 +247,12 @@ impl SimDisk {
             age: now.since(kept.created_at),
             state_age: now.since(kept.changed_at),
         };
-        self.jobs.iter().map(stored).collect()
-    }
-
-    /// The consensus state that the master loads at start-up.
-    pub(super) fn stored_group(&self) -> &StoredGroup {
-        &self.group
-    }
-
-    /// The shared values that the master loads at start-up.
-    pub(super) fn stored_values(&self) -> Vec<(Duration, Entry)> {
-        self.values.clone()
+        self.stored.jobs.iter().map(stored).collect()
     }
 
     /// Whether this job is durable, or was reported as such.
     pub(super) fn has_job(&self, number: JobNumber) -> bool {
-        self.jobs.contains_key(&number) || self.falsely_acked.contains(&number)
+        self.stored.jobs.contains_key(&number) || self.falsely_acked.contains(&number)
     }
 
     /// Whether no job writes are queued or in flight.
@@ -289,7 +266,7 @@ impl SimDisk {
             DiskWrite::Job(_, write) => self.store_job(write, now),
             DiskWrite::Group(ticket, write) => self.store_group(ticket, write),
             DiskWrite::Values(entries) => {
-                self.values.extend(entries);
+                self.stored.values.extend(entries);
                 Ok(())
             }
         }
@@ -304,7 +281,10 @@ impl SimDisk {
         {
             return Err(format!("write {}: reading it back gives another entry than {entry:?}", ticket.0));
         }
-        self.group.apply(write).map_err(|why| format!("write {} does not fit what is stored: {why}: {text}", ticket.0))
+        self.stored
+            .group
+            .apply(write)
+            .map_err(|why| format!("write {} does not fit what is stored: {why}: {text}", ticket.0))
     }
 
     /// Applies a write to the stored jobs, and checks these invariants: job numbers increase, states belong to stored
@@ -313,19 +293,19 @@ impl SimDisk {
         match write {
             JobWrite::Put { number, spec } => {
                 // A job is written again when its options change.
-                if let Some(kept) = self.jobs.get_mut(&number).filter(|kept| kept.spec.params == spec.params) {
+                if let Some(kept) = self.stored.jobs.get_mut(&number).filter(|kept| kept.spec.params == spec.params) {
                     kept.spec = spec;
                     return Ok(());
                 }
-                if self.jobs.keys().next_back().is_some_and(|last| *last >= number) {
+                if self.stored.jobs.keys().next_back().is_some_and(|last| *last >= number) {
                     return Err(format!("{number:?} is stored, but its number is not above all earlier ones"));
                 }
                 let state = StoredState::Open { attempt: 0, spared: 0 };
-                self.highest = Some(number);
-                self.jobs.insert(number, JobOnDisk { spec, created_at: now, state, changed_at: now });
+                self.stored.highest = Some(number);
+                self.stored.jobs.insert(number, JobOnDisk { spec, created_at: now, state, changed_at: now });
             }
             JobWrite::State { number, state } => {
-                let Some(kept) = self.jobs.get_mut(&number) else {
+                let Some(kept) = self.stored.jobs.get_mut(&number) else {
                     // The `Begun` state of the first attempt is queued right after the job itself. If writing the job
                     // failed, the real store skips that state, so this is not a violation.
                     if matches!(state, StoredState::Begun { attempt: 1, .. }) && self.failing_until > Time::ZERO {
@@ -355,7 +335,7 @@ impl SimDisk {
                 }
             }
             JobWrite::Remove { number } => {
-                self.jobs.remove(&number);
+                self.stored.jobs.remove(&number);
             }
         }
         Ok(())
@@ -366,10 +346,4 @@ fn round_trips(entry: &LedgerEntry) -> bool {
     let mut text = String::new();
     entry.to_json(&mut text);
     LedgerEntry::from_json(&text).is_ok_and(|read| read == *entry)
-}
-
-/// The consensus state of a new data directory.
-fn fresh_group(rng: &mut SimRng) -> StoredGroup {
-    let text = format!("{:016x}", rng.next());
-    StoredGroup::fresh(GroupId::new(text).expect("hexadecimal digits"))
 }

@@ -125,7 +125,6 @@ impl Oracle for DrainOracle {
 /// every master.
 #[derive(Default)]
 pub(super) struct DrainClient {
-    request_count: u64,
     /// The nodes that this client has ever tried to drain.
     drained_nodes: SortedSet<String>,
     /// After the faults: the (master, node) pairs that remain in the current round of resume requests.
@@ -166,9 +165,7 @@ impl SimClient for DrainClient {
                 (rng.one_of(&["DRAIN", "RESUME", "RESUME", "CHECK"]), node)
             }
         };
-        self.request_count += 1;
-        let line =
-            json!({ "TASK": "CONTROL", "ACTION": action, "WORKER_UUID": node, "ID": self.request_count.to_string() });
+        let line = json!({ "TASK": "CONTROL", "ACTION": action, "WORKER_UUID": node });
         Some(ClientRequest { line, timeout: Duration::from_secs(5), operation: self.round.is_some() })
     }
 

@@ -234,7 +234,7 @@ impl World {
         machine.orphan_instances(context.now);
         machine.disk.crash(context.now, &mut context.rng)?;
         if context.plan.restores_backup() && machine.backup.is_none() {
-            machine.backup = Some(machine.disk.back_up());
+            machine.backup = Some(machine.disk.stored.clone());
         }
         context.oracles.all().for_each(|oracle| oracle.on_node_stopped(host, context.now));
         context.network.host_down(host, context.now);

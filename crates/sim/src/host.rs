@@ -227,9 +227,10 @@ impl NativeHost {
                 let peer = context.network.peer_of(conn, self.host).expect("the network knows its connections");
                 let session = outbound_session(link, self.dialects.get(&Address::of(address(peer))), false);
                 self.links.insert(link, HostLink { conn, session, peer, is_known_to_core: true, unread: Vec::new() });
-                let local = address(self.host);
-                let remote = address(peer);
-                self.handle_input(Input::LinkOpened { link, local, remote }, context);
+                self.handle_input(
+                    Input::LinkOpened { link, local: address(self.host), remote: address(peer) },
+                    context,
+                );
             }
             NetworkEvent::Refused { conn, reason } => {
                 if let Some(link) = called(conn) {

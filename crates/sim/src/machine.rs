@@ -237,17 +237,17 @@ impl SimMachine {
         let boot = u32::try_from(self.incarnation).map_err(|error| error.to_string())?;
         let seed = rng.next();
         let mut startup = Startup::new(config, identity, boot, seed).map_err(|error| error.to_string())?;
-        startup.expected_masters(self.expected_masters.clone());
-        startup.jobs(self.disk.stored_jobs(*now));
-        startup.restore_history(RestoreHistory { highest: self.disk.highest_job(), ..self.restore_history });
-        startup.values(if plan.forgets_values { Vec::new() } else { self.disk.stored_values() });
-        startup.lab(plan.grace_policy == GracePolicy::Growing);
+        startup.expected_masters = self.expected_masters.clone();
+        startup.jobs = self.disk.stored_jobs(*now);
+        startup.restore_history = RestoreHistory { highest: self.disk.stored.highest, ..self.restore_history };
+        startup.values = Some(if plan.forgets_values { Vec::new() } else { self.disk.stored.values.clone() });
+        startup.is_lab = plan.grace_policy == GracePolicy::Growing;
         if is_master && plan.grace_policy == GracePolicy::Growing {
-            startup.credit(Vec::new());
+            startup.credit = Some(Vec::new());
             self.guests.get_or_insert_default();
         }
         if is_master && plan.gpus.is_some() {
-            startup.history(self.usage.restore());
+            startup.history = Some(self.usage.restore());
         }
         if plan.has_gossip {
             startup.gossip(seed.rotate_left(8), plan.has_udp);
@@ -259,34 +259,34 @@ impl SimMachine {
             startup.loans(LoanConfig { grace, ..loans.config.clone() }, boot, seed);
         }
         if let Some(amount) = plan.resources.get(&host) {
-            startup.resources(amount.to_worker_resources());
+            startup.resources = Some(amount.to_worker_resources());
         }
         if plan.takes_successors.contains(&host) {
-            startup.resources(mutirao_wire::needs::WorkerResources { series: true, ..Default::default() });
+            startup.resources = Some(mutirao_wire::needs::WorkerResources { series: true, ..Default::default() });
         }
         if let Some(slots) = plan.slots.config(host) {
-            startup.slots(slots);
+            startup.slots = Some(slots);
         }
         if let Some(guests) = &mut self.guests {
-            startup.guests(std::mem::take(guests));
+            startup.guests = Some(std::mem::take(guests));
         }
         // Running commands requires an authenticated cluster, so treat these nodes as if they shared a secret.
         if plan.kind == super::Kind::Fleet || plan.slots.services.values().any(|it| it.contains(&"shell")) {
-            startup.protected(true);
+            startup.is_protected = true;
         }
         if let Some(agreement) = agreement {
             let mut entropy = [0; 32];
             entropy.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&rng.next().to_be_bytes()));
-            startup.group(agreement.config(host), self.disk.stored_group().clone(), entropy, rng.next());
-            startup.may_be_exercise();
-            startup.snapshot_every(agreement.snapshot_every);
+            startup.group(agreement.config(host), self.disk.stored.group.clone(), entropy, rng.next());
+            startup.may_be_exercise = true;
+            startup.snapshot_every = Some(agreement.snapshot_every);
         }
         if plan.kind == super::Kind::Fleet {
             let number = |incarnation: u64| (host as u64) << 32 | incarnation;
             // A third of the workers have no state directory, so they do not remember earlier incarnations.
             let follows = (self.incarnation.saturating_sub(4)..self.incarnation)
                 .filter(|_| !(plan.seed + host as u64).is_multiple_of(3));
-            startup.instances(WorkerIncarnation {
+            startup.instance_session = Some(WorkerIncarnation {
                 number: number(self.incarnation),
                 follows: follows.map(number).collect(),
                 machine: host as u64,

@@ -120,7 +120,6 @@ pub(super) fn add_random_needs(submit: &mut Value, may_borrow: bool, rng: &mut S
 /// A client that maintains a backlog of small jobs at its master until all other clients' jobs have finished.
 pub(super) struct SmallJobClient {
     home: HostId,
-    request_count: u64,
     /// How many jobs to submit before checking the queue again.
     to_submit: u64,
 }
@@ -128,7 +127,7 @@ pub(super) struct SmallJobClient {
 impl SmallJobClient {
     pub(super) fn new(home: HostId, context: &mut SimContext) -> SmallJobClient {
         context.oracles.jobs.record_submitted(SMALL, 1);
-        SmallJobClient { home, request_count: 0, to_submit: 0 }
+        SmallJobClient { home, to_submit: 0 }
     }
 }
 
@@ -143,13 +142,11 @@ impl SimClient for SmallJobClient {
         if context.faults_stopped_at.is_some() && context.oracles.jobs.have_ended_except(SMALL) {
             return None;
         }
-        let mut line = match self.to_submit {
+        let line = match self.to_submit {
             0 => json!({ "TASK": "JOBS" }),
             _ => json!({ "TASK": "SUBMIT", "SERVICE": "work", "PARAMS": { "USER": SMALL }, "ATTEMPTS": 1 }),
         };
         self.to_submit = self.to_submit.saturating_sub(1);
-        self.request_count += 1;
-        line["ID"] = json!(self.request_count.to_string());
         Some(ClientRequest { line, timeout: Duration::from_secs(15), operation: () })
     }
 
@@ -166,12 +163,6 @@ impl SimClient for SmallJobClient {
             self.to_submit = BACKLOG.saturating_sub(queued);
         }
         Ok(ClientAction::SendAt(if self.to_submit > 0 { context.now } else { context.random_time(300, 600) }))
-    }
-
-    fn on_faults_stopped(&mut self, _: &mut SimContext) {}
-
-    fn waiting_for(&self) -> Option<String> {
-        None
     }
 }
 

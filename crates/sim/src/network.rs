@@ -84,7 +84,7 @@ struct HalfConnection {
     last: Time,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct SimConnection {
     client: HostId,
     server: HostId,
@@ -107,7 +107,7 @@ impl SimConnection {
 }
 
 /// The simulated network that connects all machines of a world.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct SimNetwork {
     rng: SimRng,
     delay: (Duration, Duration),
@@ -129,11 +129,7 @@ impl SimNetwork {
             delay: (plan.delay_min, plan.delay_max),
             loss_percent: plan.loss,
             duplicate_percent: plan.doubled,
-            conns: SortedMap::new(),
-            next: 0,
-            blocked: SortedSet::new(),
-            up: SortedSet::new(),
-            scheduled: Vec::new(),
+            ..SimNetwork::default()
         }
     }
 
@@ -185,12 +181,7 @@ impl SimNetwork {
     pub(super) fn connect(&mut self, client: HostId, server: HostId, timeout: Duration, now: Time) -> SimConnId {
         let conn = SimConnId(self.next);
         self.next += 1;
-        let directions = [HalfConnection::default(), HalfConnection::default()];
-        let is_open = [true, false];
-        let broken = false;
-        let dead = false;
-        let c = SimConnection { client, server, settled: false, accepted: false, broken, dead, is_open, directions };
-        self.conns.insert(conn, c);
+        self.conns.insert(conn, SimConnection { client, server, is_open: [true, false], ..SimConnection::default() });
         let first = now + self.latency();
         self.scheduled.push((first, NetworkStep::Syn { conn }));
         for again in SYN_RETRANSMITS.into_iter().filter(|again| *again < timeout) {

@@ -35,6 +35,14 @@ pub(super) struct WorldView<'w> {
     pub(super) faults: u64,
 }
 
+impl WorldView<'_> {
+    /// How many attempts of a job its master has not counted.
+    pub(super) fn uncounted_attempts(&self, master: HostId, job: &mutirao_wire::JobId) -> u32 {
+        let mut all = self.machines[master].node().into_iter().flat_map(|node| node.uncounted_attempts());
+        all.find(|(other, _)| other == job).map_or(0, |(_, uncounted)| uncounted)
+    }
+}
+
 /// How often worlds have reached each situation that an oracle is about.
 #[derive(Debug, Default)]
 pub(super) struct Coverage(SortedMap<&'static str, u64>);
@@ -95,6 +103,7 @@ pub(super) trait Oracle {
 }
 
 /// All invariant checkers of a simulation.
+#[derive(Default)]
 pub(super) struct Oracles {
     pub(super) jobs: JobsOracle,
     pub(super) agreement: AgreementOracle,
@@ -109,12 +118,9 @@ pub(super) struct Oracles {
 impl Oracles {
     pub(super) fn new(plan: &Plan) -> Oracles {
         Oracles {
-            jobs: JobsOracle::default(),
-            agreement: AgreementOracle::default(),
-            values: ValuesOracle::default(),
-            flood: FloodOracle::default(),
             checks_jobs: plan.kind != Kind::Copies && !plan.is_benchmark,
             others: if plan.is_benchmark { Vec::new() } else { Oracles::others(plan) },
+            ..Oracles::default()
         }
     }
 

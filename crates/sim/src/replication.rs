@@ -273,7 +273,6 @@ pub(super) struct ReplicationClient {
     home: HostId,
     /// The accepted jobs, each with the outcomes that masters have reported after the faults.
     jobs: Vec<(String, SortedMap<HostId, Value>)>,
-    request_count: u64,
     faults_stopped: bool,
     /// The job to query next, and the master to ask. A job of `None` means that a new job is submitted.
     next: Option<(Option<usize>, HostId)>,
@@ -281,7 +280,7 @@ pub(super) struct ReplicationClient {
 
 impl ReplicationClient {
     pub(super) fn new(host: HostId, home: HostId) -> ReplicationClient {
-        ReplicationClient { host, home, jobs: Vec::new(), request_count: 0, faults_stopped: false, next: None }
+        ReplicationClient { host, home, jobs: Vec::new(), faults_stopped: false, next: None }
     }
 
     fn unconfirmed(&self) -> impl Iterator<Item = usize> {
@@ -310,7 +309,7 @@ impl SimClient for ReplicationClient {
         let plan = &context.plan;
         let rng = &mut context.rng;
         let operation = self.next.take()?.0;
-        let mut line = match operation {
+        let line = match operation {
             None if self.faults_stopped => return None,
             None => {
                 let key = format!("job-{}-{}", self.host, self.jobs.len());
@@ -325,8 +324,6 @@ impl SimClient for ReplicationClient {
             }
             Some(nth) => json!({ "TASK": "RESULT", "JOB_ID": self.jobs[nth].0, "WAIT_MS": rng.between(1, 1000) }),
         };
-        self.request_count += 1;
-        line["ID"] = json!(self.request_count.to_string());
         Some(ClientRequest { line, timeout: Duration::from_secs(15), operation })
     }
 

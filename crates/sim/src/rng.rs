@@ -6,7 +6,7 @@ use mutirao_state_machine::rng::Rng;
 use mutirao_wire::time::micros;
 
 /// A source of random numbers. The same seed gives the same numbers.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct SimRng(Rng);
 
 impl SimRng {

@@ -100,17 +100,12 @@ pub fn lost_release(seed: u64) -> Result<Vec<String>, ScenarioError> {
 /// it would shift the timestamps quoted in the lessons.
 fn faultless_plan(seed: u64) -> Plan {
     let ms = Duration::from_millis;
-    let interval = ms(500);
-    let timeout = ms(3000);
-    let delay_min = ms(30);
-    let delay_max = ms(40);
-    let sync_time = ms(1);
     Plan {
-        interval,
-        timeout,
-        delay_min,
-        delay_max,
-        sync_time,
+        interval: ms(500),
+        timeout: ms(3000),
+        delay_min: ms(30),
+        delay_max: ms(40),
+        sync_time: ms(1),
         skew: 0,
         has_gossip: false,
         faults: FaultPlan::Nothing,

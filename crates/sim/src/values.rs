@@ -138,9 +138,9 @@ pub(super) enum ValueOperation {
 }
 
 /// A client that writes shared values throughout the faults, and reads them until the end.
+#[derive(Default)]
 pub(super) struct ValueClient {
     host: HostId,
-    request_count: u64,
     faults_stopped: bool,
     /// Whether a master has answered a read since the faults stopped. Until then, a write may still be in flight.
     is_answered: bool,
@@ -158,13 +158,7 @@ struct ValueSession {
 
 impl ValueClient {
     pub(super) fn new(host: HostId) -> ValueClient {
-        ValueClient {
-            host,
-            request_count: 0,
-            faults_stopped: false,
-            is_answered: false,
-            connection: ValueSession::default(),
-        }
+        ValueClient { host, ..ValueClient::default() }
     }
 
     fn choose_request(&mut self, context: &mut SimContext) -> (Value, ValueOperation) {
@@ -243,9 +237,7 @@ impl SimClient for ValueClient {
     }
 
     fn next_request(&mut self, context: &mut SimContext) -> Option<ClientRequest<ValueOperation>> {
-        let (mut line, operation) = self.choose_request(context);
-        self.request_count += 1;
-        line["ID"] = json!(self.request_count.to_string());
+        let (line, operation) = self.choose_request(context);
         Some(ClientRequest { line, timeout: ANSWER_TIMEOUT, operation })
     }
 

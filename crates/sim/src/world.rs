@@ -318,7 +318,7 @@ impl World {
                 let context = &mut self.context;
                 let machine = &mut self.machines[host];
                 if let Some(attempt) = machine.executor.attempt(run) {
-                    context.oracles.jobs.record_dropped(attempt, host);
+                    context.oracles.jobs.attempts.record_dropped(attempt, host);
                 }
                 if let Some(duration) = machine.executor.stop(run, &mut context.rng) {
                     context.schedule_at(

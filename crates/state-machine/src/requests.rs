@@ -13,7 +13,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};
 
 use super::links::LinkOwner;
-use super::{LinkId, Output};
+use super::{Input, LinkId, Output};
 use crate::contract::{Effect, Outbox, StateMachine};
 
 /// The timeout for connecting, and for an answer on a shared connection.
@@ -189,6 +189,18 @@ impl<P> RequestTracker<P> {
         self.out.output(Output::Open { link, address: to.clone(), within: REQUEST_TIMEOUT });
         self.connections.insert(link, RequestConnection { to, is_open: false, pending: Vec::new(), due: None });
         Some(link)
+    }
+
+    /// Handles an input about a connection that this tracker has opened.
+    pub fn on_input(&mut self, input: Input, now: Time) {
+        match input {
+            Input::LinkOpened { link, .. } => self.on_opened(link),
+            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } => {
+                self.on_closed(link, &reason, now)
+            }
+            Input::Message { link, message } => _ = self.on_answer(link, message, now),
+            _ => {}
+        }
     }
 
     /// Sends the pending requests once their connection has opened.

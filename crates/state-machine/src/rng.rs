@@ -5,7 +5,7 @@ use std::time::Duration;
 use mutirao_wire::time::micros;
 
 /// A generator of 64-bit numbers (SplitMix64: Steele, Lea and Flood, OOPSLA 2014). Good for jitter, not for secrets.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Rng(u64);
 
 impl Rng {

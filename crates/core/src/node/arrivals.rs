@@ -73,8 +73,7 @@ impl Arrivals<'_> {
         match body {
             Body::WorkerAlive(mut alive) => {
                 alive.listens = self.directory().checked_listen_address(alive.listens.take(), host);
-                if self.is_impostor(host, &alive) {
-                    self.outbox.reply(&reply, Body::NoTask);
+                if self.refuse_impostor(&reply, host, &alive) {
                     return None;
                 }
                 if alive.native.is_none() {
@@ -259,8 +258,7 @@ impl Arrivals<'_> {
         let owner = self.owner_of(&worker, owner, reply.link, now);
         let listens = self.directory().checked_listen_address(listens.map(Into::into), host);
         let alive = WorkerAlive { worker, owner, listens, native: None };
-        if self.is_impostor(host, &alive) {
-            self.outbox.reply(&reply, Body::NoTask);
+        if self.refuse_impostor(&reply, host, &alive) {
             return None;
         }
         let status = self.report_arrival(reply.link, &alive, home, now);
@@ -288,8 +286,8 @@ impl Arrivals<'_> {
     }
 
     /// Whether a third-party program is using the id of a native worker. Its messages must not change that worker's
-    /// state.
-    fn is_impostor(&mut self, host: IpAddr, alive: &WorkerAlive) -> bool {
+    /// state, so it is answered with NO_TASK.
+    fn refuse_impostor(&mut self, reply: &Reply, host: IpAddr, alive: &WorkerAlive) -> bool {
         let lent = self.loans.as_ref().is_some_and(|loans| loans.has_lent_native(&alive.worker));
         if alive.native.is_some()
             || !(lent || self.farm.is_native(&alive.worker) || self.farm.is_enrolled(&alive.worker))
@@ -300,6 +298,7 @@ impl Arrivals<'_> {
         let is = if lent { "is lent" } else { "is here" };
         let text = format!("a program at {host} gets no jobs: it uses the id {worker} of a mutirao worker that {is}");
         self.outbox.log_limited(LogLevel::Warn, "programs that use the id of a mutirao worker", text, self.own.now);
+        self.outbox.reply(reply, Body::NoTask);
         true
     }
 
@@ -315,8 +314,7 @@ impl Arrivals<'_> {
         let lent = |worker: &ServerId| self.loans.as_ref().is_some_and(|loans| loans.has_lent(worker));
         if let Some(worker_id) = worker_id.filter(lent) {
             let alive = WorkerAlive { worker: worker_id, owner: None, listens: None, native: None };
-            if self.is_impostor(host, &alive) {
-                self.outbox.reply(&reply, Body::NoTask);
+            if self.refuse_impostor(&reply, host, &alive) {
                 return None;
             }
             let status = self.report_arrival(reply.link, &alive, None, now);

@@ -37,7 +37,7 @@ pub(super) struct TickMonitor {
     /// The state machines that are being throttled, by name.
     stuck: SortedMap<&'static str, StuckMachine>,
     /// Describes a state machine that was still due after the last tick.
-    stall: Option<String>,
+    pub(super) stall: Option<String>,
     /// The value of `Queue::progress_marker` after the last tick, to detect ticks in which the queue makes no progress.
     queue_marker: Option<(Option<JobNumber>, u64)>,
 }
@@ -121,11 +121,6 @@ impl Node {
         if self.progress.next_wakeup <= now {
             self.progress.next_wakeup = now + self.own.config.interval;
         }
-    }
-
-    /// Describes a state machine that was wrongly still due after the last tick, for tests.
-    pub(super) fn stall_report(&self) -> Option<&str> {
-        self.progress.stall.as_deref()
     }
 
     /// Ticks again for any work that the tick itself has made due, and then checks that no state machine is stuck.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Attempt, ErrorAnswer, ErrorCode, JobOptions, ServiceName, SetName, Submit};
+use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobOptions, ServiceName, Submit};
 
 use super::subjects::JobHandler;
 
@@ -49,8 +49,11 @@ pub enum FileEvent {
 /// Pending file operations for the event loop, and what it has reported about files.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileState {
-    released: Vec<ServiceName>,
-    pushes: Vec<(ServiceName, Address)>,
+    /// File sets to delete, unless they are still in use by then.
+    pub(super) released: Vec<ServiceName>,
+    /// File sets whose complete files must be copied to another master. [`super::Node::on_files_pushed`] reports the
+    /// result.
+    pub(super) pushes: Vec<super::FilePush>,
     /// On a worker: the jobs whose inputs should be fetched in advance.
     pub(super) prefetches: Vec<mutirao_wire::JobOrder>,
     pub(super) inspected: Option<(u64, bool)>,
@@ -117,24 +120,5 @@ impl FileState {
     /// Whether jobs are waiting for disk space on this master.
     pub(super) fn awaits_space(&self, now: Time) -> bool {
         now < self.full_until
-    }
-
-    /// Schedules a file set for deletion, unless it is still in use by then.
-    pub(super) fn release_files(&mut self, set: SetName) {
-        self.released.push(set);
-    }
-
-    pub(super) fn take_released_files(&mut self) -> Vec<ServiceName> {
-        std::mem::take(&mut self.released)
-    }
-
-    /// Schedules the complete files of a set to be copied to another master. [`super::Node::on_files_pushed`] reports
-    /// the result.
-    pub(super) fn push_files(&mut self, set: SetName, to: Address) {
-        self.pushes.push((set, to));
-    }
-
-    pub(super) fn take_file_pushes(&mut self) -> Vec<(ServiceName, Address)> {
-        std::mem::take(&mut self.pushes)
     }
 }

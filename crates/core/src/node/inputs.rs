@@ -1,16 +1,14 @@
 //! Implements the node's less common inputs and outputs: gossip datagrams, app processes, files, and persisted state
 //! other than jobs. `CoreInput` and `CoreOutput` add these to the library's `Input` and `Output`.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_group::apps::{ProcessCommand, ProcessEvent};
+use mutirao_group::apps::ProcessEvent;
 use mutirao_loans::course::CourseState;
 use mutirao_peers::gossip::Gossip;
-use mutirao_peers::values::ValueBatch;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Message, SetName};
+use mutirao_wire::{Address, Message};
 
 use super::Node;
 use super::gossip::RequestPurpose;
@@ -34,23 +32,11 @@ impl Node {
         self.with_gossip(now, |gossip, now| gossip.on_datagram(packet, now)).unwrap_or(false)
     }
 
-    /// Adds a peer at this address, as if it had been configured. Counts as an input, like [`Node::handle`].
-    pub(super) fn add_peer(&mut self, address: &Address, now: Time) {
-        let now = self.begin_input(now);
-        self.registry.invite(address, now);
-        self.settle(now);
-    }
-
     /// Sends a request to a master to which this node has no link. Counts as an input, like [`Node::handle`].
     pub(super) fn ask_distant(&mut self, address: Address, question: Message, now: Time) {
         let now = self.begin_input(now);
         self.requests.send_idempotent(address, question.body, RequestPurpose::EventLoop(question.id), now);
         self.settle(now);
-    }
-
-    /// The next datagram to send.
-    pub(super) fn poll_packet(&mut self) -> Option<(SocketAddr, Packet)> {
-        self.packets.as_mut()?.pop_front()
     }
 
     /// Announces through gossip the healthy web servers that are registered with this node. Counts as an input, like
@@ -59,46 +45,43 @@ impl Node {
         self.with_gossip(now, |gossip, now| gossip.update_profile(|profile| profile.servers = servers, now));
     }
 
-    fn with_gossip<T>(&mut self, now: Time, act: impl FnOnce(&mut Gossip, Time) -> T) -> Option<T> {
+    /// Runs `act` as one input, like [`Node::handle`]: the node settles before and after it.
+    pub(super) fn run_input<T>(&mut self, now: Time, act: impl FnOnce(&mut Node, Time) -> T) -> T {
         self.settle(now);
         let now = self.begin_input(now);
-        let result = self.gossip.as_mut().filter(|_| !self.own.stopped).map(|gossip| act(gossip, now));
+        let result = act(self, now);
         self.settle(now);
         result
     }
 
-    /// The next command for the process of an app instance.
-    #[inline]
-    pub(super) fn poll_process(&mut self) -> Option<(u64, ProcessCommand)> {
-        self.instance_runner.as_mut()?.processes.pop_front()
+    fn with_gossip<T>(&mut self, now: Time, act: impl FnOnce(&mut Gossip, Time) -> T) -> Option<T> {
+        self.run_input(now, |node, now| node.gossip.as_mut().filter(|_| !node.own.stopped).map(|it| act(it, now)))
     }
 
     pub(super) fn on_process_event(&mut self, process: u64, event: ProcessEvent, now: Time) {
-        self.settle(now);
-        let now = self.begin_input(now);
-        if let Some(runner) = self.instance_runner.as_mut().filter(|_| !self.own.stopped) {
-            runner.on_process_event(process, event, now);
-            self.worker_side().allocate_instances(now);
-        }
-        self.settle(now);
+        self.run_input(now, |node, now| {
+            if let Some(runner) = node.instance_runner.as_mut().filter(|_| !node.own.stopped) {
+                runner.on_process_event(process, event, now);
+                node.worker_side().allocate_instances(now);
+            }
+        });
     }
 
-    /// Reports that pushed files are durable on the other master, or that the push failed. Call [`Node::settle`]
-    /// afterwards.
-    pub(super) fn on_files_pushed(&mut self, set: &SetName, to: &Address, result: Result<(), String>, now: Time) {
-        let now = self.begin_input(now);
-        if let Some(replicator) = &mut self.replicator {
-            replicator.on_files_pushed(set, to, result, now);
-        }
+    /// Reports that pushed files are durable on the other master, or that the push failed.
+    pub(super) fn on_files_pushed(&mut self, push: &super::FilePush, result: Result<(), String>, now: Time) {
+        self.run_input(now, |node, now| {
+            if let Some(replicator) = &mut node.replicator {
+                replicator.on_files_pushed(&push.set, &push.to, result, now);
+            }
+        });
     }
 
     pub(super) fn with_worker(&mut self, now: Time, act: impl FnOnce(&mut mutirao_worker::WorkerMachine, Time)) {
-        self.settle(now);
-        let now = self.begin_input(now);
-        if let Some(worker) = self.worker.as_mut().filter(|_| !self.own.stopped) {
-            act(worker, now);
-        }
-        self.settle(now);
+        self.run_input(now, |node, now| {
+            if let Some(worker) = node.worker.as_mut().filter(|_| !node.own.stopped) {
+                act(worker, now);
+            }
+        });
     }
 
     pub(super) fn on_file_event(&mut self, attempt: &mutirao_wire::Attempt, event: super::FileEvent, now: Time) {
@@ -135,19 +118,6 @@ impl Node {
         self.settle(now);
     }
 
-    /// The next batch of shared values to persist. Report the result to [`Node::on_values_stored`].
-    pub(super) fn poll_values_batch(&mut self) -> Option<ValueBatch> {
-        self.values.as_mut()?.poll_batch()
-    }
-
-    /// Handles the result of persisting a batch of shared values. Counts as an input, like [`Node::handle`].
-    pub(super) fn on_values_stored(&mut self, result: &Result<(), String>, now: Time) {
-        self.settle(now);
-        let now = self.begin_input(now);
-        self.value_requests().answer_writers(result, now);
-        self.settle(now);
-    }
-
     /// The state of the course protocol (generation 2026/2), if it must be persisted now. Call
     /// [`Node::on_course_state_stored`] afterwards.
     pub(super) fn poll_course_state(&mut self) -> Option<CourseState> {
@@ -156,10 +126,7 @@ impl Node {
 
     /// Handles the result of persisting the course protocol's state. Counts as an input, like [`Node::handle`].
     pub(super) fn on_course_state_stored(&mut self, result: Result<(), String>, now: Time) {
-        self.settle(now);
-        let now = self.begin_input(now);
-        self.course.on_stored(result, now);
-        self.settle(now);
+        self.run_input(now, |node, now| node.course.on_stored(result, now));
     }
 
     /// Handles the result of making a backup copy of the consensus group's state. Counts as an input, like

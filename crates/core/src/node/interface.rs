@@ -217,10 +217,10 @@ impl Core {
         if let Some(output) = self.node.poll_output() {
             return Some(CoreOutput::Basic(output));
         }
-        if let Some((process, command)) = self.node.poll_process() {
+        if let Some((process, command)) = self.node.instance_runner.as_mut().and_then(|it| it.processes.pop_front()) {
             return Some(CoreOutput::Process(process, command));
         }
-        if let Some((to, packet)) = self.node.poll_packet() {
+        if let Some((to, packet)) = self.node.packets.as_mut().and_then(VecDeque::pop_front) {
             return Some(CoreOutput::Packet(to, Box::new(packet)));
         }
         self.extra_outputs
@@ -242,7 +242,7 @@ impl Core {
 
     fn settle(&mut self, now: Time) {
         self.node.settle(now);
-        if let Some(batch) = self.node.poll_values_batch() {
+        if let Some(batch) = self.node.values.as_mut().and_then(|values| values.poll_batch()) {
             self.extra_outputs.push_back(CoreOutput::StoreValues(batch));
         }
         if let Some(state) = self.node.poll_course_state() {
@@ -260,16 +260,12 @@ impl Core {
         if let Some(expected) = self.node.registry.poll_occupants() {
             self.extra_outputs.push_back(CoreOutput::StoreExpectedMasters(expected));
         }
-        for (set, to) in self.node.files.take_file_pushes() {
-            self.extra_outputs.push_back(CoreOutput::PushFiles(Box::new(FilePush { set, to })));
-        }
+        self.extra_outputs.extend(self.node.files.pushes.drain(..).map(|push| CoreOutput::PushFiles(Box::new(push))));
         while let Some((run, timeout, memory)) = self.node.worker.as_mut().and_then(|worker| worker.poll_raised()) {
             self.extra_outputs.push_back(CoreOutput::RaiseLimits(run, timeout, memory));
         }
         self.extra_outputs.extend(self.node.files.prefetches.drain(..).map(|it| CoreOutput::Prefetch(Box::new(it))));
-        for set in self.node.files.take_released_files() {
-            self.extra_outputs.push_back(CoreOutput::ReleaseFiles(set));
-        }
+        self.extra_outputs.extend(self.node.files.released.drain(..).map(CoreOutput::ReleaseFiles));
     }
 
     /// Handles the infrequent inputs. Not inlined, to keep the hot path for jobs short.
@@ -282,13 +278,10 @@ impl Core {
                 false => self.rejected_packets += 1,
             },
             CoreInput::AskDistant(question) => self.node.ask_distant(question.0, question.1, now),
-            CoreInput::AddPeer(address) => {
-                self.node.settle(now);
-                self.node.add_peer(&address, now);
-            }
+            CoreInput::AddPeer(address) => self.node.run_input(now, |node, now| node.registry.invite(&address, now)),
             CoreInput::WebServers(servers) => self.node.announce_servers(servers, now),
             CoreInput::ValuesStored(result) => {
-                self.node.on_values_stored(&result, now);
+                self.node.run_input(now, |node, now| node.value_requests().answer_writers(&result, now));
                 // Settle again, so that the value changes that were waiting for this write are written next.
                 self.settle(now);
             }
@@ -329,11 +322,7 @@ impl Core {
             CoreInput::Files(attempt, event) => self.node.on_file_event(&attempt, event, now),
             CoreInput::Cached(event) => self.node.on_cached(&event.0, &event.1),
             CoreInput::InputsFound(found) => self.node.on_inputs_found(found, now),
-            CoreInput::FilesPushed(push, result) => {
-                self.node.settle(now);
-                self.node.on_files_pushed(&push.set, &push.to, result, now);
-                self.node.settle(now);
-            }
+            CoreInput::FilesPushed(push, result) => self.node.on_files_pushed(&push, result, now),
         }
     }
 

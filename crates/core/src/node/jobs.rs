@@ -295,7 +295,7 @@ impl JobHandler<'_> {
 
     pub(super) fn on_queue(&mut self, notice: QueueNotice, now: Time) {
         match notice {
-            QueueNotice::FilesUnused(set) => self.files.release_files(set),
+            QueueNotice::FilesUnused(set) => self.files.released.push(set),
             QueueNotice::Accepted(number) => {
                 self.assignments.may_assign = true;
                 self.answer_ready_waiters(number, now);

@@ -318,40 +318,19 @@ impl Node {
 
     fn process_input(&mut self, input: Input, now: Time) {
         let now = self.begin_input(now);
-        match input {
+        let link = match input {
             Input::LinkOpened { link, .. }
             | Input::LinkRefused { link, .. }
             | Input::LinkClosed { link, .. }
-            | Input::Message { link, .. }
-                if LinkOwner::Course.owns(link) =>
-            {
-                self.course.on_request_input(input, now)
-            }
-            Input::LinkOpened { link, .. } if LinkOwner::Requests.owns(link) => self.requests.on_opened(link),
-            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason }
-                if LinkOwner::Requests.owns(link) =>
-            {
-                self.requests.on_closed(link, &reason, now)
-            }
-            Input::Message { link, message } if LinkOwner::Requests.owns(link) => {
-                self.requests.on_answer(link, message, now);
-            }
-            Input::LinkOpened { link, .. } if LinkOwner::Calls.owns(link) => self.distant_calls.on_opened(link),
-            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if LinkOwner::Calls.owns(link) => {
-                self.distant_calls.on_closed(link, &reason, now)
-            }
-            Input::Message { link, message } if LinkOwner::Calls.owns(link) => {
-                self.distant_calls.on_answer(link, message, now);
-            }
-            Input::LinkOpened { link, .. } if LinkOwner::LoadPolls.owns(link) => self.load_polls.on_opened(link),
-            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason }
-                if LinkOwner::LoadPolls.owns(link) =>
-            {
-                self.load_polls.on_closed(link, &reason, now)
-            }
-            Input::Message { link, message } if LinkOwner::LoadPolls.owns(link) => {
-                self.load_polls.on_answer(link, message, now);
-            }
+            | Input::Message { link, .. } => Some(link),
+            _ => None,
+        };
+        let is_owned_by = |owner: LinkOwner| link.is_some_and(|link| owner.owns(link));
+        match input {
+            _ if is_owned_by(LinkOwner::Course) => self.course.on_request_input(input, now),
+            _ if is_owned_by(LinkOwner::Requests) => self.requests.on_input(input, now),
+            _ if is_owned_by(LinkOwner::Calls) => self.distant_calls.on_input(input, now),
+            _ if is_owned_by(LinkOwner::LoadPolls) => self.load_polls.on_input(input, now),
             Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
                 self.outbox.links.opened(link, local, remote);
                 if let Some(slots) = &mut self.slots {

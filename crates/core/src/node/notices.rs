@@ -68,7 +68,7 @@ impl Node {
                 let purpose = RequestPurpose::Replication(request.to.clone());
                 self.requests.send_idempotent(to, Body::Copy(request), purpose, now);
             }
-            ReplicationNotice::PushFiles { to, set } => self.files.push_files(set, to),
+            ReplicationNotice::PushFiles { to, set } => self.files.pushes.push(super::FilePush { set, to }),
         }
     }
 

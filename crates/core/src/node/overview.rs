@@ -2,13 +2,12 @@
 
 use mutirao_group::group::GroupStanding;
 use mutirao_loans::whole::LoanCounts;
-use mutirao_state_machine::{FarmView, LinkId};
+use mutirao_state_machine::FarmView;
 use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchView, LoanView, NodeEntry, Role, ServerId};
 
 use super::Node;
-use super::statistics::Statistics;
 use super::view::CoreView;
 
 impl Node {
@@ -35,33 +34,6 @@ impl Node {
     pub(super) fn loan_views(&self, now: Time) -> Vec<LoanView> {
         let of_slots = self.slots.iter().flat_map(|slots| slots.views(now));
         self.loans.iter().flat_map(|loans| loans.views(now)).chain(of_slots).collect()
-    }
-
-    pub(super) fn statistics(&self, now: Time) -> Statistics<'_> {
-        let group = self.group.as_deref();
-        Statistics {
-            uptime: now.since(self.own.started),
-            heartbeats: self.outbox.heartbeats,
-            workers: self.roster().report(),
-            jobs: self.queue.jobs().counts_by_service(),
-            job_bytes: self.queue.jobs().bytes(),
-            oldest_job: self.queue.oldest_queued(now).unwrap_or_default(),
-            disk_works: self.queue.disk().problem(now).or_else(|| group?.disk_problem(now)).is_none(),
-            group: group.map(|group| (group.elect_answer(now), group.ledger_answer())),
-        }
-    }
-
-    /// An entry for this node, followed by those of all other known nodes.
-    pub(super) fn masters(&self, now: Time) -> Vec<NodeEntry> {
-        let own = NodeEntry::from_own_presence(self.description().presence(LinkId::OWN));
-        let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.members().entries(now)).collect();
-        // Take the leader from the consensus group, which learns of a change before heartbeats do.
-        let group_id = all[0].group_id.clone();
-        let leader = self.directory().group_presence().leader;
-        for member in all.iter_mut().filter(|entry| group_id.is_some() && entry.group_id == group_id) {
-            member.leads = member.server_id == leader && member.status == mutirao_wire::Status::Alive;
-        }
-        all
     }
 
     /// The known nodes, as `NODES` reports them, ordered by key.

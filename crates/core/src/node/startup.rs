@@ -35,27 +35,54 @@ pub struct Startup {
     identity: Identity,
     boot: u32,
     seed: u64,
-    jobs: Vec<StoredJob>,
-    restore_history: RestoreHistory,
-    history: Option<History>,
-    values: Option<Vec<(Duration, Entry)>>,
-    stop_grace: Duration,
-    default_copies: u32,
-    is_protected: bool,
-    may_be_exercise: bool,
+    /// The jobs of the previous run. They must be sorted by number.
+    pub jobs: Vec<StoredJob>,
+    /// What the store knows about being restored from a backup, which shows what the stored state may be missing.
+    pub restore_history: RestoreHistory,
+    /// The history of finished jobs and events from before the restart.
+    pub history: Option<History>,
+    /// Enables the shared key-value store on a master, and restores these entries. Each comes with the Unix time at
+    /// which it was stored.
+    pub values: Option<Vec<(Duration, Entry)>>,
+    /// How long a master keeps running its jobs after it is told to stop. Default zero.
+    pub stop_grace: Duration,
+    /// The default number of masters that store each job: 1 (the default) or 2.
+    pub default_copies: u32,
+    /// Whether the event loop passes on only authorised messages. If so, this node can be reachable from other machines
+    /// without exposing the `shell` service. The event loop must then flag a master's answer to ALIVE as `open`
+    /// (unauthenticated) unless that master has proved that it knows the secret. Default `false`.
+    pub is_protected: bool,
+    /// Allows this master's consensus group to count as a classroom exercise, which it may archive and leave to join
+    /// another group. Set it only if no earlier run had a secret, and if the caller carries out
+    /// [`super::CoreOutput::ArchiveGroup`].
+    pub may_be_exercise: bool,
     gossip: Option<(u64, bool)>,
-    instance_session: Option<WorkerIncarnation>,
-    resources: Option<WorkerResources>,
-    fallback: Option<Address>,
-    tag: Option<String>,
-    is_lab: bool,
+    /// Set if the event loop can run app instances, as processes under watchdogs.
+    pub instance_session: Option<WorkerIncarnation>,
+    /// The resources that a worker reports in addition to its slots. Without them, the worker is treated like one of
+    /// version 0.1, and gets no jobs that use newer options.
+    pub resources: Option<WorkerResources>,
+    /// The master that a worker connects to if discovery finds none.
+    pub fallback: Option<Address>,
+    /// The tag (display label) that a master publishes. An empty tag removes the one from before a restart.
+    pub tag: Option<String>,
+    /// Whether the node belongs to a lab, where users share the workers fairly and jobs on unresponsive workers get a
+    /// grace period.
+    pub is_lab: bool,
     group: Option<(AgreementConfig, StoredGroup, [u8; 32], u64)>,
-    snapshot_every: Option<u64>,
+    /// Takes a snapshot of the ledger after this many entries, at least 1, so that short simulations include snapshots.
+    /// Default 4096.
+    pub snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
-    slots: Option<SlotConfig>,
-    credit: Option<Vec<CreditTotals>>,
-    guests: Option<Vec<StoredGuest>>,
-    expected_masters: Vec<(Address, ExpectedMaster)>,
+    /// Enables lending and borrowing slots. Requires [`Startup::loans`].
+    pub slots: Option<SlotConfig>,
+    /// Restores the lending credit of a master that has [`Startup::slots`], and enables saving it.
+    pub credit: Option<Vec<CreditTotals>>,
+    /// Restores these guest jobs, and makes the master leave its guests running when it shuts down. After the shutdown,
+    /// the caller must persist `CoreView::guests_to_persist`. Requires [`Startup::slots`].
+    pub guests: Option<Vec<StoredGuest>>,
+    /// Restores the record of which master answered at each configured peer address in earlier runs.
+    pub expected_masters: Vec<(Address, ExpectedMaster)>,
     course: Option<(course::CourseSettings, Option<CourseState>, u64)>,
 }
 
@@ -96,82 +123,10 @@ impl Startup {
         })
     }
 
-    /// Restores the jobs of the previous run. They must be sorted by number.
-    pub fn jobs(&mut self, jobs: Vec<StoredJob>) {
-        self.jobs = jobs;
-    }
-
-    /// Sets what the store knows about being restored from a backup, which shows what the stored state may be missing.
-    pub fn restore_history(&mut self, restore_history: RestoreHistory) {
-        self.restore_history = restore_history;
-    }
-
-    /// Restores the history of finished jobs and events from before the restart.
-    pub fn history(&mut self, history: History) {
-        self.history = Some(history);
-    }
-
-    /// Enables the shared key-value store on a master, and restores these entries. Each comes with the Unix time at
-    /// which it was stored.
-    pub fn values(&mut self, values: Vec<(Duration, Entry)>) {
-        self.values = Some(values);
-    }
-
-    /// Lets a master keep running its jobs for this long after it is told to stop. Default zero.
-    pub fn stop_grace(&mut self, grace: Duration) {
-        self.stop_grace = grace;
-    }
-
-    /// Sets the default number of masters that store each job: 1 (the default) or 2.
-    pub fn default_copies(&mut self, copies: u32) {
-        self.default_copies = copies;
-    }
-
-    /// Declares whether the event loop passes on only authorised messages. If so, this node can be reachable from other
-    /// machines without exposing the `shell` service. The event loop must then flag a master's answer to ALIVE as
-    /// `open` (unauthenticated) unless that master has proved that it knows the secret. Default `false`.
-    pub fn protected(&mut self, is_protected: bool) {
-        self.is_protected = is_protected;
-    }
-
-    /// Allows this master's consensus group to count as a classroom exercise, which it may archive and leave to join
-    /// another group. Call it only if no earlier run had a secret, and if the caller carries out
-    /// [`super::CoreOutput::ArchiveGroup`].
-    pub fn may_be_exercise(&mut self) {
-        self.may_be_exercise = true;
-    }
-
     /// Makes a master take part in gossip, over TCP only unless it `has_udp`. `run` must be random data from the
     /// operating system, because it prevents outsiders from forging packets.
     pub fn gossip(&mut self, run: u64, has_udp: bool) {
         self.gossip = Some((run, has_udp));
-    }
-
-    /// Declares that the event loop can run app instances, as processes under watchdogs.
-    pub fn instances(&mut self, session: WorkerIncarnation) {
-        self.instance_session = Some(session);
-    }
-
-    /// Sets the resources that a worker reports in addition to its slots. Without this call, the worker is treated like
-    /// one of version 0.1, and gets no jobs that use newer options.
-    pub fn resources(&mut self, resources: WorkerResources) {
-        self.resources = Some(resources);
-    }
-
-    /// Sets the tag (display label) that a master publishes. An empty tag removes the one from before a restart.
-    pub fn tag(&mut self, tag: Option<String>) {
-        self.tag = tag;
-    }
-
-    /// Sets whether the node belongs to a lab, where users share the workers fairly and jobs on unresponsive workers
-    /// get a grace period.
-    pub fn lab(&mut self, is_lab: bool) {
-        self.is_lab = is_lab;
-    }
-
-    /// Sets the master that a worker connects to if discovery finds none.
-    pub fn fallback(&mut self, master: Option<Address>) {
-        self.fallback = master;
     }
 
     /// Makes a master take part in a consensus group, starting from the stored state. `entropy` must come from the
@@ -185,37 +140,10 @@ impl Startup {
         self.group.as_ref().is_some_and(|(_, stored, ..)| stored.membership.is_some())
     }
 
-    /// Takes a snapshot of the ledger after this many entries, at least 1, so that short simulations include snapshots.
-    /// Default 4096.
-    pub fn snapshot_every(&mut self, entries: u64) {
-        self.snapshot_every = Some(entries);
-    }
-
     /// Enables lending and borrowing whole workers. `boot` is the boot count passed to [`Startup::new`]. It keeps the
     /// workers' epochs (ownership versions) unique across restarts.
     pub fn loans(&mut self, settings: LoanConfig, boot: u32, seed: u64) {
         self.loans = Some((settings, boot, seed));
-    }
-
-    /// Enables lending and borrowing slots. Requires [`Startup::loans`].
-    pub fn slots(&mut self, settings: SlotConfig) {
-        self.slots = Some(settings);
-    }
-
-    /// Restores these guest jobs, and makes the master leave its guests running when it shuts down. After the shutdown,
-    /// the caller must persist `CoreView::guests_to_persist`. Requires [`Startup::slots`].
-    pub fn guests(&mut self, stored: Vec<StoredGuest>) {
-        self.guests = Some(stored);
-    }
-
-    /// Restores the lending credit of a master that has [`Startup::slots`], and enables saving it.
-    pub fn credit(&mut self, stored: Vec<CreditTotals>) {
-        self.credit = Some(stored);
-    }
-
-    /// Restores the record of which master answered at each configured peer address in earlier runs.
-    pub fn expected_masters(&mut self, stored: Vec<(Address, ExpectedMaster)>) {
-        self.expected_masters = stored;
     }
 
     /// Sets the identities used in the course protocol (generation 2026/2), and restores that protocol's stored state.
@@ -391,7 +319,7 @@ impl Node {
     }
 
     /// Makes this master take part in gossip. Call it once, before the first input. `run` must be random data from the
-    /// operating system, because it prevents outsiders from forging packets. With `has_udp`, call [`Node::poll_packet`]
+    /// operating system, because it prevents outsiders from forging packets. With `has_udp`, send the queued `packets`
     /// after each input.
     fn start_gossip(&mut self, run: u64, has_udp: bool, seed: u64, now: Time) {
         if self.worker.is_some() || self.own.identity.server_id.as_str().len() > MAX_NAME_BYTES {

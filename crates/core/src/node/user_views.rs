@@ -14,8 +14,7 @@ use super::{CoreView, records, values};
 impl<'a> CoreView<'a> {
     /// The user who submitted a job. `None` if the job or its owner is unknown.
     pub fn owner_of(self, job: &JobRef) -> Option<&'a str> {
-        let queue = &self.node().queue;
-        queue.options_of(queue.find(job)?)?.owner.as_deref()
+        self.options_of(job)?.owner.as_deref()
     }
 
     /// The owners of a stored batch, as far as this master knows.

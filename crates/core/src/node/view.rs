@@ -66,7 +66,18 @@ impl<'a> CoreView<'a> {
 
     /// The node's monitoring statistics.
     pub fn statistics(self, now: Time) -> Statistics<'a> {
-        self.node().statistics(now)
+        let node = self.node();
+        let group = node.group.as_deref();
+        Statistics {
+            uptime: now.since(node.own.started),
+            heartbeats: node.outbox.heartbeats,
+            workers: node.roster().report(),
+            jobs: node.queue.jobs().counts_by_service(),
+            job_bytes: node.queue.jobs().bytes(),
+            oldest_job: node.queue.oldest_queued(now).unwrap_or_default(),
+            disk_works: node.queue.disk().problem(now).or_else(|| group?.disk_problem(now)).is_none(),
+            group: group.map(|group| (group.elect_answer(now), group.ledger_answer())),
+        }
     }
 
     /// The readiness checks for accepting new work, each with its name and result. Quorum is not one of them, because
@@ -105,7 +116,7 @@ impl<'a> CoreView<'a> {
 
     /// Describes a state machine that was wrongly still due after the last tick, if any.
     pub fn stall_report(self) -> Option<&'a str> {
-        self.node().stall_report()
+        self.node().progress.stall.as_deref()
     }
 }
 
@@ -138,7 +149,16 @@ impl<'a> CoreView<'a> {
 
     /// An entry for this node, followed by those of all other known nodes.
     pub fn masters(self, now: Time) -> Vec<NodeEntry> {
-        self.node().masters(now)
+        let node = self.node();
+        let own = NodeEntry::from_own_presence(node.description().presence(LinkId::OWN));
+        let mut all: Vec<NodeEntry> = [own].into_iter().chain(node.members().entries(now)).collect();
+        // Take the leader from the consensus group, which learns of a change before heartbeats do.
+        let group_id = all[0].group_id.clone();
+        let leader = node.directory().group_presence().leader;
+        for member in all.iter_mut().filter(|entry| group_id.is_some() && entry.group_id == group_id) {
+            member.leads = member.server_id == leader && member.status == mutirao_wire::Status::Alive;
+        }
+        all
     }
 
     /// The load score and address of the master to which a new client should be redirected, among those that it
@@ -512,8 +532,7 @@ impl<'a> CoreView<'a> {
 
     /// Whether this job's inputs may differ from those of the other jobs in its batch.
     pub fn has_own_inputs(self, job: &JobId) -> bool {
-        let queue = &self.node().queue;
-        queue.number(job).and_then(|number| queue.options_of(number)).is_some_and(mutirao_scheduler::has_own_inputs)
+        self.job_options(job).is_some_and(mutirao_scheduler::has_own_inputs)
     }
 
     /// The job that this job's worker will probably get next.

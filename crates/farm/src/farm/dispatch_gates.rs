@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
+use mutirao_state_machine::attempts::DispatchGate;
 use mutirao_state_machine::free_gpus::GpuSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Needs, ServerId};
@@ -86,12 +86,7 @@ impl Farm {
             }
             let reason = format!("worker {} no longer accepts jobs", worker.id);
             let worker = worker.id.clone();
-            return self.out.notice(FarmNotice::Lost {
-                attempt: attempt.clone(),
-                worker,
-                reason,
-                loss: AttemptLoss::Preempted,
-            });
+            return self.out.notice(FarmNotice::preempted(attempt.clone(), worker, reason));
         }
         let is_welcomed = worker.native().is_some_and(|native| native.welcome.is_none());
         let Some(link) = worker.link.filter(|_| is_welcomed) else { return };

@@ -5,7 +5,6 @@
 use std::net::IpAddr;
 
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, JobOrder, ServerId, ServiceName, ServiceOffer};
@@ -77,12 +76,7 @@ impl Farm {
             running.unwanted = true;
             worker.failed += 1;
             let reason = format!("worker {}: {why}", worker.name);
-            self.out.notice(FarmNotice::Lost {
-                attempt: attempt.clone(),
-                worker: worker.id.clone(),
-                reason,
-                loss: AttemptLoss::Preempted,
-            });
+            self.out.notice(FarmNotice::preempted(attempt.clone(), worker.id.clone(), reason));
         }
         let key = worker.key;
         self.reindex(key);

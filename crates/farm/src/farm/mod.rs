@@ -163,3 +163,10 @@ pub enum FarmNotice {
     /// Console output from a job or call, which the node forwards to the clients following it.
     Output(LinkId, JobOutput),
 }
+
+impl FarmNotice {
+    /// Reports an attempt that was lost through no fault of its job.
+    fn preempted(attempt: Attempt, worker: ServerId, reason: String) -> FarmNotice {
+        FarmNotice::Lost { attempt, worker, reason, loss: AttemptLoss::Preempted }
+    }
+}

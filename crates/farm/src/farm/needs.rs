@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::needs::{AttemptNeeds, WorkerResources};
 use mutirao_wire::schedule::AttemptLimits;
@@ -140,12 +139,7 @@ impl Farm {
         for attempt in unsent.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
             worker.running.remove(&attempt);
             let reason = format!("the resources or version of worker {} changed before it received the job", worker.id);
-            self.out.notice(FarmNotice::Lost {
-                attempt,
-                worker: worker.id.clone(),
-                reason,
-                loss: AttemptLoss::Preempted,
-            });
+            self.out.notice(FarmNotice::preempted(attempt, worker.id.clone(), reason));
         }
     }
 

@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_loans::whole::LendCandidate;
-use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::LinkTable;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
@@ -276,7 +275,7 @@ impl Farm {
                 self.send_stop(key, attempt.clone(), reason.to_owned());
             }
             let reason = format!("worker {id}: {reason}");
-            self.out.notice(FarmNotice::Lost { attempt, worker: id.clone(), reason, loss: AttemptLoss::Preempted });
+            self.out.notice(FarmNotice::preempted(attempt, id.clone(), reason));
         }
         self.reindex(key);
     }
@@ -288,10 +287,7 @@ impl Farm {
         let Some(worker) = self.workers.get_mut(&key) else { return false };
         let waits =
             worker.third_party().and_then(|third_party| third_party.pushable_from()).is_some_and(|from| from <= now);
-        let is_connecting = worker
-            .third_party()
-            .is_some_and(|third_party| matches!(third_party.move_connection, MoveConnection::InProgress { .. }));
-        let Some(link) = worker.link.filter(|_| waits && !is_connecting) else { return false };
+        let Some(link) = worker.link.filter(|_| waits && !worker.is_connecting_for_move()) else { return false };
         let Some(pending) = worker.pending_move.take() else { return false };
         if worker.owner.is_none() {
             self.pushed_moves.insert(link, (worker.id.clone(), worker.host));

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
@@ -320,7 +319,7 @@ impl Farm {
             let attempt = order.attempt.clone();
             let worker = picked.id.clone();
             let reason = "the worker had no free slot".to_owned();
-            self.out.notice(FarmNotice::Lost { attempt, worker, reason, loss: AttemptLoss::Preempted });
+            self.out.notice(FarmNotice::preempted(attempt, worker, reason));
             return None;
         }
         picked.last_job_seq = self.dispatch_seq;

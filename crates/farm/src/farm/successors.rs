@@ -9,7 +9,7 @@ use std::sync::Arc;
 use mutirao_loans::slots::GuestOrigin;
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
+use mutirao_state_machine::attempts::WorkerProcessHistory;
 use mutirao_wire::needs::AttemptNeeds;
 use mutirao_wire::series::{MAX_DEPTH, SeriesStep, SlotReport};
 use mutirao_wire::time::Time;
@@ -150,5 +150,5 @@ impl Farm {
 /// The notice for a successor of which nobody knows whether it has started. It does not count as an attempt.
 pub(super) fn lost_successor(attempt: Attempt, worker: ServerId) -> FarmNotice {
     let reason = format!("worker {worker} was lost before it reported the start of the job");
-    FarmNotice::Lost { attempt, worker, reason, loss: AttemptLoss::Preempted }
+    FarmNotice::preempted(attempt, worker, reason)
 }

@@ -15,7 +15,7 @@ use mutirao_wire::{EventKind, ServerId, ServiceOffer, quote};
 use super::index::{IndexedStatus, merge_by_name};
 use super::quarantine::WorkerFailureStats;
 use super::state_machine::{Farm, PendingAck};
-use super::worker::{FarmWorker, IndexedState, MoveConnection, ThirdPartyStage, WorkerKind};
+use super::worker::{FarmWorker, IndexedState, ThirdPartyStage, WorkerKind};
 use super::{FarmEffect, FarmNotice, MAX_DORMANT_PER_HOST, MAX_WORKERS, WorkerKey};
 
 impl Farm {
@@ -159,10 +159,7 @@ impl Farm {
         self.by_id.remove(&worker.id);
         self.awaiting_work.remove(&key);
         self.borrowed.remove(&key);
-        if worker
-            .third_party()
-            .is_some_and(|third_party| matches!(third_party.move_connection, MoveConnection::InProgress { .. }))
-        {
+        if worker.is_connecting_for_move() {
             self.out.notice(FarmNotice::Disconnect { worker: worker.id.clone() });
         }
         self.index.update_status(&worker.variants, &worker.indexed.status, &IndexedStatus::default());

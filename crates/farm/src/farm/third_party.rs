@@ -167,12 +167,8 @@ impl Farm {
     pub(super) fn on_work_request(&mut self, key: WorkerKey, reply: Reply, requested: bool) {
         // First answer the worker's previous request, if that is still pending.
         self.answer_no_work(key);
-        if self
-            .workers
-            .get(&key)
-            .and_then(FarmWorker::third_party)
-            .is_some_and(|it| it.resends >= MAX_RESENDS && !it.is_enrolled)
-        {
+        let third_party = self.workers.get(&key).and_then(FarmWorker::third_party);
+        if third_party.is_some_and(|it| it.resends >= MAX_RESENDS && !it.is_enrolled) {
             self.mark_job_lost(key, "keeps asking for work without reporting a result");
         }
         let now = self.now;

@@ -69,7 +69,7 @@ pub struct FarmWorker {
 }
 
 /// An attempt assigned to a worker.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct AssignedAttempt {
     /// The attempt's assignment. `None` if the worker was already running it when it connected.
     pub(super) assignment: Option<Arc<JobOrder>>,
@@ -92,17 +92,7 @@ pub(super) struct AssignedAttempt {
 impl AssignedAttempt {
     /// One of this master's own attempts, which its worker has been sent.
     pub(super) fn new(assignment: Option<Arc<JobOrder>>, started: Time) -> AssignedAttempt {
-        let gpus = GpuSet::default();
-        AssignedAttempt {
-            assignment,
-            started,
-            unwanted: false,
-            gate: None,
-            is_guest: false,
-            user: None,
-            circle: None,
-            gpus,
-        }
+        AssignedAttempt { assignment, started, ..AssignedAttempt::default() }
     }
 
     pub(super) fn mark_as_guest(&mut self, origin: mutirao_loans::slots::GuestOrigin) {
@@ -331,6 +321,11 @@ impl FarmWorker {
         }
     }
 
+    /// Whether this master is connecting to the worker to tell it to move.
+    pub(super) fn is_connecting_for_move(&self) -> bool {
+        self.third_party().is_some_and(|it| matches!(it.move_connection, MoveConnection::InProgress { .. }))
+    }
+
     /// Whether the worker has an attempt whose result is still wanted.
     pub(super) fn has_wanted_attempt(&self) -> bool {
         self.running.values().any(|running| !running.unwanted)
@@ -438,10 +433,8 @@ impl FarmWorker {
         let own = match &self.kind {
             WorkerKind::Native(native) => Some(native.next_timeout_check.max(self.last_seen + lost_after(timeout))),
             WorkerKind::ThirdParty(ThirdPartyState {
-                move_connection: MoveConnection::InProgress { until }, ..
-            }) => Some(*until),
-            WorkerKind::ThirdParty(ThirdPartyState {
-                move_connection: MoveConnection::Unanswered { until }, ..
+                move_connection: MoveConnection::InProgress { until } | MoveConnection::Unanswered { until },
+                ..
             }) => Some(*until),
             WorkerKind::ThirdParty(_) if self.is_dormant() => Some(self.last_seen + timeout * FORGET_AFTER_TIMEOUTS),
             WorkerKind::ThirdParty(third_party) if self.link.is_none() => third_party.report_deadline(),

@@ -52,10 +52,6 @@ impl CourseProtocol {
     /// Handles an input about a link of [`LinkOwner::Course`].
     pub fn on_request_input(&mut self, input: Input, now: Time) {
         match input {
-            Input::LinkOpened { link, .. } => self.requests.on_opened(link),
-            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } => {
-                self.requests.on_closed(link, &reason, now);
-            }
             Input::Message { link, message: Message { body: Body::Course(answer), .. } }
                 if self.requests.owns_link(link) =>
             {
@@ -66,7 +62,8 @@ impl CourseProtocol {
                     self.requests.on_answer(link, Message::plain(Body::Course(answer)), now);
                 }
             }
-            _ => {}
+            Input::Message { .. } => {}
+            input => self.requests.on_input(input, now),
         }
         self.forward_request_effects(now);
     }

@@ -220,11 +220,7 @@ impl SlotLinks {
         let link = LinkOwner::Slots.link(self.opened_count);
         self.opened_count += 1;
         target.link = Some(link);
-        let outbound_address = Some(address.clone());
-        self.table.insert(
-            link,
-            SlotLink { side, outbound_address, partner: None, last_received: now, last_sent: now, is_watched: false },
-        );
+        self.table.insert(link, SlotLink::new(side, Some(address.clone()), now));
         self.out.output(Output::Open { link, address: address.clone(), within: REQUEST_TIMEOUT });
     }
 
@@ -288,15 +284,7 @@ impl SlotLinks {
             if link.is_outbound() || self.table.len() >= MAX_LINKS {
                 return Err("this connection cannot be used to lend or borrow slots");
             }
-            let new = SlotLink {
-                side,
-                outbound_address: None,
-                partner: None,
-                last_received: now,
-                last_sent: now,
-                is_watched: false,
-            };
-            self.table.insert(link, new);
+            self.table.insert(link, SlotLink::new(side, None, now));
             self.on_opened(link, now);
         }
         let entry = self.table.get_mut(&link).expect("it is known or was just added");
@@ -469,6 +457,10 @@ impl SlotLinks {
 }
 
 impl SlotLink {
+    fn new(side: LoanSide, outbound_address: Option<Address>, now: Time) -> SlotLink {
+        SlotLink { side, outbound_address, partner: None, last_received: now, last_sent: now, is_watched: false }
+    }
+
     fn keepalive_at(&self) -> Option<Time> {
         let (_, timeout) = self.partner.as_ref()?;
         Some(self.last_sent + if self.is_watched { *timeout / 3 } else { IDLE_KEEPALIVE_INTERVAL })

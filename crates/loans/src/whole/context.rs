@@ -36,12 +36,9 @@ pub(super) struct LoanContext {
 
 impl LoanContext {
     pub(super) fn new(own: LocalMasterInfo, config: LoanConfig, boot: u64, seed: u64) -> LoanContext {
-        let epochs_issued = 0;
-        let tokens = 0;
-        let proposals = 0;
+        let boot = boot.min(MAX_BOOT);
         let rng = Rng::new(seed);
-        let out = Outbox::default();
-        LoanContext { own, config, boot: boot.min(MAX_BOOT), epochs_issued, tokens, proposals, rng, out }
+        LoanContext { own, config, boot, epochs_issued: 0, tokens: 0, proposals: 0, rng, out: Outbox::default() }
     }
 
     pub(super) fn next_token(&mut self) -> LoanRequestToken {

@@ -55,7 +55,7 @@ impl HistorySaver {
         let (usage_store, usage) = UsageStore::open(dir).inspect_err(warn).ok().unzip();
         history.usage = UsageMeter::restored(usage.flatten());
         let saved = history.seq();
-        startup.history(history);
+        startup.history = Some(history);
         Ok(HistorySaver { store, saved, usage_store, saved_usage: 0, next_usage: now, due: None })
     }
 

@@ -85,18 +85,18 @@ impl NodeStores {
         let values = ValueSaver::open(master_dir, startup)?;
         let (credit, account) = master_dir.and_then(CreditStore::open).unzip();
         if let Some(account) = account {
-            startup.credit(account);
+            startup.credit = Some(account);
         }
         if let Some(dir) = master_dir {
-            startup.guests(mutirao_store::guests::take(dir));
+            startup.guests = Some(mutirao_store::guests::take(dir));
         }
         let (peers, expected) = master_dir.map(PeersStore::open).unzip();
-        startup.expected_masters(expected.unwrap_or_default());
+        startup.expected_masters = expected.unwrap_or_default();
         // A master may archive its consensus group to join another, but only if it has never run with a secret or
         // encryption. Without a state directory, allow it only if no group is stored, because the embedding program's
         // store cannot be archived.
         if master_dir.map_or(!startup.has_stored_group(), |dir| !mutirao_store::group::was_protected(dir)) {
-            startup.may_be_exercise();
+            startup.may_be_exercise = true;
         }
         Ok(NodeStores {
             dir,

@@ -24,7 +24,7 @@ impl ValueSaver {
     /// Opens the value store, and loads its values into `startup`. An error wraps a `StateError`.
     pub(crate) fn open(dir: Option<&DataDir>, startup: &mut Startup) -> io::Result<ValueSaver> {
         let (store, stored) = dir.map(ValueStore::open).transpose().map_err(io::Error::other)?.unzip();
-        startup.values(stored.unwrap_or_default());
+        startup.values = Some(stored.unwrap_or_default());
         Ok(ValueSaver { wants_table: store.as_ref().is_some_and(ValueStore::wants_table), store, ..Default::default() })
     }
 

@@ -35,20 +35,20 @@ pub(super) fn startup(
 ) -> Result<Startup, RunError> {
     let Settings { boot, seed, .. } = *settings;
     let mut startup = Startup::new(settings.config.clone(), settings.identity.clone(), boot, seed)?;
-    startup.jobs(take(&mut settings.stored));
-    startup.restore_history(storage.restore_history);
-    startup.stop_grace(settings.stop_grace);
-    startup.default_copies(storage.replicas);
+    startup.jobs = take(&mut settings.stored);
+    startup.restore_history = storage.restore_history;
+    startup.stop_grace = settings.stop_grace;
+    startup.default_copies = storage.replicas;
     if let Some(stored) = settings.stored_group.take() {
         startup.group(take(&mut settings.agreement), stored, settings.entropy, seed.rotate_left(32));
     }
     if let Some(loans) = settings.loans.take() {
         startup.loans(loans, boot, seed.rotate_left(16));
     }
-    startup.slots(take(&mut protocols.slots));
+    startup.slots = Some(take(&mut protocols.slots));
     if settings.config.role == Role::Worker {
         if has_launcher {
-            startup.instances(crate::work::session::begin(storage.dir.as_ref(), random()));
+            startup.instance_session = Some(crate::work::session::begin(storage.dir.as_ref(), random()));
         }
         let mut resources = take(&mut protocols.resources);
         if resources.memory == 0 {
@@ -60,11 +60,11 @@ pub(super) fn startup(
         resources.terms = protocols.lending_policy.is_some();
         resources.owners = protocols.lending_policy.as_ref().and_then(|policy| policy.owners.clone());
         resources.tag = protocols.tag.take().filter(|tag| !tag.is_empty());
-        startup.resources(resources);
-        startup.fallback(protocols.fallback.take());
+        startup.resources = Some(resources);
+        startup.fallback = protocols.fallback.take();
     }
-    startup.lab(protocols.is_lab);
-    startup.tag(protocols.tag.take());
+    startup.is_lab = protocols.is_lab;
+    startup.tag = protocols.tag.take();
     Ok(startup)
 }
 

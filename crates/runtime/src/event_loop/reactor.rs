@@ -81,7 +81,7 @@ impl Reactor {
         // Service programs start before the first measurement.
         gpu_offer.iter().for_each(mutirao_service::gpus::GpuOffer::apply_to_programs);
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;
-        startup.protected(access.authority.is_protected());
+        startup.is_protected = access.authority.is_protected();
         let mut disk = NodeStores::open(storage.dir.clone(), &settings, protocols.course, &mut startup, scheduler.now)?;
         let datagrams = Datagrams::open(&mut settings, &security, protocols.no_udp, poller.registry())?;
         startup.gossip(random(), datagrams.why_no_gossip().is_none());

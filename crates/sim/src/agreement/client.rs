@@ -162,13 +162,12 @@ impl SimClient for GroupClient {
 
     fn next_request(&mut self, context: &mut SimContext) -> Option<ClientRequest<GroupOperation>> {
         self.request_count += 1;
-        let (operation, mut line) = match &self.members_to_verify {
+        let (operation, line) = match &self.members_to_verify {
             Some(last) if last.is_empty() => return None,
             Some(_) if self.has_written => read_setting(SETTINGS[0], false),
             Some(_) => self.set_setting(SETTINGS[0]),
             None => self.random_request(context),
         };
-        line["ID"] = json!(self.request_count.to_string());
         let wait = Duration::from_millis(line["WAIT_MS"].as_u64().unwrap_or(0));
         Some(ClientRequest { line, timeout: ANSWER_TIMEOUT + wait, operation })
     }

@@ -17,7 +17,7 @@ use crate::world::World;
 impl World {
     /// Checks the invariants for a master that is about to archive its group, and lets it proceed.
     pub(crate) fn archive_group(&mut self, host: HostId) -> InvariantResult {
-        let group_of = |it: &SimMachine| it.disk.stored_group().membership.as_ref().map(|it| it.group_id.clone());
+        let group_of = |it: &SimMachine| it.disk.stored.group.membership.as_ref().map(|it| it.group_id.clone());
         let own = group_of(&self.machines[host]);
         if self.machines[..self.context.plan.masters].iter().all(|other| group_of(other) == own) {
             return Err(format!("master {host} sets its group aside, although all masters are still in it"));

@@ -140,7 +140,7 @@ impl AgreementOracle {
     /// Checks how many groups were founded.
     fn check_founding(&mut self, host: HostId, world: &WorldView<'_>) -> InvariantResult {
         let Some(plan) = &world.plan.agreement else { return Ok(()) };
-        let stored = world.machines[host].disk.stored_group();
+        let stored = &world.machines[host].disk.stored.group;
         let Some(membership) = stored.membership.as_ref().filter(|_| stored.snapshot.is_some()) else { return Ok(()) };
         if !self.founded.insert((plan.group_of[host], membership.group_id.clone())) {
             return Ok(());

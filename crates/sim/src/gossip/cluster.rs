@@ -57,6 +57,7 @@ pub(super) struct GossipCounts {
     pub(super) false_timeouts: u64,
 }
 
+#[derive(Default)]
 pub(super) struct GossipCluster {
     pub(super) nodes: Vec<GossipNode>,
     pub(super) now: Time,
@@ -85,18 +86,7 @@ fn index(address: &Address) -> usize {
 impl GossipCluster {
     /// Creates a converged cluster of `size` nodes with default settings.
     pub(super) fn formed(size: usize, seed: u64) -> GossipCluster {
-        let mut cluster = GossipCluster {
-            nodes: Vec::new(),
-            now: Time::ZERO,
-            loss_percent: 0,
-            has_udp: true,
-            split: 0,
-            counts: GossipCounts::default(),
-            rng: Rng::new(seed),
-            events: BTreeMap::new(),
-            created: 0,
-            scratch: Vec::new(),
-        };
+        let mut cluster = GossipCluster { has_udp: true, rng: Rng::new(seed), ..GossipCluster::default() };
         let ids = Vec::from_iter((0..size).map(|_| cluster.new_id()));
         let mut members = MemberTable::default();
         for (at, id) in ids.iter().enumerate() {

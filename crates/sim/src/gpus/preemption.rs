@@ -65,11 +65,6 @@ pub(crate) struct PreemptionOracle {
     coverage: Coverage,
 }
 
-fn uncounted(master: HostId, job: &JobId, world: &WorldView<'_>) -> u32 {
-    let mut all = world.machines[master].node().into_iter().flat_map(|node| node.uncounted_attempts());
-    all.find(|(other, _)| other == job).map_or(0, |(_, uncounted)| uncounted)
-}
-
 impl PreemptionOracle {
     /// Checks that a preempted attempt had opted in, and is not counted.
     fn check_victim(&self, master: HostId, victim: &Attempt, world: &WorldView<'_>) -> InvariantResult {
@@ -77,7 +72,7 @@ impl PreemptionOracle {
         if !running.is_preemptible {
             return Err(format!("{victim:?} is preempted, but has not opted in"));
         }
-        if uncounted(master, &victim.job_id, world) <= running.uncounted {
+        if world.uncounted_attempts(master, &victim.job_id) <= running.uncounted {
             return Err(format!("{victim:?} is preempted, but master {master} counts it"));
         }
         Ok(())
@@ -145,7 +140,7 @@ impl Oracle for PreemptionOracle {
                     let params = order.params.value();
                     self.running.entry(order.attempt.clone()).or_insert(RunningAttempt {
                         since: world.now,
-                        uncounted: uncounted(host, &order.attempt.job_id, world),
+                        uncounted: world.uncounted_attempts(host, &order.attempt.job_id),
                         is_preemptible: params["YIELDS"] == true,
                         owner: params["OWNER"].to_string(),
                     });

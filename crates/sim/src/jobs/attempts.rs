@@ -27,7 +27,7 @@ struct SentAttempt {
 
 /// Tracks all attempts of a world.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AttemptTracker {
+pub(crate) struct AttemptTracker {
     entries: SortedMap<Attempt, SentAttempt>,
     /// Attempts that a restarted master is holding for the workers that had begun them, each with its worker and the
     /// time at which the reservation expires.
@@ -79,7 +79,7 @@ impl AttemptTracker {
     }
 
     /// Records that a worker was told to stop an attempt, or has reported its failure.
-    pub(super) fn record_dropped(&mut self, attempt: &Attempt, worker: HostId) {
+    pub(crate) fn record_dropped(&mut self, attempt: &Attempt, worker: HostId) {
         let starts = self.entries.get_mut(attempt).map(|entry| entry.start.iter_mut());
         starts.into_iter().flatten().filter(|start| start.worker == worker).for_each(|start| start.dropped = true);
     }

@@ -48,9 +48,6 @@ impl SimClientJob {
 pub(crate) struct JobClient {
     home: HostId,
     jobs: Vec<SimClientJob>,
-    request_count: u64,
-    controls_jobs: bool,
-    faults_stopped: bool,
 }
 
 impl JobClient {
@@ -100,19 +97,11 @@ impl JobClient {
             let burst = lag.map(|lag| Time::ZERO + rng.one_of(&plan.jobs.bursts) + lag);
             SimClientJob { key, submit, burst, ..SimClientJob::default() }
         });
-        JobClient {
-            home,
-            jobs: jobs.collect(),
-            request_count: 0,
-            controls_jobs: plan.jobs.controls_jobs,
-            faults_stopped: context.faults_stopped_at.is_some(),
-        }
+        JobClient { home, jobs: jobs.collect() }
     }
 
     /// Builds a request. `wait` is how long the master may delay its answer, in milliseconds.
-    fn request(&mut self, job_index: usize, mut line: Value, wait: u64) -> ClientRequest<usize> {
-        self.request_count += 1;
-        line["ID"] = json!(self.request_count.to_string());
+    fn request(job_index: usize, mut line: Value, wait: u64) -> ClientRequest<usize> {
         if wait > 0 {
             line["WAIT_MS"] = json!(wait);
         }
@@ -121,13 +110,14 @@ impl JobClient {
 
     fn should_query(&self, nth: usize, context: &mut SimContext) -> bool {
         let job = &self.jobs[nth];
-        let again = if self.faults_stopped { !job.checked } else { context.rng.chance(20) };
+        // Once the faults have stopped, change no more jobs, and query every job's outcome once more.
+        let again = if context.faults_stopped_at.is_some() { !job.checked } else { context.rng.chance(20) };
         job.id.is_some() && job.burst.is_none_or(|burst| burst <= context.now) && (!job.is_ended() || again)
     }
 
     /// Builds a query or control request for an accepted job. Also returns how long the master may delay its answer.
     fn request_for_job(&mut self, nth: usize, context: &mut SimContext) -> (Value, u64) {
-        let controls_jobs = self.controls_jobs && !self.faults_stopped;
+        let controls_jobs = context.plan.jobs.controls_jobs && context.faults_stopped_at.is_none();
         let rng = &mut context.rng;
         let job = &mut self.jobs[nth];
         let id = job.id.clone().unwrap_or_default();
@@ -180,7 +170,7 @@ impl SimClient for JobClient {
                 }
                 if let Some(burst) = job.burst {
                     job.submit["DELAY_MS"] = json!(burst.since(context.now).as_millis() as u64);
-                    return Some(self.request(nth, self.jobs[nth].submit.clone(), 0));
+                    return Some(JobClient::request(nth, self.jobs[nth].submit.clone(), 0));
                 }
                 let wait = if context.rng.chance(20) { context.rng.between(1, 3000) } else { 0 };
                 (nth, (job.submit.clone(), wait))
@@ -191,7 +181,7 @@ impl SimClient for JobClient {
                 (nth, self.request_for_job(nth, context))
             }
         };
-        Some(self.request(job_index, line, wait))
+        Some(JobClient::request(job_index, line, wait))
     }
 
     fn on_message(
@@ -206,7 +196,7 @@ impl SimClient for JobClient {
             let text = |name: &str| answer[name].as_str().unwrap_or_default().to_owned();
             job.status = text("STATUS");
             job.reason = text("REASON");
-            job.checked = self.faults_stopped && job.is_ended();
+            job.checked = context.faults_stopped_at.is_some() && job.is_ended();
             context.oracles.jobs.check_answer(&job.key, answer)?;
             job.id = Some(text("JOB_ID"));
         } else if answer["ERROR"] == "NOT_FOUND" {
@@ -216,11 +206,6 @@ impl SimClient for JobClient {
             return Ok(ClientAction::SendAt(context.random_time(100, 1000)));
         }
         Ok(ClientAction::SendAt(context.random_time(1, 200)))
-    }
-
-    /// Stops changing jobs, and queries every job's outcome once more.
-    fn on_faults_stopped(&mut self, _: &mut SimContext) {
-        self.faults_stopped = true;
     }
 
     fn waiting_for(&self) -> Option<String> {

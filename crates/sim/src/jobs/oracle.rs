@@ -75,7 +75,7 @@ pub(crate) struct JobsOracle {
     origins: SortedMap<u64, ResultOrigin>,
     /// Maps the serial number of each result from a native worker to the job for which it was reported.
     used: SortedMap<u64, String>,
-    attempts: AttemptTracker,
+    pub(crate) attempts: AttemptTracker,
     relays: RelayFilter,
 }
 
@@ -89,11 +89,6 @@ impl JobsOracle {
     /// Records a computed result.
     pub(crate) fn record_result(&mut self, computed: ComputedResult, third_party: bool) {
         self.origins.insert(computed.serial, ResultOrigin { key: computed.key, is_third_party: third_party });
-    }
-
-    /// Records that a worker was told to stop an attempt.
-    pub(crate) fn record_dropped(&mut self, attempt: &Attempt, worker: HostId) {
-        self.attempts.record_dropped(attempt, worker);
     }
 
     /// Records that a job is submitted for the first time.

@@ -66,6 +66,4 @@ impl SimActor for WorkloadSubmitter {
             _ => Ok(()),
         }
     }
-
-    fn on_faults_stopped(&mut self, _: &mut SimContext) {}
 }

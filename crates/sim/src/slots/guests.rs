@@ -34,12 +34,6 @@ fn is_local(params: &Json) -> bool {
     params.value()["STAYS"] == true
 }
 
-/// The number of a job's attempts that its master does not count towards the limit.
-fn uncounted_attempts(master: HostId, attempt: &Attempt, world: &WorldView<'_>) -> u32 {
-    let mut all = world.machines[master].node().into_iter().flat_map(|node| node.uncounted_attempts());
-    all.find(|(job, _)| *job == attempt.job_id).map_or(0, |(_, uncounted)| uncounted)
-}
-
 /// Whether a master considers a worker to be borrowed.
 fn is_borrowed(worker: HostId, master: HostId, world: &WorldView<'_>) -> bool {
     let machine = &world.machines[master];
@@ -52,8 +46,10 @@ impl GuestOracle {
         match observation.slots_sent() {
             Some((link, SlotMessage::Run { order, worker, .. })) => {
                 self.returned.remove(&(order.attempt.clone(), worker.clone()));
-                self.borrowed
-                    .insert((host, order.attempt.clone()), (link, uncounted_attempts(host, &order.attempt, world)));
+                self.borrowed.insert(
+                    (host, order.attempt.clone()),
+                    (link, world.uncounted_attempts(host, &order.attempt.job_id)),
+                );
             }
             Some((_, SlotMessage::Stop { attempt, .. })) => _ = self.borrowed.remove(&(host, attempt.clone())),
             Some((_, SlotMessage::Ended(ended))) if ended.ending == GuestOutcome::Returned => {
@@ -65,7 +61,7 @@ impl GuestOracle {
             && let Some((_, before)) = self.borrowed.remove(&(host, ended.attempt.clone()))
             && self.returned.remove(&(ended.attempt.clone(), ended.worker.clone()))
             && !self.stopped.contains(&host)
-            && uncounted_attempts(host, &ended.attempt, world) <= before
+            && world.uncounted_attempts(host, &ended.attempt.job_id) <= before
         {
             return Err(format!("{:?} was handed back, but master {host} counts it", ended.attempt));
         }

@@ -27,6 +27,7 @@ use mutirao_wire::{
 use super::demand::OfferedServices;
 use super::workers::{BorrowStage, IncomingLoan};
 use super::{MAX_LEGACY_PEERS, WorkerBorrower};
+use crate::whole::Saturation;
 use crate::whole::context::{format_seconds, format_workers};
 use crate::whole::deadlines::remove_where;
 use crate::whole::{LoanNotice, LoanParty, LoanPeer, LoanRequestToken, MAX_PROMISED, MAX_ROUND, WorkerLoans};
@@ -278,8 +279,7 @@ impl WorkerLoans {
     /// Asks the next peer, or ends the round.
     fn ask_next(&mut self, now: Time) {
         let Some((target, needed)) = self.borrower.next_target() else { return self.end_round(now) };
-        let pending = self.borrower.load.pending;
-        let capacity = self.borrower.load.capacity;
+        let Saturation { pending, capacity, .. } = self.borrower.load;
         let name = &target.name;
         let count = format_workers(needed as usize);
         let detail = format!("{name} is asked for {count}: {} waiting, capacity={capacity}", counted(pending, "job"));
@@ -539,8 +539,7 @@ impl WorkerLoans {
             );
         }
         if !load.saturated && !load.has_stranded_jobs {
-            let pending = load.pending;
-            let capacity = load.capacity;
+            let Saturation { pending, capacity, .. } = *load;
             let hold = format_seconds(load.hold);
             return match pending > capacity {
                 true => format!(

@@ -412,15 +412,11 @@ impl WorkerLoans {
         if !unexpected {
             self.record_sent_home(worker, now);
         }
-        match unexpected {
-            true => self.remove_borrowed_worker(worker, EventKind::LoanEnded, "the worker disconnected", now),
-            false => self.remove_borrowed_worker(
-                worker,
-                EventKind::WorkerReturned,
-                "the worker returned to its own master",
-                now,
-            ),
-        }
+        let (kind, reason) = match unexpected {
+            true => (EventKind::LoanEnded, "the worker disconnected"),
+            false => (EventKind::WorkerReturned, "the worker returned to its own master"),
+        };
+        self.remove_borrowed_worker(worker, kind, reason, now);
         // Report an unexpected departure only to native lenders. A third-party master would take the message to mean
         // that the worker was sent home.
         if unexpected && (loan_id.is_none() || lender_timed_out) {
@@ -449,10 +445,9 @@ impl WorkerLoans {
         }
         self.cancel_unused_release(borrowed.stage, worker);
         let stay = format_seconds(now.since(borrowed.since));
-        let name = &borrowed.name;
-        let id = &borrowed.display_id;
-        let done = borrowed.done;
-        let detail = format!("{worker} of {name}, loan {id}: {reason}, after {stay} and {} here", counted(done, "job"));
+        let IncomingLoan { name, display_id: id, done, .. } = &borrowed;
+        let detail =
+            format!("{worker} of {name}, loan {id}: {reason}, after {stay} and {} here", counted(*done, "job"));
         self.ctx.record_decision(worker.as_str(), detail.clone());
         self.ctx.loan_event(kind, worker, id, Facts::default().because(reason).with_text(detail));
         self.borrower.history.add(borrowed.view(worker, now), reason, now);

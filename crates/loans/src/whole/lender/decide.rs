@@ -118,18 +118,12 @@ pub(super) fn decide(
         _ => {}
     }
     if let Some(rest) = inputs.cooldown_left {
-        return refuse(
-            LendRefusal::Refused,
-            false,
-            format!("{borrower} must wait {} before borrowing again", format_seconds(rest)),
-        );
+        let why = format!("{borrower} must wait {} before borrowing again", format_seconds(rest));
+        return refuse(LendRefusal::Refused, false, why);
     }
     if !inputs.reachable {
-        return refuse(
-            LendRefusal::Refused,
-            false,
-            format!("{borrower} gave no address for workers to connect to, and this master knows none"),
-        );
+        let why = format!("{borrower} gave no address for workers to connect to, and this master knows none");
+        return refuse(LendRefusal::Refused, false, why);
     }
     if inputs.saturated {
         return refuse(LendRefusal::HighLoad, false, "this master is overloaded".to_owned());
@@ -155,22 +149,16 @@ pub(super) fn decide(
     let figures = format!("{idle} of {} here idle, keep={}", format_workers(here), config.keep);
     if lendable.is_empty() && idle > 0 {
         let wanted: Vec<&str> = services.iter().map(ServiceName::as_str).take(8).collect();
-        return refuse(
-            LendRefusal::NoWorkers,
-            false,
-            format!("no idle worker offers {} ({figures})", wanted.join(", ")),
-        );
+        let why = format!("no idle worker offers {} ({figures})", wanted.join(", "));
+        return refuse(LendRefusal::NoWorkers, false, why);
     }
     if lendable.is_empty() {
         return refuse(LendRefusal::NoWorkers, false, format!("no worker is idle ({figures})"));
     }
     let spare = healthy.saturating_sub(config.keep as usize);
     if spare == 0 {
-        return refuse(
-            LendRefusal::NoWorkers,
-            false,
-            format!("the idle workers are reserved for this master ({figures})"),
-        );
+        let why = format!("the idle workers are reserved for this master ({figures})");
+        return refuse(LendRefusal::NoWorkers, false, why);
     }
     if inputs.loan_capacity == 0 {
         return refuse(LendRefusal::Refused, false, inputs.full_reason.to_owned());

@@ -130,20 +130,14 @@ impl WorkerLoans {
             self.lender.waiting_borrowers.remove(peer);
             return;
         }
-        if self.lender.waiting_borrowers.len() >= MAX_WAITING && !self.lender.waiting_borrowers.contains_key(peer) {
-            let first = self
-                .lender
-                .waiting_borrowers
-                .iter()
-                .min_by_key(|(_, one)| one.last_request)
-                .map(|(who, _)| who.clone());
-            first.and_then(|first| self.lender.waiting_borrowers.remove(&first));
+        let waiting = &mut self.lender.waiting_borrowers;
+        if waiting.len() >= MAX_WAITING && !waiting.contains_key(peer) {
+            let first = waiting.iter().min_by_key(|(_, one)| one.last_request).map(|(who, _)| who.clone());
+            first.and_then(|first| waiting.remove(&first));
         }
-        let since = self.lender.waiting_borrowers.get(peer).map_or(now, |one| one.since);
+        let since = waiting.get(peer).map_or(now, |one| one.since);
         let needed = needed.clamp(1, MAX_WORKERS_NEEDED);
-        self.lender
-            .waiting_borrowers
-            .insert(peer.clone(), WaitingBorrower { since, last_request: now, needed, services: services.clone() });
+        waiting.insert(peer.clone(), WaitingBorrower { since, last_request: now, needed, services: services.clone() });
         for worker in self.workers_to_rotate(peer, needed, &services, now) {
             let Some(loan) = self.lender.lent.get(&worker) else { continue };
             let theirs = self.lender.lent_to(&loan.borrower.peer);

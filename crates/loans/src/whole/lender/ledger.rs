@@ -11,6 +11,7 @@
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, LentWorker, LoanId, LoanRecord, ServerId};
 
+use super::request::NewLoanTerms;
 use super::{LedgerStatus, LendStage, OutgoingLoan, RenewalMode, margin};
 #[cfg(doc)]
 use crate::whole::AGREEMENT_TIMEOUT;
@@ -161,32 +162,20 @@ impl WorkerLoans {
         let reason = "this master was restarted: the loan is not renewed, and its worker is returning".to_owned();
         let text = format!("restored loan {} to {name} from the cluster state: {reason}", loan.loan_id);
         self.ctx.record_decision(loan.worker.as_str(), text);
+        let borrower = LoanParty { peer: loan.borrower.clone(), address: None };
+        let claimed_id = Some(loan.borrower.clone());
+        let terms = NewLoanTerms { borrower, name, claimed_id, renewal: RenewalMode::Lease, dialect: None };
+        let stage = LendStage::Returning { until: now + loan.lease + margin(self.ctx.config.lease) };
+        // The ledger does not say whether the worker is native. The worker's return is handled the same way in both cases.
         let lent = OutgoingLoan {
             loan_id: loan.loan_id.clone(),
-            // The ledger does not say whether the worker is native. The worker's return is handled the same way in both
-            // cases.
-            native: false,
-            services: Vec::new(),
-            claimed_id: Some(loan.borrower.clone()),
-            borrower: LoanParty { peer: loan.borrower.clone(), address: None },
-            requester_ip: None,
-            name,
-            dialect: None,
-            move_epoch: loan.epoch,
-            epoch: loan.epoch,
-            since: now,
-            stage: LendStage::Returning { until: now + loan.lease + margin(self.ctx.config.lease) },
             lease_end: now + loan.lease,
             lease_duration: loan.lease,
-            renewal: RenewalMode::Lease,
             is_at_home: false,
             ledger_status: LedgerStatus::Agreed,
-            maybe_recorded: false,
-            unconfirmed_since: None,
-            left_at: None,
-            moves_sent: 1,
             restored: true,
             reason,
+            ..terms.loan(&self.ctx, loan.epoch, stage, now)
         };
         self.lender.record_move(&loan.worker, loan.epoch, false);
         self.lender.insert_loan(&loan.worker, lent);

@@ -83,6 +83,7 @@ struct Recovery {
     is_decided: bool,
 }
 
+#[derive(Default)]
 pub(super) struct Judge {
     timeout: Duration,
     view: ClusterView,
@@ -109,25 +110,7 @@ pub(super) struct Judge {
 
 impl Judge {
     pub(super) fn new(size: usize, timeout: Duration) -> Judge {
-        let conditions = Conditions::default();
-        Judge {
-            timeout,
-            view: ClusterView { size, conditions, answers: SortedMap::new(), followers_name_leader: false },
-            story: Vec::new(),
-            episode: 0,
-            results: SortedMap::new(),
-            step_began: Duration::ZERO,
-            last_tick: Duration::ZERO,
-            deadline: Duration::ZERO,
-            is_step_over: true,
-            election: Recovery::default(),
-            redirects: Recovery::default(),
-            leader: None,
-            loop_since: None,
-            has_redirect: false,
-            term_leaders: SortedMap::new(),
-            split_brain: None,
-        }
+        Judge { timeout, view: ClusterView { size, ..ClusterView::default() }, is_step_over: true, ..Judge::default() }
     }
 
     pub(super) fn conditions(&self) -> &Conditions {

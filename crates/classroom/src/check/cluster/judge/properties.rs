@@ -11,6 +11,7 @@ use super::super::schedule::Conditions;
 use super::super::{Node, Text};
 
 /// The faults in force, and the latest answer of each node to each task since they have changed.
+#[derive(Default)]
 pub(super) struct ClusterView {
     pub(super) size: usize,
     pub(super) conditions: Conditions,
