@@ -295,8 +295,9 @@ impl Setup {
         }
         let Setup { mut config, mut services, mut protocols, security, .. } = self;
         let PersistentState { dir, identity, mut dialects, writer } = state;
-        let storage = storage_config(&security).dir(dir.as_ref().map(StateDir::dir));
-        protocols.set_no_udp(security.no_udp);
+        let mut storage = storage_config(&security);
+        storage.dir = dir.as_ref().map(StateDir::dir);
+        protocols.no_udp = security.no_udp;
         for (address, dialect) in &self.dialects {
             dialects.tell(address, *dialect);
         }
@@ -332,7 +333,7 @@ impl Setup {
         let master_dir = dir.as_ref().filter(|_| is_master);
         let opened = master_dir.map(|dir| open_jobs(dir, config.queue.durability, &identity.server_id));
         let (jobs, recovered) = opened.transpose()?.unzip();
-        let storage = storage.restore_history(jobs.as_ref().map(JobStore::restore_history).unwrap_or_default());
+        storage.restore_history = jobs.as_ref().map(JobStore::restore_history).unwrap_or_default();
         let jobs = jobs.filter(|_| config.queue.durability != Durability::Memory);
         let (boot, stored) = recovered.map_or((1, Vec::new()), |found| (found.boot, found.jobs));
         let directory = dir.as_ref().map_or_else(|| ".".into(), |dir| dir.path().to_owned());
@@ -358,7 +359,7 @@ impl Setup {
             supervisor: supervisor.map(|address| Supervisor { address, tls: self.tls, directory }),
             ..Settings::new(config, identity, seed())
         };
-        Ok(NodeLaunch::new(listener, settings).security(security).storage(storage).protocols(protocols))
+        Ok(NodeLaunch { listener, settings, security, storage, protocols, launcher: None })
     }
 }
 
@@ -387,17 +388,14 @@ pub fn add_capabilities(resources: &mut WorkerResources, services: &[Box<dyn mut
 
 /// Extracts the storage settings that library users set in [`Security`].
 fn storage_config(security: &Security) -> StorageConfig {
-    let mut storage = StorageConfig::default().encrypted(security.seal_key.is_some());
-    if let Some(replicas) = security.copies {
-        storage = storage.replicas(replicas);
+    let defaults = StorageConfig::default();
+    StorageConfig {
+        replicas: security.copies.unwrap_or(defaults.replicas),
+        max_file_bytes: security.max_file_bytes.unwrap_or(defaults.max_file_bytes),
+        max_cache_bytes: security.max_cache_bytes.unwrap_or(defaults.max_cache_bytes),
+        is_encrypted: security.seal_key.is_some(),
+        ..defaults
     }
-    if let Some(bytes) = security.max_cache_bytes {
-        storage = storage.max_cache_bytes(bytes);
-    }
-    if let Some(bytes) = security.max_file_bytes {
-        storage = storage.max_file_bytes(bytes);
-    }
-    storage
 }
 
 /// Binds the node's listening port.

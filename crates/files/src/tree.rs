@@ -117,6 +117,11 @@ impl TreePath {
     pub fn relative_to(&self, dir: &TreePath) -> TreePath {
         TreePath(self.0.get(dir.len() + usize::from(!dir.is_empty())..).unwrap_or_default().to_vec())
     }
+
+    /// This path, and then the path without each further leading directory: `a/b/c`, `b/c`, `c`.
+    pub fn suffixes(&self) -> impl Iterator<Item = TreePath> + use<> {
+        std::iter::successors(Some(self.clone()), |path| (path.depth() > 1).then(|| path.relative_to(&path.first())))
+    }
 }
 
 impl fmt::Display for TreePath {

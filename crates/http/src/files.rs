@@ -23,6 +23,8 @@ use super::{HttpCaller, NodeView, PendingAction, Response, ResponseOptions};
 
 const ID_FORM: &str = "1 to 64 letters, digits, _ and -";
 
+const NO_FILES: &str = "a worker stores no files; ask its master";
+
 /// A validated and authorised request for stored files.
 pub struct FileRequest {
     pub set: String,
@@ -74,6 +76,20 @@ pub enum FileOperation {
 }
 
 impl FileRequest {
+    /// A request without an owner, which does not claim its set. The session fills in the options.
+    fn new(set: &str, folder: &str, name: &str, operation: FileOperation) -> FileRequest {
+        let [set, folder, name] = [set, folder, name].map(str::to_owned);
+        FileRequest {
+            set,
+            folder,
+            name,
+            operation,
+            owner: None,
+            claims_set: false,
+            options: ResponseOptions::default(),
+        }
+    }
+
     /// Serialises the response. `wall` is the time since 1970.
     pub fn render(&self, mut response: Response, wall: Duration) -> Vec<u8> {
         let mut out = Vec::new();
@@ -178,17 +194,7 @@ fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str
     }
     let dependencies = dependencies_of(node, &job, now)?;
     let operation = FileOperation::GetOutputs { range: range(context.head).unwrap_or_default(), dependencies };
-    let [set, folder, name] = [set.as_str(), folder, AFTER_FILE].map(str::to_owned);
-    let transfer = FileRequest {
-        set,
-        folder,
-        name,
-        operation,
-        owner: None,
-        claims_set: false,
-        options: ResponseOptions::default(),
-    };
-    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(transfer)), AnswerFormat::Done))
+    hand_over(FileRequest::new(set.as_str(), folder, AFTER_FILE, operation))
 }
 
 /// Returns a job's file set and state, if the caller may see its files.
@@ -259,27 +265,11 @@ pub(super) fn handle_results(context: &mut RequestContext<'_>) -> HandlerResult 
 
 pub(super) fn handle_inputs(context: &mut RequestContext<'_>) -> HandlerResult {
     let (set, _) = job_file_set(context.view.node, &context.caller.rights, &context.argument(0), context.view.now)?;
-    let [folder, name] = [INPUTS, ""].map(str::to_owned);
-    let operation = FileOperation::ListInputs;
-    let transfer = FileRequest {
-        set,
-        folder,
-        name,
-        operation,
-        owner: None,
-        claims_set: false,
-        options: ResponseOptions::default(),
-    };
-    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(transfer)), AnswerFormat::Done))
+    hand_over(FileRequest::new(&set, INPUTS, "", FileOperation::ListInputs))
 }
 
 pub(super) fn backup(context: &mut RequestContext<'_>) -> HandlerResult {
-    if context.view.node.config().role != Role::Master {
-        return Err(Response::error(
-            ErrorCode::NotAMaster,
-            "a worker has no state to back up; back up its master instead",
-        ));
-    }
+    require_master(context.view, "a worker has no state to back up; back up its master instead")?;
     if context.head.method == "HEAD" {
         return Err(Response::refusal(405, "`/backup` allows only GET").with_header("Allow", "GET"));
     }
@@ -293,9 +283,7 @@ pub(super) fn link(context: &mut RequestContext<'_>) -> HandlerResult {
     if caller.rights == Rights::Unencrypted || !(has_other_right || caller.rights.has(Permission::Submit)) {
         caller.rights.require(Permission::Read)?;
     }
-    if view.node.config().role != Role::Master {
-        return Err(Response::error(ErrorCode::NotAMaster, "a worker stores no files; ask its master"));
-    }
+    require_master(view, NO_FILES)?;
     if head.method == "HEAD" || !head.list("upgrade").any(|protocol| protocol == "mutirao-files") {
         return Err(invalid("Upgrade", head.field("upgrade").unwrap_or_default(), "mutirao-files"));
     }
@@ -303,25 +291,23 @@ pub(super) fn link(context: &mut RequestContext<'_>) -> HandlerResult {
 }
 
 fn unscoped_request(operation: FileOperation) -> HandlerResult {
-    let [set, folder, name] = Default::default();
-    let transfer = FileRequest {
-        set,
-        folder,
-        name,
-        operation,
-        owner: None,
-        claims_set: false,
-        options: ResponseOptions::default(),
-    };
-    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(transfer)), AnswerFormat::Done))
+    hand_over(FileRequest::new("", "", "", operation))
+}
+
+/// Hands the request over to a transfer thread.
+fn hand_over(request: FileRequest) -> HandlerResult {
+    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(request)), AnswerFormat::Done))
+}
+
+/// Refuses the request with `detail` unless this node is a master.
+fn require_master(view: NodeView<'_>, detail: &str) -> Result<(), Response> {
+    if view.node.config().role == Role::Master { Ok(()) } else { Err(Response::error(ErrorCode::NotAMaster, detail)) }
 }
 
 fn transfer(context: &RequestContext<'_>, set: &str, folder: &str) -> HandlerResult {
     let head = context.head;
     let name = context.argument(1).into_owned();
-    if context.view.node.config().role != Role::Master {
-        return Err(Response::error(ErrorCode::NotAMaster, "a worker stores no files; ask its master"));
-    }
+    require_master(context.view, NO_FILES)?;
     ServiceName::new(folder).ok_or_else(|| invalid("File-Folder", folder, ID_FORM))?;
     let operation = match head.method {
         "DELETE" => FileOperation::Delete,
@@ -340,16 +326,7 @@ fn transfer(context: &RequestContext<'_>, set: &str, folder: &str) -> HandlerRes
         FileOperation::List => self::folder(head).is_some(),
         _ => matches!(operation, FileOperation::Put { .. } | FileOperation::Hold(true)),
     };
-    let transfer = FileRequest {
-        set: set.into(),
-        folder: folder.into(),
-        name,
-        operation,
-        owner,
-        claims_set,
-        options: ResponseOptions::default(),
-    };
-    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(transfer)), AnswerFormat::Done))
+    hand_over(FileRequest { owner, claims_set, ..FileRequest::new(set, folder, &name, operation) })
 }
 
 /// Parses a single byte range. HTTP lets a server ignore other forms, and requires it to ignore a range whose

@@ -115,19 +115,14 @@ pub(super) struct HomeAssistantDevices {
 
 impl HomeAssistantDevices {
     pub(super) fn new(master: Identity, base: String, options: &MqttOptions) -> HomeAssistantDevices {
-        let discovery = options.discovery.clone();
-        let switches = options.switches;
-        let forget_after = options.forget;
-        let started_at = Instant::now();
-        let workers = SortedMap::new();
         HomeAssistantDevices {
             master,
             base,
-            discovery,
-            switches,
-            forget_after,
-            started_at,
-            workers,
+            discovery: options.discovery.clone(),
+            switches: options.switches,
+            forget_after: options.forget,
+            started_at: Instant::now(),
+            workers: SortedMap::new(),
             machine_load: None,
         }
     }

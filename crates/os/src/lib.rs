@@ -19,6 +19,8 @@ mod spaces;
 mod stamp;
 mod versions;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use clocks::{now, wall_clock};
 pub use directories::{
     MissingVariable, create_dir, create_scratch_dir, disk_space, filesystem_type, is_on_cluster_filesystem,
@@ -57,4 +59,9 @@ pub fn set_umask(_mask: u16) -> u16 {
     return rustix::process::umask(rustix::fs::Mode::from_raw_mode(_mask as _)).as_raw_mode() as _;
     #[cfg(not(unix))]
     0
+}
+
+/// Locks a mutex, ignoring poisoning: a panic in one thread should not make all others fail too.
+pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -303,7 +303,6 @@ pub fn start(
 /// A node on its own thread. Dropping this asks the node to stop and does not wait.
 pub struct Running {
     address: SocketAddr,
-    stopper: event_loop::mailbox::Stopper,
     mailbox: event_loop::mailbox::MailboxSender,
     thread: Option<JoinHandle<Result<Stop, RunError>>>,
 }
@@ -316,7 +315,7 @@ impl Running {
 
     /// Asks the node to stop, as a signal would: the first time gracefully, the second time at once.
     pub fn stop(&self) {
-        self.stopper.stop();
+        self.mailbox.stopper().stop();
     }
 
     /// Waits until the node has ended. If its thread panicked, this panics too.
@@ -332,7 +331,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         if self.thread.is_some() {
-            self.stopper.stop();
+            self.stop();
         }
     }
 }

@@ -181,8 +181,6 @@ impl ActiveRun {
         let spent = workspace.as_ref().and_then(|workspace| workspace.input_fetch_time.get().copied());
         let left = run.timeout.saturating_sub(spent.unwrap_or_default());
         let service_limit = max.filter(|max| *max < left);
-        let counts = Arc::clone(&runs.counts);
-        let report = Arc::clone(&runs.report);
         let deadline = Instant::now() + service_limit.unwrap_or(left);
         ActiveRun {
             grant: runs.take_grant(run.run),
@@ -195,14 +193,14 @@ impl ActiveRun {
                 ..RaisedLimits::default()
             }),
             service_limit,
-            counts,
+            counts: Arc::clone(&runs.counts),
             is_inner: false,
             pool: runs.pool.clone(),
             tree: Mutex::default(),
             used_gpus: Mutex::default(),
             sent: Mutex::default(),
             ticket: OnceLock::new(),
-            report,
+            report: Arc::clone(&runs.report),
             state: Mutex::default(),
             changed: Condvar::new(),
         }
@@ -576,6 +574,11 @@ impl ActiveRun {
             }
             RunStopReason::Stopped => "stopped before it had a result".to_owned(),
         })
+    }
+
+    /// The failure of a run that gives up because it was stopped or is out of time.
+    pub(super) fn interruption(&self) -> Failure {
+        self.stop_failure(self.stop_reason().unwrap_or(RunStopReason::Stopped))
     }
 
     /// If the run was stopped, replaces the message of a retryable failure with the stop reason. Captured output is

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mutirao_wire::{Attempt, Json, Stream};
 use serde_json::Value;
 
-use super::active_run::{ActiveRun, RunStopReason};
+use super::active_run::ActiveRun;
 use super::{Failure, JobFiles, inner_call};
 
 /// A run, as its service sees it. It is cheap to clone and can be passed to other threads.
@@ -84,8 +84,7 @@ impl Context {
             running.wake();
         })?;
         self.0.wait_until(|| answer.get().is_some());
-        let stopped = || Err(self.0.stop_failure(self.0.stop_reason().unwrap_or(RunStopReason::Stopped)));
-        let result = answer.get().cloned().unwrap_or_else(stopped)?;
+        let result = answer.get().cloned().unwrap_or_else(|| Err(self.0.interruption()))?;
         serde_json::from_str(result.as_str())
             .map_err(|error| Failure::refused(format!("cannot parse the result of {method}: {error}")))
     }

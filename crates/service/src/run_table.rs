@@ -249,10 +249,7 @@ impl RunTable {
             );
             self.pool.abandon();
         }
-        self.finish(
-            running.run.run,
-            running.stop_failure(running.stop_reason().unwrap_or(RunStopReason::Stopped)).into(),
-        );
+        self.finish(running.run.run, running.interruption().into());
     }
 
     fn watch_deadlines(&self) {

@@ -194,8 +194,7 @@ impl StateDir {
                 outcome => outcome?,
             };
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            let mut names = (1..).map(|number| path.with_file_name(format!("{name}.old{number}")));
-            let unused = names.find(|name| !name.exists()).expect("there is no end of numbers");
+            let unused = crate::disk::unused_path(|number| path.with_file_name(format!("{name}.old{number}")));
             dir.move_to(unused.clone()).map_err(io_error("rename", &path))?;
             aside.push(unused);
         }

@@ -112,14 +112,8 @@ impl<D: LogDisk> ValuesLog<D> {
     fn store(&mut self, write: &ValuesWrite) -> Result<(), DiskError> {
         if let Some(table) = &write.table {
             let old = self.appender.file;
-            let number = self.appender.written.batch + 1;
-            let frame = frame::encode_for_disk::<ValuesFormat>(
-                &self.appender.disk,
-                self.appender.next_file()?,
-                number,
-                &write.body(HEADER, table),
-            );
-            match self.appender.begin_file(&frame, number, "write") {
+            let file = self.appender.next_file()?;
+            match frame::begin_file::<ValuesFormat>(&mut self.appender, file, &write.body(HEADER, table)) {
                 // If the removal fails, the next start removes the file.
                 Ok(()) => _ = self.appender.disk.remove(old),
                 Err(error) if self.appender.abandoned => return Err(error),
@@ -131,14 +125,7 @@ impl<D: LogDisk> ValuesLog<D> {
     }
 
     fn append(&mut self, body: &[u8]) -> Result<(), DiskError> {
-        let mut frame = frame::encode_for_disk::<ValuesFormat>(
-            &self.appender.disk,
-            self.appender.file,
-            self.appender.written.batch + 1,
-            body,
-        );
-        self.appender.append::<ValuesFormat>(&mut frame, 0)?;
-        self.appender.sync()
+        frame::append::<ValuesFormat>(&mut self.appender, body, 0)
     }
 }
 

@@ -3,8 +3,7 @@
 //!
 //! The job itself is unchanged until a `RETRY` request names the new set.
 
-use std::io::{self, ErrorKind};
-use std::iter;
+use std::io;
 
 use mutirao_auth::Rights;
 use mutirao_files::link::{InputAmendment, LinkAnswer, LinkRequest};
@@ -16,7 +15,7 @@ use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{JobId, JobRef};
 
 use crate::folders::MASTER_SCOPE;
-use crate::grants::to_io_error;
+use crate::grants::{forbidden, not_found, to_io_error};
 use crate::{SharedFiles, Transfers};
 
 /// Permission to replace some inputs of a job. The master may store a file set under a different name from the one that
@@ -47,12 +46,12 @@ impl Transfers<'_> {
         let view = self.host.view();
         let named = JobRef::Id(job.clone());
         let is_visible = rights.user().is_none_or(|user| view.owner_of(&named) == Some(user.name()));
-        let unknown = || io::Error::new(ErrorKind::NotFound, "this master has no such job");
+        let unknown = || not_found("this master has no such job");
         let (service, method) = view.method_of(&named).filter(|_| is_visible).ok_or_else(unknown)?;
         rights.require_method(service.as_str(), method.as_str()).map_err(to_io_error)?;
         // Check ownership, because the caller learns the new set's name, and can read all of the job's inputs with it.
         if !rights.has_all_methods() && view.owner_of(&named) != rights.owner() {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "only a job's owner may change its inputs"));
+            return Err(forbidden("only a job's owner may change its inputs"));
         }
         let options = view.job_options(&job);
         let old_set = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
@@ -133,10 +132,7 @@ fn replace(tree: &mut Tree, newer: &Tree, paths: &[String], keeps_paths: bool) -
 
 /// The longest suffix of a path that begins with an entry of `tree`, or else the path's last component.
 fn target_path(path: &TreePath, tree: &Tree) -> TreePath {
-    let mut suffixes = iter::successors(Some(path.clone()), |suffix| {
-        (suffix.depth() > 1).then(|| suffix.relative_to(&suffix.first()))
-    });
-    suffixes.find(|suffix| tree.get(&suffix.first()).is_some()).unwrap_or_else(|| path.last())
+    path.suffixes().find(|suffix| tree.get(&suffix.first()).is_some()).unwrap_or_else(|| path.last())
 }
 
 #[cfg(test)]

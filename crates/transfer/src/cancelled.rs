@@ -3,20 +3,19 @@
 //! The queue and the loans release a stopped attempt immediately, so the upload does not occupy a slot. Only a client
 //! that requests the outputs waits, until the worker finishes or times out.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::time::Duration;
 
 use mutirao_files::link::LinkRequest;
-use mutirao_files::store::{AccessScope, Folder};
+use mutirao_files::store::Folder;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::files::{attempt_of, folder_of};
-use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobStatus};
 
 use crate::Transfers;
-use crate::grants::{TransferGrant, WriteGrant, forbidden};
+use crate::grants::{TransferGrant, WriteGrant, busy, forbidden};
 
 /// How long to wait for an unresponsive worker. A worker with files to send reports every second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,8 +87,7 @@ impl Transfers<'_> {
         match job.status {
             JobStatus::Cancelled => {}
             JobStatus::Running if !view.is_running(&attempt) => {
-                return Err(io::Error::new(
-                    ErrorKind::ResourceBusy,
+                return Err(busy(
                     "the master cannot accept the job's partial outputs until it has stored the job's final \
                      status",
                 ));
@@ -101,8 +99,7 @@ impl Transfers<'_> {
         let Some(root) = request.folders.first().and_then(|folder| folder.roots.first()) else {
             return Ok(TransferGrant::Nothing { wait: false });
         };
-        let folders = vec![Folder { set: set.to_string(), folder: folder_of(&job), roots: vec![*root] }];
-        let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
-        Ok(TransferGrant::Write(WriteGrant { scope, folders, hold: None, attempt: Some(attempt), is_newest: false }))
+        let folder = Folder { set: set.to_string(), folder: folder_of(&job), roots: vec![*root] };
+        Ok(TransferGrant::Write(WriteGrant::for_attempt(attempt, lender, folder)))
     }
 }

@@ -4,20 +4,19 @@
 //! wait until the earlier one has reported that it saves nothing more, or has timed out. The queue, the farm and loans
 //! can therefore forget a stopped attempt immediately, and a lender has its slot back without waiting for an upload.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::time::Duration;
 
-use mutirao_core::{CoreInput, FileEvent};
+use mutirao_core::FileEvent;
 use mutirao_files::link::LinkRequest;
-use mutirao_files::store::{AccessScope, Folder};
+use mutirao_files::store::Folder;
 use mutirao_files::{Object, refused};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::checkpoint::{folder_of, series_of};
-use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobId, JobStatus, quote};
 
-use crate::grants::{TransferGrant, WriteGrant};
+use crate::grants::{TransferGrant, WriteGrant, forbidden};
 use crate::{SharedFiles, Transfers};
 
 /// How long to wait for a silent attempt. An attempt that is stopping reports every second.
@@ -109,7 +108,7 @@ impl Transfers<'_> {
         let savers = &mut self.files.savers;
         let waits = after_term.is_some_and(|time| savers.must_wait(&attempt.job_id, attempt.attempt, time, self.now));
         if waits {
-            self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::AwaitsCheckpoint));
+            self.notify_file_event(attempt.clone(), FileEvent::AwaitsCheckpoint);
         }
         waits
     }
@@ -125,37 +124,32 @@ impl Transfers<'_> {
     ) -> io::Result<TransferGrant> {
         let job = &attempt.job_id;
         if self.status_with_checkpoint(job).is_none() {
-            return Err(io::Error::new(
-                ErrorKind::PermissionDenied,
+            return Err(forbidden(
                 "the checkpoint was refused, because the job has finished or does not use --checkpoint",
             ));
         }
         let running = self.host.view().running_attempt(job).map(|(running, _)| running);
         if running.is_some_and(|running| running < attempt.attempt) {
-            return Err(io::Error::new(
-                ErrorKind::PermissionDenied,
-                "the checkpoint was refused, because an older attempt of the job is still running",
-            ));
+            return Err(forbidden("the checkpoint was refused, because an older attempt of the job is still running"));
         }
         let is_newest = running == Some(attempt.attempt);
         if is_newest && self.files.savers.0.get(job).is_some_and(|saver| saver.attempt > attempt.attempt) {
             self.files.savers.0.remove(job);
         }
-        let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
-        self.files.savers.on_report(&attempt, lender, request.saving == Some(false), self.now);
-        self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::Uploading));
+        self.files.savers.on_report(&attempt, lender.clone(), request.saving == Some(false), self.now);
+        self.notify_file_event(attempt.clone(), FileEvent::Uploading);
         if let Some(why) = &request.unsaved {
             let why = mutirao_wire::text::one_line(&quote(why, 300));
             log::warn!(target: crate::LOG, "attempt {} of job {job} saved no checkpoint: {why}", attempt.attempt);
         }
-        let folders = match (request.checkpoint, &request.folders[..]) {
+        let folder = match (request.checkpoint, &request.folders[..]) {
             (None, []) => return Ok(TransferGrant::Nothing { wait: false }),
             (Some(number), [Folder { roots, .. }]) if roots.len() == 1 => {
-                vec![Folder { set, folder: folder_of(job, attempt.attempt, number), roots: roots.clone() }]
+                Folder { set, folder: folder_of(job, attempt.attempt, number), roots: roots.clone() }
             }
             _ => return Err(refused("a CHECKPOINT request needs one item each in FOLDERS and ROOTS, or none")),
         };
-        Ok(TransferGrant::Write(WriteGrant { scope, folders, hold: None, attempt: Some(attempt), is_newest }))
+        Ok(TransferGrant::Write(WriteGrant { is_newest, ..WriteGrant::for_attempt(attempt, lender, folder) }))
     }
 
     /// The time until which a master that received a stop signal should wait for final checkpoints, or `None` if it can

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use mutirao_auth::Rights;
-use mutirao_core::{CoreInput, FileEvent};
+use mutirao_core::FileEvent;
 use mutirao_files::link::{LinkAction, LinkPool, LinkRequest, disconnect_error};
 use mutirao_files::refused;
 use mutirao_files::store::{AccessScope, Folder};
@@ -75,8 +75,25 @@ pub(crate) struct WriteGrant {
     pub(crate) is_newest: bool,
 }
 
+impl WriteGrant {
+    /// A grant for a folder that an attempt has produced, on an own worker or on one of `lender`.
+    pub(crate) fn for_attempt(attempt: Attempt, lender: Option<String>, folder: Folder) -> WriteGrant {
+        let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
+        WriteGrant { scope, folders: vec![folder], hold: None, attempt: Some(attempt), is_newest: false }
+    }
+}
+
 pub(crate) fn forbidden(detail: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, detail)
+}
+
+/// A refusal after which the other side tries again.
+pub(crate) fn busy(detail: &str) -> io::Error {
+    io::Error::new(ErrorKind::ResourceBusy, detail)
+}
+
+pub(crate) fn not_found(detail: &str) -> io::Error {
+    io::Error::new(ErrorKind::NotFound, detail)
 }
 
 fn only_for_workers() -> io::Error {
@@ -130,24 +147,19 @@ impl Transfers<'_> {
             .authority()
             .recheck(rights, wall_clock().as_secs())
             .map_err(|error| disconnect_error(error.detail))?;
-        if request.action == LinkAction::Source {
-            return Err(only_for_workers());
+        match request.action {
+            LinkAction::Source => Err(only_for_workers()),
+            LinkAction::Put => self.grant_write(rights, request).map(TransferGrant::Write),
+            LinkAction::Amend => self.grant_amendment(rights, request).map(TransferGrant::Amend),
+            LinkAction::Variables => self.grant_store_variables(rights, request),
+            LinkAction::Look => self.grant_peek(rights, request),
+            _ if request.inputs => self.grant_inspection(rights, request),
+            _ => self.grant_outputs(rights, request),
         }
-        if request.action == LinkAction::Put {
-            return self.grant_write(rights, request).map(TransferGrant::Write);
-        }
-        if request.action == LinkAction::Amend {
-            return self.grant_amendment(rights, request).map(TransferGrant::Amend);
-        }
-        if request.action == LinkAction::Variables {
-            return self.grant_store_variables(rights, request);
-        }
-        if request.action == LinkAction::Look {
-            return self.grant_peek(rights, request);
-        }
-        if request.inputs {
-            return self.grant_inspection(rights, request);
-        }
+    }
+
+    /// Grants a client the outputs and checkpoints of the job that the request names.
+    fn grant_outputs(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
         if rights.user().is_none() {
             rights.require(Permission::Read).map_err(to_io_error)?;
         }
@@ -187,22 +199,24 @@ impl Transfers<'_> {
         set: &str,
         is_replica: bool,
     ) -> io::Result<String> {
-        let has_ticket = |set: &str| {
-            let both = request.ticket.as_ref().zip(self.host.authority().secret.as_ref());
-            both.is_some_and(|(ticket, secret)| secret.ticket_allows(ticket, set, "*", false, wall_clock().as_secs()))
-        };
         let name =
             ServiceName::new(set).filter(|_| !set.starts_with(APP_SET_PREFIX) && (is_replica || !is_optional(set)));
         let name =
             name.ok_or_else(|| refused("expected a SET of 1 to 64 letters, digits, _ and -, not starting with _"))?;
         match rights.user() {
-            _ if is_replica && (rights.has_all_methods() || has_ticket(set)) => Ok(name),
+            _ if is_replica && (rights.has_all_methods() || self.has_ticket(request, set)) => Ok(name),
             _ if is_replica => return Err(forbidden("only masters may set FOLDER in a file transfer request")),
             Some(user) => user.stored_set(set),
             None => rights.require(Permission::Submit).map(|()| name),
         }
         .map(|name| name.to_string())
         .map_err(to_io_error)
+    }
+
+    /// Whether the request has another master's ticket for all folders of `set`.
+    pub(crate) fn has_ticket(&self, request: &LinkRequest, set: &str) -> bool {
+        let both = request.ticket.as_ref().zip(self.host.authority().secret.as_ref());
+        both.is_some_and(|(ticket, secret)| secret.ticket_allows(ticket, set, "*", false, wall_clock().as_secs()))
     }
 
     fn grant_write(&self, rights: &Rights, request: &LinkRequest) -> io::Result<WriteGrant> {
@@ -266,28 +280,18 @@ impl Transfers<'_> {
             let [Folder { roots, .. }] = &request.folders[..] else {
                 return Err(refused("expected exactly one item in FOLDERS in an upload of a job's outputs"));
             };
-            let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
-            let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
-            return Ok(TransferGrant::Write(WriteGrant {
-                scope,
-                folders,
-                hold: None,
-                attempt: Some(attempt),
-                is_newest: false,
-            }));
+            let folder = Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() };
+            return Ok(TransferGrant::Write(WriteGrant::for_attempt(attempt, lender, folder)));
         }
         if request.action == LinkAction::Variables {
             return self.grant_fetch_variables(&attempt, lender.is_some());
         }
         if request.action == LinkAction::Start {
-            self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsStart));
+            self.notify_file_event(attempt.clone(), FileEvent::RequestsStart);
             // If the attempt is not running, answer with a temporary error, because after a restart the worker may not
             // have reclaimed it yet. If the attempt was revoked instead, the worker is told separately to stop it.
             let not_now = || {
-                io::Error::new(
-                    ErrorKind::ResourceBusy,
-                    "cannot transfer the job's files now, because the master does not list this attempt as running",
-                )
+                busy("cannot transfer the job's files now, because the master does not list this attempt as running")
             };
             return self.host.view().is_running(&attempt).then_some(TransferGrant::Start).ok_or_else(not_now);
         }
@@ -296,12 +300,12 @@ impl Transfers<'_> {
                 return Ok(TransferGrant::Nothing { wait: true });
             }
             if request.action == LinkAction::Roots && self.host.view().after_of(&attempt.job_id).is_some() {
-                self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsInputs));
+                self.notify_file_event(attempt.clone(), FileEvent::RequestsInputs);
             }
             return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(ended);
         }
         if request.action == LinkAction::Roots {
-            self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::WantsPrefetch));
+            self.notify_file_event(attempt.clone(), FileEvent::WantsPrefetch);
         }
         let view = self.host.view();
         match view
@@ -311,10 +315,7 @@ impl Transfers<'_> {
             Some((TransferGrant::Inputs(set, dependency_spec, _), params)) => {
                 Ok(TransferGrant::Prefetch(set, dependency_spec, params))
             }
-            _ => Err(io::Error::new(
-                ErrorKind::NotFound,
-                "no job is queued for this worker, so there are no inputs to prefetch",
-            )),
+            _ => Err(not_found("no job is queued for this worker, so there are no inputs to prefetch")),
         }
     }
 
@@ -347,12 +348,8 @@ impl Transfers<'_> {
             guest.filter(|(attempt, id)| is_saving || slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
         let (_, borrower) =
             guest.ok_or_else(|| forbidden("cannot transfer files for a job that no longer runs here"))?;
-        let not_connected = || {
-            io::Error::new(
-                ErrorKind::ResourceBusy,
-                "cannot transfer the job's files now, because the master that submitted it is not connected",
-            )
-        };
+        let not_connected =
+            || busy("cannot transfer the job's files now, because the master that submitted it is not connected");
         self.upstream(&borrower, token).map(TransferGrant::Relay).ok_or_else(not_connected)
     }
 }

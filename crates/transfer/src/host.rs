@@ -5,14 +5,14 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use mutirao_auth::{Secret, TokenAuthority};
-use mutirao_core::{CoreInput, CoreView};
+use mutirao_core::{CoreInput, CoreView, FileEvent};
 use mutirao_files::link::disconnect_error;
 use mutirao_service::Workspace;
 use mutirao_state_machine::{Input, LinkId, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
-use mutirao_wire::Address;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Attempt};
 
 use crate::TransferState;
 
@@ -107,6 +107,11 @@ pub struct Transfers<'a> {
 }
 
 impl Transfers<'_> {
+    /// Tells the core what has happened to the files of an attempt.
+    pub(crate) fn notify_file_event(&mut self, attempt: Attempt, event: FileEvent) {
+        self.host.notify_core(CoreInput::Files(Box::new(attempt), event));
+    }
+
     /// Runs `step` on a background thread, and later `then` on the event loop with its result, or with an error if no
     /// thread can be spawned.
     pub(crate) fn spawn_blocking<T: Send + 'static>(

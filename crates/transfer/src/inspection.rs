@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_auth::Rights;
-use mutirao_core::{CoreInput, FileEvent};
+use mutirao_core::FileEvent;
 use mutirao_files::link::{LinkAnswer, LinkPool, LinkRequest, TransferLink, TransferPeer, is_disconnect};
 use mutirao_files::live::PeekQuery;
 use mutirao_files::{KeepaliveFn, STALL_TIMEOUT};
-use mutirao_os::wall_clock;
 use mutirao_transport::Certificates;
 use mutirao_wire::files::{attempt_of, folder_of, is_optional};
 use mutirao_wire::{Address, Attempt, JobId, JobRef, JobView, Json, Permission, ServerId};
@@ -83,8 +82,7 @@ impl Transfers<'_> {
         let Some(take) = self.host.view().after_of(&job).map(|after| after.take.clone()) else {
             return Ok(TransferGrant::Inspect { set, dependency_spec: None, is_exact: true });
         };
-        self.host
-            .notify_core(CoreInput::Files(Box::new(Attempt { job_id: job.clone(), attempt }), FileEvent::Inspected));
+        self.notify_file_event(Attempt { job_id: job.clone(), attempt }, FileEvent::Inspected);
         let Some((version, is_exact)) = self.host.view().inspected() else {
             return Ok(TransferGrant::Inspect { set, dependency_spec: None, is_exact: false });
         };
@@ -118,11 +116,7 @@ impl Transfers<'_> {
 
     pub(crate) fn grant_peek(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
         if request.peek.borrower.is_some() {
-            let both = request.ticket.as_ref().zip(self.host.authority().secret.as_ref());
-            let is_master = both.is_some_and(|(ticket, secret)| {
-                secret.ticket_allows(ticket, OBJECTS, "*", false, wall_clock().as_secs())
-            });
-            if !is_master && !rights.has_all_methods() {
+            if !self.has_ticket(request, OBJECTS) && !rights.has_all_methods() {
                 return Err(forbidden("only masters may set BORROWER in a request to view a job's files"));
             }
             return Ok(self.route_to_worker(request.peek.clone()));

@@ -71,7 +71,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use mutirao_auth::nonce;
-use mutirao_core::{CoreInput, FileEvent, FilePush};
+use mutirao_core::{FileEvent, FilePush};
 use mutirao_files::after::DependencyLayout;
 use mutirao_files::datasets::DatasetCache;
 use mutirao_files::link::LinkPool;
@@ -178,7 +178,7 @@ impl SharedFiles {
         self.mailbox.notify(move |transfers| {
             transfers.files.savers.on_progress(&attempt, transfers.now);
             transfers.files.stopped.on_progress(&attempt, transfers.now);
-            transfers.host.notify_core(CoreInput::Files(Box::new(attempt), event));
+            transfers.notify_file_event(attempt, event);
         });
     }
 

@@ -18,7 +18,7 @@ use mutirao_wire::{Attempt, JobId};
 
 use crate::fetched::DownloadTracker;
 use crate::folders::{DependencySpec, DependencyTree, FolderRef, StoredFolder};
-use crate::grants::{TransferGrant, WriteGrant};
+use crate::grants::{TransferGrant, WriteGrant, forbidden};
 use crate::{SharedFiles, pacing};
 
 /// The maximum number of links that a master serves at a time, each on its own thread. Above half of this, links are
@@ -41,6 +41,9 @@ struct LinkUpload {
 pub(crate) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Rights) -> io::Result<()> {
     let mut upload = LinkUpload::default();
     let mut downloads = DownloadTracker::new(shared);
+    let find_inputs = |link: &mut TransferLink, set: &str, dependency_spec: Option<&DependencySpec>| {
+        with_keepalive(link, |keepalive| ReadableTrees::for_inputs(shared, set, dependency_spec, keepalive))
+    };
     loop {
         let request = link.read_request().map(Arc::new);
         let granted = request.and_then(|request| {
@@ -60,18 +63,14 @@ pub(crate) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Right
                 link.answer(answer)?;
             }
             Ok((TransferGrant::Inspect { set, dependency_spec, is_exact }, request)) => {
-                let mut found = with_keepalive(&mut link, |keepalive| {
-                    ReadableTrees::for_inputs(shared, &set, dependency_spec.as_ref(), keepalive)
-                });
+                let mut found = find_inputs(&mut link, &set, dependency_spec.as_ref());
                 if let Ok(readable) = &mut found {
                     readable.answer.is_exact = Some(is_exact);
                 }
                 read(shared, found, &request, &mut link).map(drop)?;
             }
             Ok((TransferGrant::Prefetch(set, dependency_spec, params), request)) => {
-                let mut found = with_keepalive(&mut link, |keepalive| {
-                    ReadableTrees::for_inputs(shared, &set, dependency_spec.as_ref(), keepalive)
-                });
+                let mut found = find_inputs(&mut link, &set, dependency_spec.as_ref());
                 if let Ok(readable) = &mut found {
                     readable.answer.datasets = Some(CommandSpec::parse(&params).datasets);
                 }
@@ -103,9 +102,7 @@ pub(crate) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Right
                 link.answer(answer)?;
             }
             Ok((TransferGrant::Inputs(set, dependency_spec, attempt), request)) => {
-                let found = with_keepalive(&mut link, |keepalive| {
-                    ReadableTrees::for_inputs(shared, &set, dependency_spec.as_ref(), keepalive)
-                });
+                let found = find_inputs(&mut link, &set, dependency_spec.as_ref());
                 let found =
                     found.and_then(|it| it.with_checkpoints(shared, &set, attempt.as_ref().map(|it| &it.job_id)));
                 let begun = Instant::now();
@@ -287,7 +284,7 @@ impl ReadableTrees {
             object.size == 0 || closures.iter().any(|all| all.contains(object)) || is_inherited()
         };
         if !stored.iter().all(is_offered) || request.objects.iter().any(|(object, from)| *from > object.size) {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "the requested file does not belong to this job"));
+            return Err(forbidden("the requested file does not belong to this job"));
         }
         shared.store.check_presence(&stored)?;
         stored.first().filter(|_| request.verify).map_or(Ok(()), |first| shared.store.verify(*first))

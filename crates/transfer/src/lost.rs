@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
-use mutirao_core::{CoreInput, FileEvent};
+use mutirao_core::FileEvent;
 use mutirao_files::attached::has_output_files;
 use mutirao_wire::files::{RESULT_IN_FILE, folder_of};
 use mutirao_wire::{Attempt, Json};
@@ -59,9 +59,8 @@ impl SharedFiles {
             for (number, set, job) in jobs {
                 after = Some(number);
                 if self.is_lost(&FolderRef { set: set.to_string(), folder: folder_of(&job), result: job.result })? {
-                    let attempt = Box::new(Attempt { job_id: job.job_id, attempt: job.attempt });
-                    self.mailbox
-                        .query(|transfers| transfers.host.notify_core(CoreInput::Files(attempt, FileEvent::Lost)))?;
+                    let attempt = Attempt { job_id: job.job_id, attempt: job.attempt };
+                    self.mailbox.query(|transfers| transfers.notify_file_event(attempt, FileEvent::Lost))?;
                 }
             }
         }

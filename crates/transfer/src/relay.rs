@@ -11,15 +11,16 @@
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mutirao_auth::Rights;
+use mutirao_files::STALL_TIMEOUT;
 use mutirao_files::link::{
     LinkAction, LinkAnswer, LinkPool, LinkRequest, MAX_LINKS, PooledLink, TransferLink, TransferPeer, is_disconnect,
 };
 use mutirao_files::store::AccessScope;
-use mutirao_files::{KeepaliveFn, STALL_TIMEOUT};
+use mutirao_os::locked;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::Certificates;
@@ -60,10 +61,6 @@ struct ParkingThreads {
     running: usize,
 }
 
-fn lock(threads: &Mutex<ParkingThreads>) -> MutexGuard<'_, ParkingThreads> {
-    threads.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A master's file transfer links to its lenders and borrowers.
 #[derive(Default)]
 pub(crate) struct RelayLinks {
@@ -86,7 +83,7 @@ impl RelayLinks {
 
 impl Drop for RelayLinks {
     fn drop(&mut self) {
-        self.parking_threads.values().for_each(|threads| lock(threads).wanted = 0);
+        self.parking_threads.values().for_each(|threads| locked(threads).wanted = 0);
     }
 }
 
@@ -134,13 +131,13 @@ impl Transfers<'_> {
             }
         }
         for (link, threads) in relays.parking_threads.iter() {
-            lock(threads).wanted = wanted.get(link).map_or(0, |(count, ..)| *count);
+            locked(threads).wanted = wanted.get(link).map_or(0, |(count, ..)| *count);
         }
-        relays.parking_threads.retain(|link, threads| wanted.contains_key(link) || lock(threads).running > 0);
+        relays.parking_threads.retain(|link, threads| wanted.contains_key(link) || locked(threads).running > 0);
         for (link, (count, address, token)) in wanted {
             let endpoint = self.endpoint(link, address);
             let threads = self.files.relays.parking_threads.entry(link).or_default();
-            let mut state = lock(threads);
+            let mut state = locked(threads);
             state.wanted = count;
             while state.running < count {
                 let work = (Arc::clone(&self.files.shared), Arc::clone(threads), endpoint.clone(), token.clone());
@@ -159,7 +156,7 @@ fn park(shared: &SharedFiles, threads: &Mutex<ParkingThreads>, lender: &RelayEnd
     let new_backoff = || Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
     let mut backoff = new_backoff();
     loop {
-        let mut state = lock(threads);
+        let mut state = locked(threads);
         if state.running > state.wanted {
             state.running -= 1;
             return;
@@ -281,9 +278,7 @@ impl BorrowerRoute {
             with_keepalive(worker, |keepalive| self.pool.acquire(open.as_ref().map(|open| open as _), keepalive))?;
         pooled.link.send(&LinkRequest { token: Some(self.token.clone()), ..request.clone() })?;
         copy_objects(worker, &mut pooled.link)?;
-        let worker = RefCell::new(worker);
-        let send_keepalive: KeepaliveFn<'_> = &|| worker.borrow_mut().send_keepalive();
-        match pooled.link.read_answer(send_keepalive) {
+        match with_keepalive(worker, |keepalive| pooled.link.read_answer(keepalive)) {
             Err(error) if is_disconnect(&error) => Err(error),
             answer => Ok((pooled, answer)),
         }

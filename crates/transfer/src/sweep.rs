@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use mutirao_core::{CoreInput, FileEvent};
+use mutirao_core::FileEvent;
 use mutirao_files::store::EvictResultsFn;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
@@ -42,7 +42,7 @@ pub(crate) fn evictor(mailbox: Arc<dyn TransferMailbox>) -> EvictResultsFn {
             let jobs = Vec::from_iter(transfers.host.view().evictable().take(limit));
             for (_, job) in &jobs {
                 let attempt = Attempt { job_id: job.clone(), attempt: 0 };
-                transfers.host.notify_core(CoreInput::Files(Box::new(attempt), FileEvent::Evicted));
+                transfers.notify_file_event(attempt, FileEvent::Evicted);
             }
             if !jobs.is_empty() {
                 // Drop the cached trees of dependency outputs, which would keep those outputs pinned in the store.

@@ -12,7 +12,7 @@ use mutirao_files::refused;
 use mutirao_wire::Attempt;
 use mutirao_wire::terminal::{MAX_VARIABLES_BYTES, VARIABLES_FILE};
 
-use crate::grants::TransferGrant;
+use crate::grants::{TransferGrant, busy, forbidden, not_found};
 use crate::{SharedFiles, Transfers};
 
 impl Transfers<'_> {
@@ -27,22 +27,15 @@ impl Transfers<'_> {
     pub(crate) fn grant_fetch_variables(&self, attempt: &Attempt, is_lent: bool) -> io::Result<TransferGrant> {
         let view = self.host.view();
         match view.job_options(&attempt.job_id).and_then(|options| options.variables.as_ref()) {
-            _ if is_lent => Err(io::Error::new(
-                ErrorKind::PermissionDenied,
+            _ if is_lent => Err(forbidden(
                 "the variables of --inherit-env are never sent to a borrowed worker; run the job with \
                      --local",
             )),
             // Answer "busy", so that the worker retries: after a restart of this master, the worker may not have
             // reported the attempt yet. If the attempt was revoked, the worker is told to stop anyway.
-            _ if !view.is_running(attempt) => Err(io::Error::new(
-                ErrorKind::ResourceBusy,
-                "the master does not list this attempt of the job as running",
-            )),
+            _ if !view.is_running(attempt) => Err(busy("the master does not list this attempt of the job as running")),
             Some(set) => Ok(TransferGrant::FetchVariables(set.to_string())),
-            None => Err(io::Error::new(
-                ErrorKind::NotFound,
-                "the master has no stored variables for this job; submit it again",
-            )),
+            None => Err(not_found("the master has no stored variables for this job; submit it again")),
         }
     }
 }

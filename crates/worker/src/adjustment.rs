@@ -81,11 +81,7 @@ impl WorkerMachine {
             WorkerAdjustment::SignalExpected => return self.expect_signal(now),
             WorkerAdjustment::Signalled => self.on_stop_signal(now),
         }
-        if let Some(session) = self.session_mut() {
-            // If the master has not answered the first ALIVE yet, the change is sent once it has.
-            session.needs_refresh = true;
-        }
-        self.refresh(now);
+        self.announce_change(now);
         for run in unwanted {
             self.out.output(Output::StopRun { run });
             self.hand_back(run, Cause::HandedBack);

@@ -73,28 +73,22 @@ pub(super) struct CourseClient {
 
 impl CourseClient {
     pub(super) fn new(seed: u64) -> CourseClient {
-        let (settings, known_masters, stored_state, due) = Default::default();
-        let stamper = EnvelopeStamper::new(seed);
-        let loan = None;
-        let request = None;
-        let next_heartbeat = None;
-        let result = None;
         CourseClient {
-            settings,
-            stamper,
-            known_masters,
+            settings: CourseSettings::default(),
+            stamper: EnvelopeStamper::new(seed),
+            known_masters: SortedMap::new(),
             dialect_probes: None,
-            stored_state,
-            loan,
+            stored_state: CourseWorkerState::default(),
+            loan: None,
             label_choice: 0,
             conflicts: 0,
             epoch_guesses: 0,
             refusals: 0,
-            request,
-            due,
-            next_heartbeat,
+            request: None,
+            due: Time::default(),
+            next_heartbeat: None,
             heartbeats: 0,
-            result,
+            result: None,
         }
     }
 

@@ -77,10 +77,7 @@ impl WorkerMachine {
             self.services.iter().flat_map(|offer| &offer.methods).any(|method| method.as_str() == GUEST_METHOD);
         if can_sandbox && let Some(resources) = &mut self.jobs.reservations.resources {
             resources.free_cores = cores;
-            if let Some(session) = self.session_mut() {
-                session.needs_refresh = true;
-            }
-            self.refresh(now);
+            self.announce_change(now);
         }
     }
 
@@ -93,10 +90,7 @@ impl WorkerMachine {
             return;
         };
         resources.owners = owners;
-        if let Some(session) = self.session_mut() {
-            session.needs_refresh = true;
-        }
-        self.refresh(now);
+        self.announce_change(now);
     }
 
     fn is_desktop(&self) -> bool {

@@ -287,10 +287,6 @@ impl WorkerMachine {
         state.close_reason = Some(why.to_owned());
         state.idle_since = state.idle_since.and(Some(now));
         self.out.log(LogLevel::Info, format!("this worker is exiting: {why}"));
-        if let Some(session) = self.session_mut() {
-            // If the master has not answered the first ALIVE yet, the change is sent once it has.
-            session.needs_refresh = true;
-        }
-        self.refresh(now);
+        self.announce_change(now);
     }
 }

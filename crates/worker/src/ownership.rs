@@ -115,6 +115,23 @@ pub(super) struct CurrentLoan {
     needs_notice: bool,
 }
 
+impl CurrentLoan {
+    /// A loan from a third-party owner, which sets no time limit.
+    fn open_ended(borrower: Address, registers: bool) -> CurrentLoan {
+        CurrentLoan {
+            id: None,
+            lease: None,
+            lease_end: Time::FAR,
+            hard_limit: Time::FAR,
+            is_third_party: false,
+            borrower,
+            registers,
+            usage: None,
+            needs_notice: false,
+        }
+    }
+}
+
 /// A move that is deferred until the running jobs finish.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct DeferredMove {
@@ -404,19 +421,14 @@ impl WorkerMachine {
         let loan = native.loan_id.map(|id| {
             let lease = native.lease.unwrap_or_default();
             let hard_limit = now + native.stay.unwrap_or_else(|| third_party_loan_limit(lease));
-            let is_third_party = native.stay.is_some() || order.registers;
-            let lease_end = native.lease.map_or(hard_limit, |lease| now + lease);
-            let lease = native.lease;
-            let borrower = target.clone();
-            let registers = order.registers;
             CurrentLoan {
                 id: Some(id),
-                lease,
-                lease_end,
+                lease: native.lease,
+                lease_end: native.lease.map_or(hard_limit, |lease| now + lease),
                 hard_limit,
-                is_third_party,
-                borrower,
-                registers,
+                is_third_party: native.stay.is_some() || order.registers,
+                borrower: target.clone(),
+                registers: order.registers,
                 usage: None,
                 needs_notice: false,
             }
@@ -516,24 +528,9 @@ impl WorkerMachine {
         match (order.kind, order.target) {
             (MoveKind::Redirect, Some(target)) if is_home && target != *here => {
                 self.ownership.home = Some(here.clone());
-                let lease = None;
-                let registers = order.registers;
-                let lease_end = Time::FAR;
-                let hard_limit = Time::FAR;
-                let is_third_party = false;
-                let borrower = target.clone();
-                let usage = None;
-                let needs_notice = registers;
                 let loan = CurrentLoan {
-                    id: None,
-                    lease,
-                    lease_end,
-                    hard_limit,
-                    is_third_party,
-                    borrower,
-                    registers,
-                    usage,
-                    needs_notice,
+                    needs_notice: order.registers,
+                    ..CurrentLoan::open_ended(target.clone(), order.registers)
                 };
                 self.begin_move(target, Some(loan), Time::FAR, "lent by its master", now);
             }
@@ -561,24 +558,9 @@ impl WorkerMachine {
     /// Starts moving to a borrower, as directed by an owner that uses generation 2026/2.
     pub(super) fn begin_course_loan(&mut self, id: LoanId, borrower: Address, now: Time) {
         self.ownership.home = self.session().map(|session| session.address.clone());
-        let id = Some(id);
-        let lease_end = Time::FAR;
-        let hard_limit = Time::FAR;
-        let target = borrower.clone();
-        let usage = None;
-        let needs_notice = false;
-        let loan = CurrentLoan {
-            id,
-            lease: None,
-            lease_end,
-            hard_limit,
-            is_third_party: true,
-            borrower,
-            registers: true,
-            usage,
-            needs_notice,
-        };
-        self.begin_move(target, Some(loan), Time::FAR, "lent by its master", now);
+        let loan =
+            CurrentLoan { id: Some(id), is_third_party: true, ..CurrentLoan::open_ended(borrower.clone(), true) };
+        self.begin_move(borrower, Some(loan), Time::FAR, "lent by its master", now);
     }
 
     /// Starts moving home, as directed by a third-party borrower.

@@ -361,11 +361,7 @@ impl WorkerMachine {
     pub fn set_services(&mut self, services: Vec<ServiceOffer>, now: Time) {
         if self.services != services {
             self.services = services;
-            if let Some(session) = self.session_mut() {
-                // If the master has not answered the first ALIVE yet, the services are sent once it has.
-                session.needs_refresh = true;
-            }
-            self.refresh(now);
+            self.announce_change(now);
         }
     }
 

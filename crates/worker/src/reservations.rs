@@ -375,11 +375,7 @@ impl WorkerMachine {
         now: Time,
     ) -> Vec<(u64, Arc<ResourceGrant>)> {
         if self.jobs.reservations.set_instances(wanted) {
-            // If the master has not answered the first ALIVE yet, the new amounts are sent once it has.
-            if let Some(session) = self.session_mut() {
-                session.needs_refresh = true;
-            }
-            self.refresh(now);
+            self.announce_change(now);
             self.start_waiting_runs();
         }
         wanted

@@ -269,6 +269,15 @@ impl WorkerMachine {
         self.set_stage(SessionStage::Native { refresh: self.next_refresh(now), answer_due: Some(late) });
     }
 
+    /// Tells a native master that the services or resources have changed. If the master has not answered the first
+    /// ALIVE yet, the change is sent once it has.
+    pub(super) fn announce_change(&mut self, now: Time) {
+        if let Some(session) = self.session_mut() {
+            session.needs_refresh = true;
+        }
+        self.refresh(now);
+    }
+
     /// The deadline for the next ALIVE, early enough to learn of each renewal before the lease expires.
     fn next_refresh(&self, now: Time) -> Time {
         now + next_keepalive_delay(self.master_timeout, self.ownership.lease_left(now))

@@ -225,9 +225,9 @@ impl NodeOptions {
         });
         setup.protocols.tag = Some(args.shared.tag.map(|label| label.0).unwrap_or_default());
         setup.protocols.on_event = args.on_event.filter(|command| !command.trim().is_empty());
-        setup.protocols.set_reporting(reporting);
-        setup.protocols.set_slots(SlotConfig { neighbours, ..slots });
-        setup.protocols.set_neighbour_logins(logins);
+        setup.protocols.reporting = reporting;
+        setup.protocols.slots = SlotConfig { neighbours, ..slots };
+        setup.protocols.neighbour_logins = logins;
         setup.check().map_err(|error| OptionError(error.to_string()))?;
         let RunArgs { supervisor, supervisor_ca, .. } = args;
         let options = NodeOptions {
@@ -249,8 +249,8 @@ impl NodeOptions {
     pub(crate) fn with_peer_info(mut self, peers: &[PeerArg], team: Team) -> NodeOptions {
         self.setup.dialects = peers.iter().filter_map(|peer| Some((peer.address.clone(), peer.dialect?))).collect();
         let course_peers = peers.iter().filter(|peer| peer.speaks_course).map(|peer| peer.address.clone()).collect();
-        self.setup.protocols.set_course(team.settings);
-        self.setup.protocols.set_course_peers(course_peers);
+        self.setup.protocols.course = team.settings;
+        self.setup.protocols.course.course_addresses = course_peers;
         NodeOptions { manifests: team.files, ..self }
     }
 

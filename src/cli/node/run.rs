@@ -105,7 +105,7 @@ fn run_node(mut options: NodeOptions) -> CliResult<Stop> {
     }
     let has_stable_name = setup.name.is_some() || setup.state != StatePlace::Memory;
     let outcome = open_state(setup, open, is_first_sprint, listener, &console).and_then(|launch| {
-        let launch = if is_worker { launch.launcher(mutirao_locks::launch) } else { launch };
+        let launch = NodeLaunch { launcher: is_worker.then_some(mutirao_locks::launch), ..launch };
         let master = launch.settings.identity.clone();
         let stop = match (mqtt, supervised) {
             (None, None) if lifetime.is_none() => launch.run(&mut console),

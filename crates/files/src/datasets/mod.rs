@@ -19,11 +19,11 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use copy::{CopyState, SharedCopy};
-use mutirao_os::{FileStamp, shows_changes};
+use mutirao_os::{FileStamp, locked, shows_changes};
 use mutirao_sorted::SliceOrder;
 pub use view::ReadyDataset;
 
@@ -106,10 +106,6 @@ pub struct DatasetCache {
     ready: Mutex<Vec<(String, Instant, Arc<ReadyDataset>)>>,
     /// The users and names of the datasets that are being fetched.
     fetching: Mutex<HashSet<(String, TreePath)>>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl DatasetCache {

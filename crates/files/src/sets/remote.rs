@@ -81,20 +81,17 @@ impl RemoteFolder {
         path: String,
         headers: impl Fn() -> String + Send + Sync + 'static,
     ) -> RemoteFolder {
-        let headers = Arc::new(headers);
-        let progress = Arc::new(drop::<u64>);
         let (is_known, max_offset) = Default::default();
-        let address = RefCell::new(address);
         RemoteFolder {
-            address,
+            address: RefCell::new(address),
             relocate: None,
             certificates,
             path,
-            headers,
+            headers: Arc::new(headers),
             is_known,
             timeout: STALL_TIMEOUT,
             stop: never(),
-            progress,
+            progress: Arc::new(drop::<u64>),
             max_offset,
         }
     }

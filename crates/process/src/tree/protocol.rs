@@ -127,21 +127,25 @@ pub(super) enum WatchdogReport {
     NoView(String),
     /// The first process has exited, but others are still running.
     FirstEnded,
-    /// The tree has ended. This report is final. `survivors` are processes that outlived KILL; the watchdog exits if
-    /// there are any.
-    Ended {
-        status: Option<i32>,
-        stopped: bool,
-        killed: bool,
-        left_behind: Vec<String>,
-        survivors: Vec<String>,
-        usage: Option<TreeUsage>,
-        excess: Option<u64>,
-        oom_suspect: Option<u64>,
-        busy_threads: u32,
-        breach: Option<String>,
-        findings: crate::sandbox::SandboxFindings,
-    },
+    /// The tree has ended. This report is final.
+    Ended(TreeEnd),
+}
+
+/// How a tree has ended, as its watchdog saw it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct TreeEnd {
+    pub(super) status: Option<i32>,
+    pub(super) stopped: bool,
+    pub(super) killed: bool,
+    pub(super) left_behind: Vec<String>,
+    /// Processes that outlived KILL. The watchdog exits if there are any.
+    pub(super) survivors: Vec<String>,
+    pub(super) usage: Option<TreeUsage>,
+    pub(super) excess: Option<u64>,
+    pub(super) oom_suspect: Option<u64>,
+    pub(super) busy_threads: u32,
+    pub(super) breach: Option<String>,
+    pub(super) findings: crate::sandbox::SandboxFindings,
 }
 
 /// One end of the socket between owner and watchdog, with the bytes and descriptors received so far.

@@ -26,7 +26,7 @@ use super::members::TreeMembers;
 use super::protocol::{StartRequest, WatchdogLink, WatchdogReport, WatchdogRequest, encode_line};
 use super::watchdog_main::{mode_for, self_command};
 use super::{KillSchedule, StdioHandles, TreeExit, TreeOptions, children, meter, watchdog};
-use crate::sandbox::{SandboxFindings, SandboxSpec};
+use crate::sandbox::SandboxSpec;
 use crate::view::{View, ViewError};
 
 /// How long `drop` waits for a tree to exit.
@@ -141,20 +141,10 @@ impl ProcessTree {
         streams: StdioHandles,
         options: TreeOptions,
     ) -> io::Result<(ProcessTree, TreeWaiter)> {
-        ProcessTree::spawn_in(None, command, streams, options)
+        ProcessTree::spawn_with(None, None, command, streams, options)
     }
 
-    /// Like [`ProcessTree::spawn`], but inside `sandbox` if one is given.
-    pub fn spawn_in(
-        sandbox: Option<&SandboxSpec>,
-        command: &Command,
-        streams: StdioHandles,
-        options: TreeOptions,
-    ) -> io::Result<(ProcessTree, TreeWaiter)> {
-        ProcessTree::spawn_with(sandbox, None, command, streams, options)
-    }
-
-    /// Like [`ProcessTree::spawn_in`], but a tree without a sandbox may have a `view`.
+    /// Like [`ProcessTree::spawn`], but inside `sandbox` if one is given. A tree without a sandbox may have a `view`.
     pub fn spawn_with(
         sandbox: Option<&SandboxSpec>,
         view: Option<&View>,
@@ -431,38 +421,28 @@ impl TreeWaiter {
                 WatchdogReport::Failed { text, .. } => {
                     self.finish(Err(io::Error::new(io::ErrorKind::InvalidInput, text)))
                 }
-                WatchdogReport::Ended {
-                    status,
-                    stopped,
-                    killed,
-                    left_behind,
-                    survivors,
-                    usage,
-                    excess: excess_memory,
-                    oom_suspect,
-                    busy_threads,
-                    breach: exceeded_limit,
-                    findings: SandboxFindings { denied, violations, missed_in_home },
-                } => {
-                    if !survivors.is_empty() {
-                        log::warn!("these processes cannot be stopped and are still running: {}", survivors.join(", "));
+                WatchdogReport::Ended(end) => {
+                    if !end.survivors.is_empty() {
+                        log::warn!(
+                            "these processes cannot be stopped and are still running: {}",
+                            end.survivors.join(", ")
+                        );
                     }
-                    let status = status.map(ExitStatus::from_raw);
                     let evicted_bytes = self.shared.state().evicted_bytes;
                     self.finish(Ok(TreeExit {
-                        status,
-                        stopped,
-                        killed,
-                        left_behind,
-                        usage,
-                        excess_memory,
-                        oom_suspect: evicted_bytes.or(oom_suspect),
+                        status: end.status.map(ExitStatus::from_raw),
+                        stopped: end.stopped,
+                        killed: end.killed,
+                        left_behind: end.left_behind,
+                        usage: end.usage,
+                        excess_memory: end.excess,
+                        oom_suspect: evicted_bytes.or(end.oom_suspect),
                         is_over_budget: evicted_bytes.is_some(),
-                        busy_threads,
-                        exceeded_limit,
-                        denied,
-                        violations,
-                        missed_in_home,
+                        busy_threads: end.busy_threads,
+                        exceeded_limit: end.breach,
+                        denied: end.findings.denied,
+                        violations: end.findings.violations,
+                        missed_in_home: end.findings.missed_in_home,
                     }));
                 }
             }

@@ -23,7 +23,7 @@ use super::deadlines::{SignalDeadlines, StopSignal};
 use super::draining::{LINGER, PipeDrain};
 use super::members::{self, TreeMembers};
 use super::meter::UsageMeter;
-use super::protocol::{StartRequest, WatchdogLink, WatchdogReport, WatchdogRequest};
+use super::protocol::{StartRequest, TreeEnd, WatchdogLink, WatchdogReport, WatchdogRequest};
 use super::watchdog_main::{EXEC_WRAPPER, self_command, take_term};
 use super::{TreeOptions, children};
 use crate::sandbox::ActiveSandbox;
@@ -147,21 +147,19 @@ impl TreeWatchdog {
         let WatchedTree { status, stopped, left_behind, killed_at, meter, sandbox: sandboxed, exceeded_limit, .. } =
             tree;
         let findings = sandboxed.map(ActiveSandbox::finish).unwrap_or_default();
-        let usage = meter.as_ref().and_then(UsageMeter::usage);
-        let excess = meter.as_ref().and_then(UsageMeter::excess);
-        WatchdogReport::Ended {
+        WatchdogReport::Ended(TreeEnd {
             status,
             stopped,
             killed: killed_at.is_some(),
             left_behind,
             survivors,
-            usage,
-            excess,
+            usage: meter.as_ref().and_then(UsageMeter::usage),
+            excess: meter.as_ref().and_then(UsageMeter::excess),
             oom_suspect: meter.as_ref().and_then(UsageMeter::oom_suspect),
             busy_threads: meter.as_ref().map_or(0, UsageMeter::busy_threads),
             breach: exceeded_limit,
             findings,
-        }
+        })
     }
 
     fn report_start(&self, tree: &mut WatchedTree) {

@@ -159,15 +159,12 @@ impl EventLoop {
             stop_by: None,
             last_id: uuid::Uuid::new_v4().as_u128(),
         };
-        let clients = Slab::new();
-        let scheduled = Vec::new();
-        let scratch = vec![0; WINDOW].into();
         Ok(EventLoop {
             cx,
             version,
-            clients,
-            scheduled,
-            scratch,
+            clients: Slab::new(),
+            scheduled: Vec::new(),
+            scratch: vec![0; WINDOW].into(),
             acceptor,
             next_accept: None,
             last_assigned: 0,

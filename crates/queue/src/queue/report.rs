@@ -54,8 +54,6 @@ impl Queue {
     #[inline]
     pub fn report(&self) -> QueueReport<'_> {
         let Queue { table, ids, classes, retention, holds, replicas, past_attempts, traffic, disk, .. } = self;
-        let grace_policy = self.grace_policy;
-        let batches = self.batches();
         QueueReport {
             successors: &self.successors,
             table,
@@ -66,9 +64,9 @@ impl Queue {
             replicas,
             past_attempts,
             traffic,
-            grace_policy,
+            grace_policy: self.grace_policy,
             disk,
-            batches,
+            batches: self.batches(),
         }
     }
 

@@ -16,7 +16,7 @@ use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorCode, NodeEntry, Role, ServerId};
+use mutirao_wire::{Body, NodeEntry, Role, ServerId};
 
 use crate::event_loop::subjects::DashboardPublisher;
 use crate::web::queries::QueryPurpose;
@@ -80,10 +80,7 @@ impl DashboardPublisher<'_> {
     pub(crate) fn add_viewer(&mut self, slot: usize, link: LinkId, streams: bool) {
         let dashboard = self.dashboard.get_or_insert_default();
         if dashboard.viewers.len() >= MAX_VIEWERS {
-            return self.http().respond(
-                link,
-                Response::error(ErrorCode::Busy, format!("the dashboard is at its limit of {MAX_VIEWERS} viewers")),
-            );
+            return self.http().respond_busy(link, format!("the dashboard is at its limit of {MAX_VIEWERS} viewers"));
         }
         dashboard.last_viewed = self.scheduler.now;
         dashboard.viewers.insert(link, Viewer { streams, version: None });

@@ -16,20 +16,13 @@ impl Running {
     /// Makes the node connect to this peer from now on. A later [`Running::inspect`] sees the change.
     #[doc(hidden)]
     pub fn add_peer(&self, address: Address) {
-        let input = CoreInput::AddPeer(Box::new(address));
-        self.mailbox.run_on_loop(|reactor| reactor.pass_core_input(input));
+        self.mailbox.notify_core(CoreInput::AddPeer(Box::new(address)));
     }
 }
 
 impl super::mailbox::MailboxSender {
     /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
     pub(crate) fn inspect<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
-        let (sender, result) = crossbeam_channel::bounded(1);
-        self.run_on_loop(move |reactor| {
-            reactor.end_burst();
-            // The caller is blocked on the receiver, so sending cannot fail.
-            let _ = sender.send(read(reactor.core.view(), reactor.scheduler.now));
-        });
-        result.recv().ok()
+        self.query(move |reactor| read(reactor.core.view(), reactor.scheduler.now)).ok()
     }
 }

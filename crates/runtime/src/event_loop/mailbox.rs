@@ -14,8 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::{fmt, io};
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Receiver, RecvError, Sender, bounded, unbounded};
 use mio::{Registry, Token, Waker};
+use mutirao_core::CoreInput;
 use mutirao_state_machine::Input;
 
 use super::reactor::Reactor;
@@ -121,6 +122,22 @@ impl MailboxSender {
     /// Schedules `step` to run on the event loop, between inputs to the core.
     pub(crate) fn run_on_loop(&self, step: impl FnOnce(&mut Reactor) + Send + 'static) {
         self.send(LoopMessage::Continue(Continuation(Box::new(step))));
+    }
+
+    /// Runs `step` on the event loop and waits for its result. Fails if the node has stopped.
+    pub(crate) fn query<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(&mut Reactor) -> T + Send + 'static,
+    ) -> Result<T, RecvError> {
+        let (sender, result) = bounded(1);
+        // The caller is blocked on the receiver, so sending cannot fail.
+        self.run_on_loop(move |reactor| _ = sender.send(step(reactor)));
+        result.recv()
+    }
+
+    /// Passes `input` to the core, on the event loop.
+    pub(crate) fn notify_core(&self, input: CoreInput) {
+        self.run_on_loop(|reactor| reactor.pass_core_input(input));
     }
 
     /// Sends a message that a later one will supersede, or drops it if the queue is long.

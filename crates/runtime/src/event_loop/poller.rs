@@ -97,14 +97,13 @@ impl Poller {
 
     fn poll_once(&mut self, events: &mut Events, timeout: Option<Duration>) -> io::Result<()> {
         match self.poll.poll(events, timeout) {
-            Ok(()) => Ok(()),
             // A signal interrupted the wait. No action is needed here, because the next poll reports the signal as an
             // event.
             Err(error) if error.kind() == ErrorKind::Interrupted => {
                 events.clear();
                 Ok(())
             }
-            Err(error) => Err(error),
+            result => result,
         }
     }
 

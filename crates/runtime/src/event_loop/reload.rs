@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crossbeam_channel::{Sender, bounded};
+use crossbeam_channel::Sender;
 use mutirao_core::{CoreInput, LifetimeLimits, WorkerAdjustment, WorkerExitReason};
 use mutirao_service::Service;
 use mutirao_service::gpus::GpuOffer;
@@ -32,9 +32,7 @@ pub struct WorkerReload {
 impl NodeControls {
     /// Returns once the settings apply. Fails if a thread cannot be started, or the node has ended.
     pub fn reload(&self, reload: WorkerReload) -> io::Result<()> {
-        let (sender, receiver) = bounded(1);
-        self.0.run_on_loop(move |reactor| _ = sender.send(reactor.reload(reload)));
-        receiver.recv().map_err(io::Error::other)?
+        self.0.query(move |reactor| reactor.reload(reload)).map_err(io::Error::other)?
     }
 
     /// Sets whether a worker refuses new jobs.
@@ -68,14 +66,12 @@ impl NodeControls {
 
     /// Whether shutdown has begun. Blocks until the next loop iteration.
     pub fn is_stopping(&self) -> bool {
-        let (sender, receiver) = bounded(1);
-        self.0.run_on_loop(move |reactor| _ = sender.send(reactor.shutdown.has_begun()));
-        receiver.recv().unwrap_or(true)
+        self.0.query(|reactor| reactor.shutdown.has_begun()).unwrap_or(true)
     }
 
     /// Makes the node stop without waiting for running jobs. They still get time to save checkpoints.
     pub fn skip_grace_period(&self) {
-        self.0.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::SkipGracePeriod));
+        self.0.notify_core(CoreInput::SkipGracePeriod);
     }
 }
 

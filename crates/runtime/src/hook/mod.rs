@@ -16,7 +16,6 @@ use std::time::Duration;
 use std::{io, mem};
 
 pub use command::{HookFailure, run_test};
-use crossbeam_channel::bounded;
 use mutirao_os::now;
 use mutirao_state_machine::Identity;
 use mutirao_store::DataDir;
@@ -71,10 +70,8 @@ impl EventHook {
             if let Some((kind, thread)) = self.running.take_if(|(_, thread)| thread.is_finished()) {
                 self.finish(kind, thread.join().expect("running a command does not panic"));
             }
-            let (sender, receiver) = bounded(1);
             let expected = self.policy.machines().filter_map(ServerId::new).collect();
-            mailbox.run_on_loop(move |reactor| _ = sender.send(observe(reactor, expected)));
-            let Ok(Some(observation)) = receiver.recv() else { return };
+            let Ok(Some(observation)) = mailbox.query(|reactor| observe(reactor, expected)) else { return };
             interval = POLL_INTERVAL * (1 + observation.batches.len() / BATCHES_PER_INTERVAL) as u32;
             self.policy.observe(observation, now());
             self.deliver();

@@ -103,8 +103,7 @@ impl MeasurementPace {
 }
 
 fn report(mailbox: &MailboxSender, gpus: Vec<Gpu>) {
-    let input = CoreInput::Adjust(Box::new(WorkerAdjustment::Gpus(gpus)));
-    mailbox.run_on_loop(|reactor| reactor.pass_core_input(input));
+    mailbox.notify_core(CoreInput::Adjust(Box::new(WorkerAdjustment::Gpus(gpus))));
 }
 
 /// Logs each problem once while it lasts.

@@ -130,9 +130,8 @@ impl LendingPolicy {
         let mut host = HostSample::default();
         let mut others = ExternalLoadMeter::default();
         let mut verdict = self.sample(&mut host, &mut others);
-        let owners = self.owners.clone();
-        mailbox.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Owners(owners)));
-        apply(mailbox, verdict.clone());
+        mailbox.notify_core(CoreInput::Owners(self.owners.clone()));
+        mailbox.notify_core(CoreInput::RestrictLending(verdict.clone()));
         let (alive, ended) = bounded::<()>(0);
         let has_guests = Arc::new(AtomicBool::new(false));
         let enforcer = PolicyEnforcer { _alive: alive, has_guests: Arc::clone(&has_guests) };
@@ -148,7 +147,7 @@ impl LendingPolicy {
             while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let before = std::mem::replace(&mut verdict, self.sample(&mut host, &mut others));
                 if before != verdict {
-                    apply(&guests.mailbox, verdict.clone());
+                    guests.mailbox.notify_core(CoreInput::RestrictLending(verdict.clone()));
                 }
                 let Some(has_guests) = guests.measure(before != verdict) else { return };
                 let Some((dir, pause)) = self.pauses.as_ref().zip(host.pause.as_ref()) else { continue };
@@ -172,10 +171,6 @@ impl LendingPolicy {
     }
 }
 
-fn apply(mailbox: &MailboxSender, verdict: Option<LendingBlock>) {
-    mailbox.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::RestrictLending(verdict)));
-}
-
 /// Measures and throttles the worker's guests, on the policy thread.
 struct GuestMonitor {
     mailbox: MailboxSender,
@@ -194,18 +189,17 @@ impl GuestMonitor {
             self.throttle.update(&SandboxedGuests::new(), &self.mailbox);
             return Some(false);
         }
-        let (sender, receiver) = bounded(1);
         let are_present = Arc::clone(&self.are_present);
-        self.mailbox.run_on_loop(move |reactor| {
+        let trees = self.mailbox.query(move |reactor| {
             let node = reactor.core.view();
             are_present.store(node.has_guests(), Ordering::Relaxed);
             let services = reactor.work.services.as_ref();
             let trees = node.measured_guests().filter_map(|(run, attempt, is_sandboxed)| {
                 Some((run, (attempt.clone(), services?.tree(run)?), is_sandboxed))
             });
-            let _ = sender.send(Vec::from_iter(trees));
+            Vec::from_iter(trees)
         });
-        let trees = receiver.recv().ok()?;
+        let trees = trees.ok()?;
         let sandboxed = trees.iter().filter(|(.., is_sandboxed)| *is_sandboxed);
         self.throttle.update(&sandboxed.map(|(run, guest, _)| (*run, guest.clone())).collect(), &self.mailbox);
         let started = mutirao_os::now();

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
 
 /// The state code of a listening socket in `/proc/net/tcp` (include/net/tcp_states.h).
-const TCP_LISTEN: &str = "0A";
+pub(crate) const TCP_LISTEN: &str = "0A";
 
 /// The state codes of a connection that this machine has closed: `FIN_WAIT1`, `FIN_WAIT2`, `TIME_WAIT`, `LAST_ACK` and
 /// `CLOSING`.
@@ -45,7 +45,7 @@ fn is_open_in_table(table: &str, port: u16) -> Option<bool> {
 
 /// Parses a socket's local address and its state code from a line of `/proc/net/tcp`. The address is the second
 /// field, such as `0100007F:238D`, and consists of 32-bit words in native byte order.
-fn parse_socket(line: &str) -> Option<(IpAddr, u16, &str)> {
+pub(crate) fn parse_socket(line: &str) -> Option<(IpAddr, u16, &str)> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (ip, port) = fields.next()?.split_once(':')?;
     let state = fields.nth(1)?;

@@ -125,20 +125,23 @@ impl Sockets {
 
     /// Closes a connection once its output is flushed. Returns the input that notifies the core, if one is needed.
     pub(crate) fn finish(&mut self, slot: usize, reason: &str, now: Time) -> Option<Input> {
-        let connection = self.connections.get(slot)?;
-        let ended = connection.link_ended(reason);
-        connection.finish(now);
-        self.mark_dirty(slot);
+        let ended = self.connections.get(slot)?.link_ended(reason);
+        self.finish_silently(slot, now);
         ended
+    }
+
+    /// Like [`Self::finish`], when the core need not be told.
+    fn finish_silently(&mut self, slot: usize, now: Time) {
+        if let Some(connection) = self.connections.get(slot) {
+            connection.finish(now);
+        }
+        self.mark_dirty(slot);
     }
 
     /// Closes a link, or cancels its connection attempt, at the core's request.
     pub(crate) fn close_for_core(&mut self, link: LinkId, scheduler: &mut LoopScheduler) {
         if let Some(slot) = self.connections.find(link) {
-            if let Some(connection) = self.connections.get(slot) {
-                connection.finish(scheduler.now);
-            }
-            self.mark_dirty(slot);
+            self.finish_silently(slot, scheduler.now);
         } else if link.is_outbound() {
             self.dialer.cancel(link, &mut scheduler.timers);
         }
@@ -162,10 +165,7 @@ impl Sockets {
     pub(crate) fn finish_all(&mut self, now: Time) {
         let slots: Vec<usize> = self.connections.iter().map(|(slot, _)| slot).collect();
         for slot in slots {
-            if let Some(connection) = self.connections.get(slot) {
-                connection.finish(now);
-            }
-            self.mark_dirty(slot);
+            self.finish_silently(slot, now);
         }
     }
 

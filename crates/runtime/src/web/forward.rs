@@ -60,7 +60,7 @@ impl HttpServer<'_> {
         if self.web.forwarded >= MAX_CONCURRENT {
             let detail =
                 format!("this worker is already forwarding {MAX_CONCURRENT} requests; try again, or ask a master");
-            return self.respond(client, Response::error(ErrorCode::Busy, detail));
+            return self.respond_busy(client, detail);
         }
         self.web.forwarded += 1;
         let master = request.master.clone();

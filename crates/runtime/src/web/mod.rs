@@ -95,13 +95,7 @@ impl HttpServer<'_> {
         // A quarter of the connections is reserved for workers and peers.
         let limit = self.sockets.accept_gate.max_accepted - self.sockets.accept_gate.max_accepted / 4;
         if self.web.connections > limit {
-            self.respond(
-                link,
-                Response::error(
-                    ErrorCode::Busy,
-                    format!("this node has {limit} HTTP connections already; try again later"),
-                ),
-            );
+            self.respond_busy(link, format!("this node has {limit} HTTP connections already; try again later"));
         }
         Ok(())
     }
@@ -169,6 +163,11 @@ impl HttpServer<'_> {
     pub(crate) fn respond(&mut self, link: LinkId, response: Response) {
         let Some(slot) = self.sockets.connections.find(link) else { return };
         self.with_session(slot, |session, api, view, out| session.respond(api, view, response, out));
+    }
+
+    /// Refuses the request on `link`, because a limit is reached.
+    pub(crate) fn respond_busy(&mut self, link: LinkId, detail: impl Into<String>) {
+        self.respond(link, Response::error(ErrorCode::Busy, detail));
     }
 
     /// Writes a message from the core to an HTTP connection. `None` means that the core dropped the request.

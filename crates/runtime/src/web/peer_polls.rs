@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use mutirao_http::{NodeListing, NodeView, Response};
+use mutirao_http::{NodeListing, NodeView};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
+use mutirao_wire::Body;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorCode};
 
 use crate::event_loop::subjects::QueryRelay;
 
@@ -37,8 +37,7 @@ impl QueryRelay<'_> {
     pub(crate) fn start_peer_poll(&mut self, client: LinkId, poll: Box<NodeListing>) -> Option<u64> {
         let polls = &mut self.queries.peer_polls;
         if polls.open.len() >= MAX_PEER_POLLS {
-            let detail = "too many cluster-wide listings are in progress; try again later";
-            self.http().respond(client, Response::error(ErrorCode::Busy, detail));
+            self.http().respond_busy(client, "too many cluster-wide listings are in progress; try again later");
             return None;
         }
         polls.count += 1;

@@ -41,10 +41,7 @@ impl HttpServer<'_> {
             return true;
         }
         if self.web.polls.lookups >= MAX_CONCURRENT {
-            self.respond(
-                link,
-                Response::error(ErrorCode::Busy, "too many host names are being looked up; try again later"),
-            );
+            self.respond_busy(link, "too many host names are being looked up; try again later");
             return false;
         }
         self.web.polls.lookups += 1;

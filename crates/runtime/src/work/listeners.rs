@@ -3,11 +3,10 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// The state of a listening socket in `/proc/net/tcp`.
-const TCP_LISTEN: &str = "0A";
+use crate::host::open_ports::{TCP_LISTEN, parse_socket};
 
 /// Runs a health check, and accepts its result only if no process outside the instance listens at the address. That is
 /// tested both before and after the check, because another program may start listening just before it, or exit just
@@ -59,15 +58,9 @@ fn check_owner(address: SocketAddr, members: &[i32]) -> io::Result<()> {
 
 /// Parses a line of `/proc/net/tcp` into a listening socket's address and its symlink target in `/proc/ID/fd`.
 fn parse_listener(line: &str) -> Option<(SocketAddr, PathBuf)> {
-    let [_, local, _, TCP_LISTEN, _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..] else {
-        return None;
-    };
-    let (host, port) = local.split_once(':')?;
-    let words = (0..4).filter_map(|nth| u32::from_str_radix(host.get(nth * 8..nth * 8 + 8)?, 16).ok());
-    let bytes = Vec::from_iter(words.flat_map(u32::to_ne_bytes));
-    let ip = <[u8; 4]>::try_from(&*bytes).map(IpAddr::from).or(<[u8; 16]>::try_from(&*bytes).map(IpAddr::from)).ok()?;
-    let address = SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?);
-    Some((address, format!("socket:[{inode}]").into()))
+    let (ip, port, TCP_LISTEN) = parse_socket(line)? else { return None };
+    let inode = line.split_whitespace().nth(9)?;
+    Some((SocketAddr::new(ip.to_canonical(), port), format!("socket:[{inode}]").into()))
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -21,11 +21,11 @@ impl Report for MailboxSender {
     }
 
     fn progress(&self, progress: AttemptProgress) {
-        self.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Progress(Box::new(progress))));
+        self.notify_core(CoreInput::Progress(Box::new(progress)));
     }
 
     fn failure_cause(&self, run: RunId, cause: Cause) {
-        self.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::FailureCause(run, cause)));
+        self.notify_core(CoreInput::FailureCause(run, cause));
     }
 
     fn offers(&self, offers: Vec<ServiceOffer>) {

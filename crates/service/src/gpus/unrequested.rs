@@ -70,7 +70,7 @@ pub(super) fn record_use(cards: &[CardReading]) {
     }
     let runs = Vec::from_iter(alive(&WATCHED).iter().filter_map(Weak::upgrade));
     for run in runs {
-        let members = members_of(&run);
+        let members = run.tree().and_then(|tree| tree.upgrade()).map(|tree| tree.members()).unwrap_or_default();
         for card in cards {
             let mut computing =
                 card.processes.iter().filter(|it| it.memory.is_none_or(|bytes| bytes > SMALLEST_CONTEXT));
@@ -79,14 +79,4 @@ pub(super) fn record_use(cards: &[CardReading]) {
             }
         }
     }
-}
-
-#[cfg(unix)]
-fn members_of(run: &ActiveRun) -> Vec<i32> {
-    run.tree().and_then(|tree| tree.upgrade()).map(|tree| tree.members()).unwrap_or_default()
-}
-
-#[cfg(not(unix))]
-fn members_of(_run: &ActiveRun) -> Vec<i32> {
-    Vec::new()
 }

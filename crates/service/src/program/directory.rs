@@ -22,7 +22,7 @@ const MAX_BYTES: u64 = 64 * 1024;
 const MAX_NAMED: usize = 10;
 
 /// A directory, with its state at the last check.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ManifestDirectory {
     path: PathBuf,
     seen: SortedMap<PathBuf, WatchedManifest>,
@@ -64,13 +64,7 @@ pub(super) struct ManifestChanges {
 
 impl ManifestDirectory {
     pub(super) fn new(path: PathBuf) -> ManifestDirectory {
-        ManifestDirectory {
-            path,
-            seen: SortedMap::new(),
-            misnamed: SortedSet::new(),
-            unused: SortedSet::new(),
-            is_unreadable: false,
-        }
+        ManifestDirectory { path, ..ManifestDirectory::default() }
     }
 
     /// Checks the directory. If it cannot be read, the state does not change.

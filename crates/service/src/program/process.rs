@@ -93,17 +93,15 @@ impl ProgramProcess {
             let _ = exit_sender.send(waiter.wait());
             let _ = sender.send(ProgramEvent::Ended);
         })?;
-        let stderr = OutputTail::new(STDERR_TAIL_BYTES);
-        let started = Instant::now();
         Ok(ProgramProcess {
             tree,
             id,
             end,
             requests: Some(requests),
             events,
-            started,
+            started: Instant::now(),
             has_answered: false,
-            stderr,
+            stderr: OutputTail::new(STDERR_TAIL_BYTES),
             _module: module,
         })
     }

@@ -551,9 +551,7 @@ impl ProgramRunner {
         if let Some(at) = self.waiting.iter().position(|running| running.run.run == run)
             && let Some(running) = self.waiting.remove(at)
         {
-            return self
-                .runs
-                .finish(run, running.stop_failure(running.stop_reason().unwrap_or(RunStopReason::Stopped)).into());
+            return self.runs.finish(run, running.interruption().into());
         }
         let is_shared = self.manifest.concurrency > 1 || self.in_flight.len() > 1;
         let is_target =

@@ -37,6 +37,7 @@ pub(crate) use contents::link;
 pub(crate) use environment::CondaInstallation;
 pub use environment::JobCondaEnv;
 pub use eviction::CacheDisk;
+use mutirao_os::locked;
 use mutirao_process::sandbox::SandboxViolation;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::SetupSpec;
@@ -60,10 +61,6 @@ const VIOLATIONS_FILE: &str = "doubts.json";
 /// An upper bound on the granularity of file timestamps. Waiting this long after a setup ensures that any write by the
 /// first job changes a timestamp, and so can be detected.
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_millis(12);
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A worker's cache of setup directories.
 #[derive(Debug)]

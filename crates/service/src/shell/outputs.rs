@@ -66,8 +66,6 @@ impl<'a> OutputCollector<'a> {
     pub(super) fn since(started_at: Instant, context: &'a Context) -> OutputCollector<'a> {
         let kept = if context.attempt().is_some() { MAX_KEPT_BYTES } else { MAX_JSON_BYTES };
         let stream = |stream| (CapturedStream::new(stream, kept, context.0.workspace.clone()), Utf8Joiner::default());
-        let streams = [Stream::Out, Stream::Err].map(stream);
-        let next_report = started_at + PROGRESS_INTERVAL;
         OutputCollector {
             context,
             is_setup: false,
@@ -78,10 +76,10 @@ impl<'a> OutputCollector<'a> {
             denial: Denial::default(),
             watch: None,
             max_kept: kept,
-            streams,
+            streams: [Stream::Out, Stream::Err].map(stream),
             has_unreported: false,
             reported_gpus: 0,
-            next_report,
+            next_report: started_at + PROGRESS_INTERVAL,
         }
     }
 

@@ -14,12 +14,13 @@ mod inputs;
 
 use std::io::{self, BufReader, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_os::locked;
 use mutirao_process::cgroup::oom_kills;
 use mutirao_process::tree::{self, ProcessTree, TreeExit, spawn_small_thread};
 use mutirao_process::view::ViewError;
@@ -188,10 +189,6 @@ struct ResidentReply {
     failure: Option<(Cause, String)>,
     /// Whether the process has asked not to be reused.
     is_last: bool,
-}
-
-fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Encodes everything that two jobs must have in common to share a process. `setup` is the number of the setup's lease.

@@ -73,8 +73,7 @@ impl ShellService {
         let setup_layout = if spec.resident.is_some() { None } else { layout };
         let prepare = || self.prepare(access, setup, setup_layout, method, spec, context);
         let lease = context.0.charge_to_setup(prepare).inspect_err(blame_setup)?;
-        let lease =
-            lease.ok_or_else(|| context.0.stop_failure(context.0.stop_reason().unwrap_or(RunStopReason::Stopped)))?;
+        let lease = lease.ok_or_else(|| context.0.interruption())?;
         if let Some(resident) = &spec.resident {
             context.0.check_start()?;
             let start = |root: Option<&Path>| {
@@ -237,7 +236,7 @@ impl ShellService {
                     human_duration(max_setup_time(context.0.run.timeout))
                 )
             }
-            (None, None) => context.0.stop_failure(context.0.stop_reason().unwrap_or(RunStopReason::Stopped)).detail,
+            (None, None) => context.0.interruption().detail,
         };
         let mut result = outputs.result(status.filter(|status| !status.success()), &end);
         // The truncated part of a setup's output is not saved, so clients must not try to download it.

@@ -13,7 +13,7 @@ use std::time::UNIX_EPOCH;
 use mutirao_os::{create_dir, sync_dir};
 
 use super::{BackupLabel, read};
-use crate::disk::{if_found, remove};
+use crate::disk::{if_found, remove, unused_path};
 use crate::encryption::convert::{DIRECTORIES, SMALL_FILES};
 use crate::identity::IDENTITY;
 use crate::{DataDir, Keyring, SealKey, StateDir, StateError, revocations};
@@ -85,7 +85,7 @@ fn archive_state(dir: &Path) -> io::Result<Option<PathBuf>> {
         return Ok(None);
     }
     if dir.join(revocations::FILE).exists() {
-        let former = unused_path(&dir.join(FORMER), "");
+        let former = unused_path(|number| dir.join(FORMER).join(number.to_string()));
         create_dir(&former)?;
         for name in [IDENTITY, revocations::FILE] {
             let Some(bytes) = if_found(fs::read(dir.join(name)))? else { continue };
@@ -100,12 +100,7 @@ fn archive_state(dir: &Path) -> io::Result<Option<PathBuf>> {
 
 /// The path of a new directory for state that is replaced in `dir`.
 pub(crate) fn unused_archive_dir(dir: &Path) -> PathBuf {
-    unused_path(dir, "replaced-")
-}
-
-fn unused_path(dir: &Path, prefix: &str) -> PathBuf {
-    let mut names = (1..).map(|number| dir.join(format!("{prefix}{number}")));
-    names.find(|name| !name.exists()).expect("there is no end of numbers")
+    unused_path(|number| dir.join(format!("replaced-{number}")))
 }
 
 fn state_entries() -> impl Iterator<Item = &'static str> {

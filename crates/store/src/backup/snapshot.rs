@@ -47,11 +47,7 @@ impl BackupSnapshot {
     /// The system reports an error, or the end of a log is damaged. Nothing was changed.
     pub fn take(dir: &DataDir, address: SocketAddr, has_jobs: bool, now: Duration) -> io::Result<BackupSnapshot> {
         // Open the usage first, so that it counts no job which the job log shows as unfinished.
-        let mut logs = Vec::new();
-        if let Some(file) = if_found(File::open(dir.join(&usage_file())))? {
-            let bytes = file.metadata()?.len();
-            logs.push((usage_file(), file, bytes));
-        }
+        let mut logs = Vec::from_iter(if_found(open_sized(dir, &format!("{HISTORY}/{}", usage::FILE)))?);
         logs.extend(open_log::<JobsFormat>(dir, HEADER_BYTES)?);
         logs.extend(open_log::<GroupFormat>(dir, 0)?);
         logs.extend(open_log::<ValuesFormat>(dir, 0)?);
@@ -91,16 +87,18 @@ impl BackupSnapshot {
         others.extend(SMALL_FILES.into_iter().chain([IDENTITY]).map(str::to_owned));
         for name in others {
             // If the file has disappeared, the master has removed its job.
-            let Some(file) = if_found(File::open(self.dir.join(&name)))? else { continue };
-            let bytes = file.metadata()?.len();
+            let Some((name, file, bytes)) = if_found(open_sized(&self.dir, &name))? else { continue };
             writer.file(&name, file, bytes)?;
         }
         writer.finish()
     }
 }
 
-fn usage_file() -> String {
-    format!("{HISTORY}/{}", usage::FILE)
+/// Opens a file of the state. Returns it with its name and its current size.
+fn open_sized(dir: &DataDir, name: &str) -> io::Result<(String, File, u64)> {
+    let file = File::open(dir.join(name))?;
+    let bytes = file.metadata()?.len();
+    Ok((name.to_owned(), file, bytes))
 }
 
 /// Lists a subdirectory of the state directory as sorted relative paths. A missing directory counts as empty.
@@ -121,11 +119,7 @@ fn open_log<F: LogFormat>(dir: &DataDir, first: usize) -> io::Result<Vec<(String
     };
     for _ in 0..MAX_LIST_TRIES {
         let listed = list()?;
-        let open = |name: &String| {
-            let file = File::open(dir.join(name))?;
-            let bytes = file.metadata()?.len();
-            Ok((name.clone(), file, bytes))
-        };
+        let open = |name: &String| open_sized(dir, name);
         let Some(mut files) = if_found(listed.iter().map(open).collect::<io::Result<Vec<_>>>())? else { continue };
         if list()? != listed {
             continue;

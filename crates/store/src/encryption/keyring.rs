@@ -9,13 +9,14 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{RecvTimeoutError, bounded};
 use mutirao_auth::{Secret, SecretError, SecretKey, read_keys};
+use mutirao_os::locked;
 use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 
@@ -194,24 +195,24 @@ impl Keyring {
     }
 
     pub(crate) fn cipher(&self) -> Cipher {
-        lock(&self.shared).cipher.clone()
+        locked(&self.shared).cipher.clone()
     }
 
     pub fn content(&self) -> String {
-        lock(&self.shared).ring.content.clone()
+        locked(&self.shared).ring.content.clone()
     }
 
     pub(super) fn pending_conversion(&self) -> Option<ConversionTarget> {
-        lock(&self.shared).ring.moving
+        locked(&self.shared).ring.moving
     }
 
     pub(super) fn fingerprint(&self) -> String {
-        fingerprint(&lock(&self.shared).key)
+        fingerprint(&locked(&self.shared).key)
     }
 
     /// Encodes the keyring file.
     pub fn encode(&self) -> Vec<u8> {
-        let shared = lock(&self.shared);
+        let shared = locked(&self.shared);
         encode(shared.name, &shared.key, &shared.ring)
     }
 
@@ -222,7 +223,7 @@ impl Keyring {
 
     /// Stores a change atomically and durably.
     pub(crate) fn update(&self, change: impl FnOnce(&mut KeyringData)) -> io::Result<()> {
-        let mut shared = lock(&self.shared);
+        let mut shared = locked(&self.shared);
         let key = shared.key.clone();
         let mut ring = shared.ring.clone();
         change(&mut ring);
@@ -237,7 +238,7 @@ impl Keyring {
         let shared = Arc::clone(&self.shared);
         let mut failure = None;
         let mut apply = move |found: Result<SecretKey, String>| {
-            let mut shared = lock(&shared);
+            let mut shared = locked(&shared);
             let error = found.and_then(|key| shared.rotate(key)).err();
             if let Some(error) = error.as_ref().filter(|_| error != failure) {
                 log::warn!("seal: {error}; key {} stays in use", fingerprint(&shared.key));
@@ -294,10 +295,6 @@ impl KeyringState {
         log::info!("seal: switched to key {}; key {old} is not needed any more", fingerprint(&self.key));
         Ok(())
     }
-}
-
-fn lock(shared: &Mutex<KeyringState>) -> MutexGuard<'_, KeyringState> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn fingerprint(key: &SecretKey) -> String {

@@ -5,7 +5,8 @@
 use std::fmt::Write as _;
 
 use super::GROUP;
-use crate::log::disk::{FileDisk, LogDisk};
+use crate::log::append::Appender;
+use crate::log::disk::{DiskError, FileDisk, LogDisk};
 use crate::log::recover::{read_all, read_first, read_newest};
 use crate::log::{LogFormat, LogFrame};
 use crate::{DataDir, StateError};
@@ -26,6 +27,23 @@ pub(crate) fn encode_for_disk<F: LogFormat>(disk: &impl LogDisk, file: u32, batc
     } else {
         write(batch, body)
     }
+}
+
+/// Appends `body` as the log's next batch and syncs it. `fill` is as in [`Appender::append`].
+pub(crate) fn append<F: LogFormat>(log: &mut Appender<impl LogDisk>, body: &[u8], fill: u64) -> Result<(), DiskError> {
+    let mut frame = encode_for_disk::<F>(&log.disk, log.file, log.written.batch + 1, body);
+    log.append::<F>(&mut frame, fill)?;
+    log.sync()
+}
+
+/// Begins the log's next file, whose number is `file`, with `body` as its first batch.
+pub(crate) fn begin_file<F: LogFormat>(
+    log: &mut Appender<impl LogDisk>,
+    file: u32,
+    body: &[u8],
+) -> Result<(), DiskError> {
+    let batch = log.written.batch + 1;
+    log.begin_file(&encode_for_disk::<F>(&log.disk, file, batch, body), batch, "write")
 }
 
 /// Copies the newest file of the log `F` to another directory, without a torn tail.

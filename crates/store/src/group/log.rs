@@ -126,21 +126,15 @@ impl<D: LogDisk> GroupLogFile<D> {
     pub(super) fn rotate(&mut self) -> Result<(), DiskError> {
         let old = self.appender.file;
         let number = self.appender.next_file()?;
-        let batch = self.appender.written.batch + 1;
-        let frame = frame::encode_for_disk::<GroupFormat>(
-            &self.appender.disk,
-            number,
-            batch,
-            self.encode_state(number).as_bytes(),
-        );
-        self.appender.begin_file(&frame, batch, "write")?;
+        let state = self.encode_state(number);
+        frame::begin_file::<GroupFormat>(&mut self.appender, number, state.as_bytes())?;
         if old != 0 {
             // If the removal fails, the next start removes the file.
             let _: io::Result<()> = self.appender.disk.remove(old);
         }
         self.has_old_group = false;
         self.ends_with_empty_batch = false;
-        self.check_compaction_at = self.sizes.compact_threshold.max(2 * frame.len() as u64);
+        self.check_compaction_at = self.sizes.compact_threshold.max(2 * self.appender.written.end);
         self.pending.clear();
         Ok(())
     }
@@ -155,14 +149,7 @@ impl<D: LogDisk> GroupLogFile<D> {
 
     /// Appends the pending records as a frame and syncs it. Preallocates `fill` blank lines if the file must grow.
     fn append(&mut self, fill: u64) -> Result<(), DiskError> {
-        let mut frame = frame::encode_for_disk::<GroupFormat>(
-            &self.appender.disk,
-            self.appender.file,
-            self.appender.written.batch + 1,
-            self.pending.as_bytes(),
-        );
-        self.appender.append::<GroupFormat>(&mut frame, fill)?;
-        self.appender.sync()?;
+        frame::append::<GroupFormat>(&mut self.appender, self.pending.as_bytes(), fill)?;
         self.ends_with_empty_batch = self.pending.is_empty();
         self.pending.clear();
         Ok(())

@@ -129,8 +129,7 @@ impl GroupStore {
 /// Copies the stored group to the first unused `group.oldN`, and returns that path. The log may stay open, because a
 /// torn tail is truncated when the copy is read. An error leaves no copy behind.
 pub fn archive(dir: &DataDir) -> io::Result<PathBuf> {
-    let mut names = (1..).map(|number| dir.join(&format!("{GROUP}.old{number}")));
-    let archive = names.find(|name| !name.exists()).expect("the numbers are unlimited");
+    let archive = crate::disk::unused_path(|number| dir.join(&format!("{GROUP}.old{number}")));
     let copy = || {
         mutirao_os::create_dir(&archive)?;
         for entry in fs::read_dir(dir.join(GROUP))? {

@@ -71,20 +71,15 @@ pub(super) fn resume<D: LogDisk>(
     master: &ServerId,
     sizes: GroupLogSizes,
 ) -> Result<GroupLogFile<D>, StateError> {
-    let appender = Appender::open(disk, &scan.newest, &scan.leftovers, true)?;
-    let master = master.clone();
-    let state = scan.group.clone();
-    let check_compaction_at = sizes.compact_threshold;
-    let pending = String::new();
     let mut log = GroupLogFile {
-        appender,
+        appender: Appender::open(disk, &scan.newest, &scan.leftovers, true)?,
         sizes,
-        master,
-        state,
+        master: master.clone(),
+        state: scan.group.clone(),
         ends_with_empty_batch: false,
         has_old_group: false,
-        check_compaction_at,
-        pending,
+        check_compaction_at: sizes.compact_threshold,
+        pending: String::new(),
     };
     let begun = if log.appender.file == 0 { log.rotate() } else { log.append_empty_batch() };
     begun.map_err(|error| log.appender.startup_error(&error))?;

@@ -87,25 +87,16 @@ pub(super) fn read(dir: &DataDir) -> Result<Option<BootRecord>, StateError> {
     Err(StateError::Damaged { file, what })
 }
 
-/// Chooses the next boot number and stores it durably. `now` is in milliseconds since 1970. `has_newer` says whether a
-/// job that may still run has an option unknown to version 0.1, and is `None` if the jobs were not read.
-pub(super) fn advance(
-    dir: &DataDir,
-    before: Option<&BootRecord>,
-    has_newer: Option<bool>,
-    now: u64,
-) -> Result<BootRecord, StateError> {
-    advance_past(dir, before, has_newer, None, now)
-}
-
 /// Records that part of the job log is lost, so that job ids and attempt numbers skip ahead as after a restore.
 /// `highest` is the highest boot or attempt number in the rest of the log. Returns a boot number that no start uses.
 pub(super) fn skip_lost_numbers(dir: &DataDir, highest: u32, now: u64) -> Result<u32, StateError> {
-    Ok(advance_past(dir, read(dir)?.as_ref(), None, Some(highest), now)?.boot)
+    Ok(advance(dir, read(dir)?.as_ref(), None, Some(highest), now)?.boot)
 }
 
-/// Like [`advance`]. `lost_after` is the highest number that is known to be used, if later records are lost.
-fn advance_past(
+/// Chooses the next boot number and stores it durably. `now` is in milliseconds since 1970. `has_newer` says whether a
+/// job that may still run has an option unknown to version 0.1, and is `None` if the jobs were not read.
+/// `lost_after` is the highest number that is known to be used, if later records are lost.
+pub(super) fn advance(
     dir: &DataDir,
     before: Option<&BootRecord>,
     has_newer: Option<bool>,
@@ -234,7 +225,7 @@ mod tests {
 
     fn start(path: &Path, now: u64) -> BootRecord {
         let dir = DataDir::plain(path);
-        advance(&dir, read(&dir).unwrap().as_ref(), None, now).unwrap()
+        advance(&dir, read(&dir).unwrap().as_ref(), None, None, now).unwrap()
     }
 
     fn copy(from: &Path, to: &Path) {

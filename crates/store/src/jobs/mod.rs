@@ -152,7 +152,7 @@ impl JobStore {
         let now = writer::now();
         let last = boot::read(dir)?;
         let count_start = |highest, has_newer| -> Result<(DowngradeBarrier, RestoreHistory), StateError> {
-            let start = boot::advance(dir, last.as_ref(), has_newer, now)?;
+            let start = boot::advance(dir, last.as_ref(), has_newer, None, now)?;
             let restore_history = RestoreHistory {
                 restored: start.restored,
                 before_salvage: start.before_salvage,
@@ -164,11 +164,8 @@ impl JobStore {
         if durability == Durability::Memory {
             let left_alone = describe_unused_log(dir, master, now);
             let (barrier, restore_history) = count_start(None, None)?;
-            let jobs = Vec::new();
-            let bytes = 0;
-            let segments = 0;
-            let recovered =
-                Recovered { boot: barrier.start.boot, jobs, rolled_back: None, left_alone, bytes, segments };
+            let boot = barrier.start.boot;
+            let recovered = Recovered { boot, jobs: Vec::new(), rolled_back: None, left_alone, bytes: 0, segments: 0 };
             return Ok((JobStore { log: None, barrier, restore_history }, recovered));
         }
         let disk = FileDisk::new(dir, JOBS)?;

@@ -199,21 +199,17 @@ pub(super) fn resume<D: LogDisk>(
     now: u64,
 ) -> Result<JobLog<D>, StateError> {
     let appender = Appender::open(disk, &scan.newest, &scan.leftovers, fsync)?;
-    let JobLogScan { index, older: older_segments, oldest, .. } = scan;
-    let undo = Vec::new();
-    let frame = Vec::new();
-    let master = master.clone();
     let mut log = JobLog {
         appender,
         sizes,
-        master,
-        index,
-        older_segments,
-        oldest,
+        master: master.clone(),
+        index: scan.index,
+        older_segments: scan.older,
+        oldest: scan.oldest,
         compaction_offset: None,
-        undo,
+        undo: Vec::new(),
         undo_before: 0,
-        frame,
+        frame: Vec::new(),
     };
     let begun = log.finalise_failure().and_then(|()| log.append_empty_batch(now));
     begun.map_err(|error| log.appender.startup_error(&error))?;

@@ -21,10 +21,10 @@ mod tests;
 pub(crate) mod tracker;
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mutirao_files::link::{LinkAnswer, LinkRequest};
 use mutirao_files::{Object, ObjectHasher};
+use mutirao_os::locked;
 
 use crate::SharedFiles;
 
@@ -42,10 +42,6 @@ fn digest_of(objects: impl Iterator<Item = Object>) -> String {
         hasher.update(&object.size.to_be_bytes());
     }
     hasher.finish().to_string()
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl SharedFiles {

@@ -65,23 +65,18 @@ impl Transfers<'_> {
     /// Starts the thread that saves a run's checkpoints, if the run uses them.
     pub(super) fn start_checkpoint_saver(&mut self, run: RunId) {
         let Some(entry) = self.files.runs.get_mut(&run) else { return };
-        let Some(checkpoint) = entry.workspace.checkpoint.clone() else {
-            return;
-        };
+        let Some(checkpoint) = entry.workspace.checkpoint.clone() else { return };
         let (running, ended) = bounded(0);
         let (copying, copied) = bounded(0);
         let (failure, saved) = bounded(1);
         entry.saving = Some(SaverHandle { running, copied, saved });
-        let run_files = Arc::clone(&entry.run_files);
-        let scratch = self.files.scratch.clone();
-        let earlier = entry.workspace.unsaved_outputs.get().cloned();
         let saver = CheckpointUploader {
             datasets: entry.workspace.datasets.get().cloned().unwrap_or_default(),
-            run_files,
+            run_files: Arc::clone(&entry.run_files),
             checkpoint,
-            earlier,
+            earlier: entry.workspace.unsaved_outputs.get().cloned(),
             notes: CheckpointNotes::default(),
-            scratch,
+            scratch: self.files.scratch.clone(),
             ended,
             count: 0,
             saved: CheckpointSnapshot::default(),

@@ -163,7 +163,7 @@ impl RunFiles {
             _ => return failure(error),
         };
         self.shared.mailbox.report_cause(self.run, cause);
-        Outcome::Failed { detail: format!("{words}: {error}"), result: None, retry: true }
+        Failure::broken(format!("{words}: {error}")).into()
     }
 }
 
@@ -314,11 +314,7 @@ impl Transfers<'_> {
                 {
                     let _ = run_files.stop.recv_timeout(EXHAUSTION_DELAY);
                     run_files.shared.mailbox.report_cause(id, Cause::HandedBack);
-                    return Outcome::Failed {
-                        detail: limits::explain_exhaustion(&exhausted),
-                        result: None,
-                        retry: true,
-                    };
+                    return Failure::broken(limits::explain_exhaustion(&exhausted)).into();
                 }
                 if error.kind() == ErrorKind::StorageFull && run_files.instructions.pass.is_none() {
                     let _ = run_files.stop.recv_timeout(DISK_FULL_DELAY);

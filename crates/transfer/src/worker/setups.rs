@@ -2,7 +2,7 @@
 //! that job's checkpoint.
 
 use std::path::PathBuf;
-use std::{fs, io, iter};
+use std::{fs, io};
 
 use mutirao_files::after::TakePattern;
 use mutirao_files::{Tree, TreeNode, TreePath, refused};
@@ -50,9 +50,7 @@ fn select_tree(setup: &SetupSpec, all: &Tree, common: &Tree, datasets: &[TreePat
     if let Some(paths) = &setup.inputs {
         for path in paths {
             // `node submit` may strip leading components from an input's path, so try each suffix.
-            let mut suffixes = iter::successors(TreePath::parse(path), |suffix| {
-                (suffix.depth() > 1).then(|| suffix.relative_to(&suffix.first()))
-            });
+            let mut suffixes = TreePath::parse(path).into_iter().flat_map(|path| path.suffixes());
             match suffixes.find(|suffix| all.get(suffix).is_some()) {
                 None if datasets.iter().any(|dataset| super::datasets::overlaps(dataset, path)) => {}
                 None if setup.once => {

@@ -34,7 +34,6 @@ pub struct TlsStream<S: Read + Write> {
 
 impl<S: Read + Write> TlsStream<S> {
     pub(super) fn new(socket: S, tls: Connection) -> TlsStream<S> {
-        let explain = super::errors::explain_for_node;
         TlsStream {
             socket,
             tls,
@@ -43,7 +42,7 @@ impl<S: Read + Write> TlsStream<S> {
             may_have_input: true,
             has_written: false,
             is_truncated: false,
-            explain,
+            explain: super::errors::explain_for_node,
         }
     }
 

@@ -186,14 +186,14 @@ impl TaskLoadArgs {
             let master = Master::new().port(0).ephemeral().name(&name).with(|Setup { config, protocols, .. }| {
                 config.load = LoadConfig { capacity: 10, release: 4, cpu_threshold: Permille::new(0), ..config.load };
                 config.peers = masters.clone();
-                protocols.set_course_peers(masters.clone());
+                protocols.course.course_addresses = masters.clone();
             });
             let master = master.start()?;
             masters.push(Address::of(master.address()));
             for number in 1..=2 {
                 let worker = Worker::new().ephemeral().name(format!("{name}_worker_{number:02}")).slots(1);
                 let worker = worker.master(master.address()).service(SumRange(work));
-                nodes.push(worker.with(|it| it.protocols.set_course_peers(masters.clone())).start()?);
+                nodes.push(worker.with(|it| it.protocols.course.course_addresses = masters.clone()).start()?);
             }
             nodes.push(master);
         }

@@ -38,10 +38,11 @@ mod usage;
 mod violation_log;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 use std::{fs, io, thread};
 
+use mutirao_os::locked;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpgid, getpid, getrlimit, getsid, kill_process_group, setrlimit,
 };
@@ -176,10 +177,6 @@ impl Drop for ActiveSandbox {
             let _: io::Result<()> = fs::remove_dir_all(dir);
         }
     }
-}
-
-fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Detaches the broker from the current command and removes its private mounts, so that paths refer to the host's files

@@ -53,7 +53,7 @@ impl GuestThrottle {
         // their slots again at once.
         let free = rules.free_cores;
         if free != free_before {
-            mailbox.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::FreeCores(free)));
+            mailbox.notify_core(CoreInput::FreeCores(free));
         }
         rules.starved().for_each(|run| mailbox.progress(starvation_report(guests[&run].0.clone())));
         self.rules = rules;

@@ -13,7 +13,7 @@ use std::{env, io, thread};
 
 use mutirao_conventions::time_limits::max_setup_time;
 use mutirao_process::sandbox::{SandboxPolicy, SandboxViolation};
-use mutirao_process::tree::{self, ProcessTree, TreeExit, TreeOptions};
+use mutirao_process::tree::{self, TreeExit, TreeOptions};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::{BUNDLE, PYTHON_VERSION_FILE};
@@ -28,7 +28,6 @@ use super::{
     PreparedCommand, SandboxDirs, ShellService, build_run_command, command_of, datasets, denial, describe_exit,
     exceeded_guest_limit, tree_options,
 };
-use crate::active_run::RunStopReason;
 use crate::output::OutputTail;
 use crate::setup::{CondaInstallation, JobCondaEnv, POLL_INTERVAL, SetupAccess, SetupCache, SetupJobFiles, SetupLease};
 use crate::{Context, Failure, LocalDataset};
@@ -96,8 +95,7 @@ impl ShellService {
         };
         let try_command = || self.prepare_command(build_run_command(spec, context)?, method, spec, context);
         let lease = context.0.charge_to_setup(|| self.ensure_installed(access, environment, try_command, context))?;
-        let lease =
-            lease.ok_or_else(|| context.0.stop_failure(context.0.stop_reason().unwrap_or(RunStopReason::Stopped)))?;
+        let lease = lease.ok_or_else(|| context.0.interruption())?;
         lease.touch();
         let products = lease.products.clone().expect("the installation has succeeded");
         environment.installed.get_or_init(|| CondaInstallation {
@@ -316,11 +314,7 @@ impl CondaInstaller {
         let (stdout, stdout_writer) = tree::pipe()?;
         let (stderr, stderr_writer) = tree::pipe()?;
         let streams = [None, Some(stdout_writer.into()), Some(stderr_writer.into())];
-        #[cfg(unix)]
-        let (tree, waiter) =
-            ProcessTree::spawn_in(self.prepared.sandbox(), &self.prepared.command, streams, self.options)?;
-        #[cfg(windows)]
-        let (tree, waiter) = ProcessTree::spawn(&self.prepared.command, streams, self.options)?;
+        let (tree, waiter) = self.prepared.spawn(streams, self.options)?;
         self.is_disk_full = false;
         waiter.communicate(None, [stdout, stderr], |output| {
             if let Some((_, bytes)) = output {
