@@ -10,8 +10,8 @@
 
 mod scan;
 
+use std::borrow::Cow;
 use std::mem;
-use std::ops::Deref;
 
 use memchr::memchr;
 use scan::{ScanStep, Scanner};
@@ -45,32 +45,8 @@ pub enum Framed<'a> {
     TooSlow,
 }
 
-/// The bytes of a line.
-#[derive(Debug)]
-pub enum LineBytes<'a> {
-    /// The whole line is in the input.
-    Borrowed(&'a [u8]),
-    /// The line arrived in pieces, which were joined.
-    Joined(Vec<u8>),
-}
-
-impl Deref for LineBytes<'_> {
-    type Target = [u8];
-    fn deref(&self) -> &[u8] {
-        match self {
-            LineBytes::Borrowed(line) => line,
-            LineBytes::Joined(line) => line,
-        }
-    }
-}
-
-impl PartialEq for LineBytes<'_> {
-    fn eq(&self, other: &Self) -> bool {
-        **self == **other
-    }
-}
-
-impl Eq for LineBytes<'_> {}
+/// The bytes of a line: borrowed if the whole line is in the input, owned if it arrived in pieces that were joined.
+pub type LineBytes<'a> = Cow<'a, [u8]>;
 
 /// Whether a byte is JSON white space.
 #[inline]
@@ -132,7 +108,7 @@ impl LineFramer {
             {
                 let line = &input[..end];
                 *input = &input[end + 1..];
-                return Some(Framed::Unscanned(LineBytes::Borrowed(line)));
+                return Some(Framed::Unscanned(Cow::Borrowed(line)));
             }
         }
         self.next_partial(input, now)
@@ -167,7 +143,7 @@ impl LineFramer {
     /// before [`LineFramer::next`] returned the line.
     pub fn rescan<'a>(&mut self, line: LineBytes<'a>, from: &'a [u8], input: &mut &'a [u8]) {
         self.scan = Scanner::RESCAN;
-        if let LineBytes::Joined(mut bytes) = line {
+        if let Cow::Owned(mut bytes) = line {
             let chunk_len = from.len() - input.len() - 1;
             bytes.truncate(bytes.len() - chunk_len);
             for byte in &bytes {
@@ -255,7 +231,7 @@ impl LineFramer {
     fn end(&mut self) -> Option<LineBytes<'static>> {
         let is_line = self.scan.end();
         let tail = mem::take(&mut self.tail);
-        (is_line && !tail.is_empty()).then_some(LineBytes::Joined(tail))
+        (is_line && !tail.is_empty()).then_some(Cow::Owned(tail))
     }
 
     /// Whether the line would be too long with `chunk`. The limit does not count the `\n` or one `\r` before it, so one
@@ -269,10 +245,10 @@ impl LineFramer {
     /// Returns the unfinished line with `chunk` appended.
     fn take<'a>(&mut self, chunk: &'a [u8]) -> LineBytes<'a> {
         if self.tail.is_empty() {
-            return LineBytes::Borrowed(chunk);
+            return Cow::Borrowed(chunk);
         }
         self.tail.extend_from_slice(chunk);
-        LineBytes::Joined(mem::take(&mut self.tail))
+        Cow::Owned(mem::take(&mut self.tail))
     }
 }
 #[cfg(test)]
@@ -287,7 +263,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     fn line(text: &[u8]) -> Option<Framed<'_>> {
-        Some(Framed::Line(LineBytes::Borrowed(text)))
+        Some(Framed::Line(Cow::Borrowed(text)))
     }
 
     /// Returns the next line. Like a real caller, it rescans lines that are not valid JSON.
@@ -341,7 +317,7 @@ mod tests {
     fn an_ordinary_line_is_returned_unscanned() {
         let mut lines = LineFramer::new();
         let mut input: &[u8] = b"{\"a\":1}{\"b\":2}\n";
-        assert!(matches!(lines.next(&mut input, Time::ZERO), Some(Framed::Unscanned(LineBytes::Borrowed(_)))));
+        assert!(matches!(lines.next(&mut input, Time::ZERO), Some(Framed::Unscanned(Cow::Borrowed(_)))));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! Each item names the entry that it describes. If an entry has no item, [`for_display`] parses its text instead.
 
 use crate::cause::ExtraKeys;
-use crate::declaration::declare::{FieldValue, MAX_TEXT_BYTES, MessageText, Sparse, declare, maybe};
+use crate::declaration::declare::{MAX_TEXT_BYTES, MessageText, Sparse, declare, maybe, sized};
 use crate::declaration::parts::JsonParts;
 use crate::message_text::for_display;
 use crate::needs::WorkerResources;
@@ -79,6 +79,8 @@ impl From<String> for EventDetail {
     }
 }
 
+sized!(Facts);
+
 impl Facts {
     /// Facts that name the lender.
     pub fn lent_by(lender: &str) -> Facts {
@@ -98,11 +100,6 @@ impl Facts {
     /// Pairs these facts with their sentence.
     pub fn with_text(self, text: String) -> EventDetail {
         EventDetail { text, facts: Box::new(self) }
-    }
-
-    /// The encoded size in a JSON list, including the comma.
-    pub fn size(&self) -> usize {
-        self.json_bytes().len() + 1
     }
 
     /// Collects the `FACTS` from all pages of an answer, given one line per page. An invalid list is ignored.
@@ -176,6 +173,7 @@ mod tests {
     use super::*;
     use crate::cause::{Cause, CauseCodes};
     use crate::declaration::declare::Declared;
+    use crate::declaration::declare::FieldValue;
     use crate::{HistoryAnswer, MAX_LINE_BYTES, Message, decode, encode};
 
     fn entry(state: &str, detail: &str) -> HistoryEntry {

@@ -49,7 +49,7 @@ impl Gossip {
         }
         let before = self.members.get(&rumor.server_id).cloned();
         let is_newer = |profile: &Arc<Profile>| before.as_ref().is_none_or(|it| profile.version > it.profile.version);
-        let profile = rumor.profile.clone().filter(|it| is_newer(it) && rumor.encoded_len() <= MAX_RUMOR_BYTES);
+        let profile = rumor.profile.clone().filter(|it| is_newer(it) && rumor.size() <= MAX_RUMOR_BYTES);
         let mut member = match (&before, &profile) {
             (Some(known), _) => GossipMember::clone(known),
             (None, Some(profile)) if rumor.state.is_live() && self.members.iter().len() < MAX_MEMBERS => {
@@ -172,9 +172,7 @@ impl Gossip {
         let mut own = GossipMember { profile: Arc::new(profile), ..GossipMember::clone(&self.own) };
         // Drop entries from the profile's `servers` list until the rumor fits in `MAX_RUMOR_BYTES`. Leave a margin,
         // because the load and the version may need more digits later.
-        while *own.profile != *old
-            && own.rumor(true).encoded_len() > MAX_RUMOR_BYTES - 512
-            && !own.profile.servers.is_empty()
+        while *own.profile != *old && own.rumor(true).size() > MAX_RUMOR_BYTES - 512 && !own.profile.servers.is_empty()
         {
             Arc::make_mut(&mut own.profile).servers.pop();
         }

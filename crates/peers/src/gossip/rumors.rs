@@ -67,7 +67,7 @@ impl Gossip {
     pub fn spread_value(&mut self, note: ValueNote, now: Time) {
         self.advance(now);
         self.rumors.waiting.retain(|it| !matches!(&it.update, GossipUpdate::Value(old) if old.key == note.key));
-        self.enqueue(note.encoded_len(), GossipUpdate::Value(note));
+        self.enqueue(note.size(), GossipUpdate::Value(note));
     }
 
     /// Announces a value to several members immediately, so that they can fetch it before this node might die.
@@ -87,10 +87,10 @@ impl Gossip {
         });
         // If the rumor does not fit in a packet, send it without the profile. Other members then see a different
         // digest, and fetch the profile over TCP.
-        if rumor.encoded_len() > PAYLOAD_BYTES {
+        if rumor.size() > PAYLOAD_BYTES {
             rumor.profile = None;
         }
-        self.enqueue(rumor.encoded_len(), GossipUpdate::Member(rumor));
+        self.enqueue(rumor.size(), GossipUpdate::Member(rumor));
     }
 
     fn enqueue(&mut self, bytes: usize, update: GossipUpdate) {

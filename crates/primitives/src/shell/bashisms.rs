@@ -2,7 +2,7 @@
 //! syntax or skips the command, and may still exit with code 0.
 
 use super::Shell;
-use super::syntax::{ShellLexer, SyntaxContext, begins_word, is_name_char};
+use super::syntax::{ShellLexer, SyntaxContext, begins_word, first_name, is_name_char};
 
 const OPERATORS: [&str; 7] = ["&>", "|&", "<<<", "<(", ">(", "$'", "$["];
 
@@ -54,10 +54,6 @@ pub fn bashisms(line: &str) -> Vec<String> {
         lexer.advance();
     }
     found
-}
-
-fn first_name(text: &str) -> &str {
-    text.split(|ch| !is_name_char(ch)).next().unwrap_or_default()
 }
 
 /// The bash-only variable at the start of `rest`, unless the preceding text, `before`, assigns a value to it.

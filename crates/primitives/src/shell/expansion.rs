@@ -1,6 +1,6 @@
 //! Guesses the paths that a shell script builds from variables. Nothing is run, and the result may be wrong.
 
-use super::is_name_char;
+use super::syntax::first_name;
 
 /// Maximum length of a result of [`expanded`], in bytes, so that repeated assignments cannot exhaust memory.
 const MAX_BYTES: usize = 4096;
@@ -18,7 +18,7 @@ pub fn expanded(word: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String
     let mut rest = word.as_str();
     let mut result = String::new();
     while let Some((before, after)) = rest.split_once('$') {
-        let name = after.trim_start_matches('{').split(|ch| !is_name_char(ch)).next().unwrap_or_default();
+        let name = first_name(after.trim_start_matches('{'));
         result += before;
         result += &value_of(name).unwrap_or_default();
         if result.len() > MAX_BYTES {

@@ -197,6 +197,11 @@ pub fn is_name_char(ch: char) -> bool {
     ch.is_ascii_alphanumeric() || ch == '_'
 }
 
+/// The start of `text`, up to the first character that the name of a variable may not contain.
+pub(super) fn first_name(text: &str) -> &str {
+    text.split(|ch| !is_name_char(ch)).next().unwrap_or_default()
+}
+
 fn is_in_variable(before: &str) -> bool {
     before.rsplit_once("${").is_some_and(|(_, inside)| !inside.contains('}'))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::Shell;
 use super::search::mentions_program;
 use super::split::{QUOTES, split};
-use super::syntax::{ShellLexer, SyntaxContext, is_name_char};
+use super::syntax::{ShellLexer, SyntaxContext, first_name, is_name_char};
 
 /// How a line uses a variable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,7 @@ fn list_contains(list: &str, word: &str) -> bool {
 }
 
 fn leading_name(text: &str) -> &str {
-    let name = text.split(|ch| !is_name_char(ch)).next().unwrap_or_default();
+    let name = first_name(text);
     if name.starts_with(|first: char| first.is_ascii_digit()) { "" } else { name }
 }
 

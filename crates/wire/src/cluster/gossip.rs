@@ -5,8 +5,10 @@
 
 use std::sync::Arc;
 
-use crate::declaration::declare::{Declared, FieldValue, Flat, MoreFlag, NodeName, PagedList, Sparse, declare, words};
-use crate::declaration::parts::{JsonParts, string};
+use crate::declaration::declare::{
+    Declared, FieldValue, Flat, MoreFlag, NodeName, PagedList, Sparse, declare, sized, words,
+};
+use crate::declaration::parts::JsonParts;
 use crate::declaration::schema::Schema;
 use crate::{Address, LoadReport, ServerId, ServiceName};
 
@@ -17,19 +19,6 @@ pub const MAX_PACKET_BYTES: usize = 1350;
 /// A 64-bit value, written as 16 hexadecimal digits because JSON numbers are only exact to 53 bits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Bits(pub u64);
-
-impl FieldValue for Bits {
-    const FORM: &'static str = "16 hexadecimal digits";
-    const SCHEMA: Schema = Schema::Text("^[0-9a-f]{16}$", "9e3779b97f4a7c15");
-
-    fn read_json(json: &str) -> Option<Bits> {
-        u64::from_str_radix(&string(json).filter(|digits| digits.len() == 16)?, 16).ok().map(Bits)
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(format!("\"{:016x}\"", self.0).as_bytes());
-    }
-}
 
 impl<T: FieldValue> FieldValue for Arc<T> {
     const FORM: &'static str = T::FORM;
@@ -216,24 +205,4 @@ impl Packet {
     }
 }
 
-impl Rumor {
-    /// The encoded size in a JSON list, including the comma.
-    #[doc(hidden)]
-    pub fn encoded_len(&self) -> usize {
-        list_item_len(self)
-    }
-}
-
-impl ValueNote {
-    /// The encoded size in a JSON list, including the comma.
-    #[doc(hidden)]
-    pub fn encoded_len(&self) -> usize {
-        list_item_len(self)
-    }
-}
-
-fn list_item_len(item: &impl FieldValue) -> usize {
-    let mut out = Vec::with_capacity(512);
-    item.write_json(&mut out);
-    out.len() + ",".len()
-}
+sized!(Rumor, ValueNote);

@@ -15,9 +15,8 @@ pub use crate::MAX_VALUE_BYTES;
 use crate::ServerId;
 use crate::declaration::codecs::{IdString, InRange, UpTo, ms};
 use crate::declaration::declare::{FieldValue, MoreFlag, PagedList, Sparse, codec, declare, maybe};
-use crate::declaration::parts::{FieldError, string};
+use crate::declaration::parts::FieldError;
 use crate::declaration::schema::{Schema, field};
-use crate::encode::push_text;
 
 /// The maximum time to live: 365 days.
 pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -82,19 +81,6 @@ impl Version {
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}-{}", self.clock, self.node.as_str())
-    }
-}
-
-impl FieldValue for Version {
-    const FORM: &'static str = "the VERSION of a shared value";
-    const SCHEMA: Schema = Schema::Text("^[0-9a-f]{16}-.+$", "019b54321f000000-example");
-
-    fn read_json(json: &str) -> Option<Version> {
-        Version::parse(&string(json)?)
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        push_text(out, &self.to_string());
     }
 }
 

@@ -150,7 +150,6 @@ codec! {
             let name: Result<Option<String>, FieldError> = NodeName::read(parts, key);
             Ok(name.ok().flatten().unwrap_or_default())
         }
-        write(name, key, object) { object.text(key, name) }
     }
 
     /// A worker's `SLOTS`. Also writes `WAIT`, which lets the master defer its answer until there is work.
@@ -162,7 +161,6 @@ codec! {
     /// A list of addresses. Reading skips invalid items and those beyond [`MAX_FAILOVER`].
     FailoverList for Vec<Address> {
         read(parts, key) { Ok(valid_items(parts.value(key)?, MAX_FAILOVER, Address::read_json)) }
-        write(addresses, key, object) { object.each(key, addresses, Address::write_json) }
     }
 
     /// `DIRECTION` of a loan: `OUT` is `true`, `IN` is `false`.
@@ -289,7 +287,6 @@ codec! {
             let max = if parts.has_mode(ParseMode::Stored) { u64::MAX } else { MAX_TERM };
             parts.read_value(key, Epoch::FORM, |json| epoch(json, max))?.ok_or_else(|| parts.missing(key, Epoch::FORM))
         }
-        write(epoch, key, object) { PlainCodec::write(epoch, key, object) }
     }
 }
 
@@ -342,14 +339,12 @@ codec! {
     AfterEntry for Option<String> {
         schema(Schema::Optional(&Schema::TEXT))
         read(parts, key) { parts.maybe_text(key, "a string, the `KEY` of an entry", |text| Some(text.into_owned())) }
-        write(text, key, object) { object.maybe(key, text.as_deref()) }
     }
 
     /// `AFTER`, the paging cursor for listing leases: the `NAME` of the last lease on the previous page.
     AfterLease for Option<String> {
         schema(Schema::Optional(&Schema::TEXT))
         read(parts, key) { parts.maybe_text(key, "a string, the `NAME` of a lease", |text| Some(text.into_owned())) }
-        write(text, key, object) { object.maybe(key, text.as_deref()) }
     }
 }
 
@@ -408,14 +403,12 @@ codec! {
     ServiceField for ServiceName {
         schema(Schema::Text(r"^[A-Za-z0-9_-]{1,64}(\.[A-Za-z0-9_-]{1,64})?$", "sleep"))
         read(parts, _) { service_and_method(parts).map(|(service, _)| service) }
-        write(name, key, object) { object.text(key, name.as_str()) }
     }
 
     /// `METHOD` of a job or call. Default `run`.
     MethodField for ServiceName {
         schema(Schema::Optional(&ServiceName::SCHEMA))
         read(parts, _) { service_and_method(parts).map(|(_, method)| method) }
-        write(name, key, object) { object.text(key, name.as_str()) }
     }
 
     /// The `LIST` flag of a `JOBS` request. Omitted if false, and implied by any filter.
@@ -440,7 +433,6 @@ codec! {
             let wait = parts.flag_or_false("WAIT")?.then_some(MAX_WAIT);
             Ok(parts.maybe_number(key, 0..=ms(MAX_WAIT))?.or(wait))
         }
-        write(wait, key, object) { object.maybe_millis(key, *wait) }
     }
 
     /// `DIALECTS` plus some capability flags. `HelloAnswer` is part of the public API and has no fields for the flags,
@@ -561,6 +553,5 @@ codec! {
             };
             items.into_iter().map(|json| LoanId::read_json(json).ok_or_else(|| wrong(json))).collect()
         }
-        write(loans, key, object) { object.each(key, loans, LoanId::write_json) }
     }
 }

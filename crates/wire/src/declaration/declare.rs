@@ -110,7 +110,7 @@ macro_rules! declare {
     (@codec) => { $crate::declaration::declare::PlainCodec };
     (@codec $codec:ty) => { $codec };
     (@field $key:literal, $type:ty, [$($codec:ty)?], $($doc:literal)*) => {
-        field($key, <$crate::declaration::declare::declare!(@codec $($codec)?) as Codec<$type>>::SCHEMA, concat!($($doc),*))
+        field($key, <declare!(@codec $($codec)?) as Codec<$type>>::SCHEMA, concat!($($doc),*))
     };
     ($(
         $(#[$meta:meta])*
@@ -152,22 +152,18 @@ macro_rules! declare {
             impl Declared for $name {
                 const KEYS: &'static [&'static str] = &[$($key, $($also,)*)+];
                 const FIELDS: &'static [FieldSchema] =
-                    &[$( $crate::declaration::declare::declare!(@field $key, $type, [$($codec)?], $($doc)*) ),+];
+                    &[$( declare!(@field $key, $type, [$($codec)?], $($doc)*) ),+];
 
                 fn read(parts: &JsonParts<'_>) -> Result<$name, FieldError> {
                     Ok($name {
-                        $( $field: <$crate::declaration::declare::declare!(@codec $($codec)?) as Codec<$type>>::read(
-                            parts, $key,
-                        )? ),+
+                        $( $field: <declare!(@codec $($codec)?) as Codec<$type>>::read(parts, $key)? ),+
                     })
                 }
 
                 #[inline]
                 fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
                     $(
-                        let object = <$crate::declaration::declare::declare!(@codec $($codec)?) as Codec<$type>>::write(
-                            &self.$field, $key, object,
-                        );
+                        let object = <declare!(@codec $($codec)?) as Codec<$type>>::write(&self.$field, $key, object);
                     )+
                     object
                 }
@@ -230,9 +226,7 @@ macro_rules! declare {
                         $( $word $(| $other)? => $name::$variant
                             $((<$type as Declared>::read(parts)?))?
                             $({ $(
-                                $field: <$crate::declaration::declare::declare!(@codec $($codec)?) as Codec<$field_type>>::read(
-                                    parts, $key,
-                                )?
+                                $field: <declare!(@codec $($codec)?) as Codec<$field_type>>::read(parts, $key)?
                             ),+ })?, )+
                         _ => return Ok(None),
                     }))
@@ -243,9 +237,7 @@ macro_rules! declare {
                         $( $name::$variant $(($inner))? $({ $($field),+ })? => {
                             $( let object = Declared::write($inner, object); )?
                             $($(
-                                let object = <$crate::declaration::declare::declare!(@codec $($codec)?) as Codec<$field_type>>::write(
-                                    $field, $key, object,
-                                );
+                                let object = <declare!(@codec $($codec)?) as Codec<$field_type>>::write($field, $key, object);
                             )+)?
                             object
                         } ),+
@@ -259,7 +251,7 @@ macro_rules! declare {
                     field($word, Schema::Flat(&[
                         field($by, Schema::Either(&[Schema::Word($word), $(Schema::Word($other))?]), ""),
                         $( field("", Schema::Flat(<$type as Declared>::FIELDS), ""), )?
-                        $($( $crate::declaration::declare::declare!(@field $key, $field_type, [$($codec)?], $($field_doc)*) ),+)?
+                        $($( declare!(@field $key, $field_type, [$($codec)?], $($field_doc)*) ),+)?
                     ]), concat!($($doc),*))
                 ),+]), "")];
 
@@ -288,37 +280,37 @@ pub(crate) use declare;
 /// is the field that holds the enum.
 macro_rules! headed {
     ($($name:ident { $head:ident = $key:literal as $codec:ty, $choice:ident: $type:ty } with $keys:expr;)+) => {$(
-        impl $crate::declaration::declare::Declared for $name {
-            const KEYS: &'static [&'static str] = <$type as $crate::declaration::declare::TaggedEnum>::KEYS;
-            const FIELDS: &'static [$crate::declaration::schema::FieldSchema] = {
-                use $crate::declaration::declare::{Declared, schema_of};
-                use $crate::declaration::schema::{Schema, field};
-                &[
+        const _: () = {
+            use $crate::declaration::declare::{Codec, Declared, TaggedEnum, read_tag, read_variant, schema_of};
+            use $crate::declaration::parts::{FieldError, JsonParts};
+            use $crate::declaration::schema::{FieldSchema, Schema, field};
+            use $crate::encode::ObjectWriter;
+
+            impl Declared for $name {
+                const KEYS: &'static [&'static str] = <$type as TaggedEnum>::KEYS;
+                const FIELDS: &'static [FieldSchema] = &[
                     field($key, schema_of::<$codec, $name, _>(|message| Some(&message.$head)), ""),
                     field("", Schema::Flat(<$type as Declared>::FIELDS), ""),
-                ]
-            };
+                ];
 
-            fn read(parts: &$crate::declaration::parts::JsonParts<'_>) -> Result<$name, $crate::declaration::parts::FieldError> {
-                let expected = || format!("one of {}", <$type as $crate::declaration::declare::TaggedEnum>::WORDS);
-                let missing = || parts.missing(<$type as $crate::declaration::declare::TaggedEnum>::BY, &expected());
-                <$name as $crate::declaration::declare::Declared>::maybe(parts)?.ok_or_else(missing)
-            }
+                fn read(parts: &JsonParts<'_>) -> Result<$name, FieldError> {
+                    let missing = || parts.missing(<$type>::BY, &format!("one of {}", <$type>::WORDS));
+                    $name::maybe(parts)?.ok_or_else(missing)
+                }
 
-            fn maybe(parts: &$crate::declaration::parts::JsonParts<'_>) -> Result<Option<$name>, $crate::declaration::parts::FieldError> {
-                use $crate::declaration::declare::{TaggedEnum, Codec, read_tag, read_variant};
-                let has_fields = || parts.has_any($keys) || parts.has_any(<$type as TaggedEnum>::KEYS);
-                let Some(word) = read_tag::<$type>(parts, has_fields)? else { return Ok(None) };
-                let $choice = read_variant(&word, parts)?;
-                Ok(Some($name { $head: <$codec as Codec<_>>::read(parts, $key)?, $choice }))
-            }
+                fn maybe(parts: &JsonParts<'_>) -> Result<Option<$name>, FieldError> {
+                    let has_fields = || parts.has_any($keys) || parts.has_any(<$type as TaggedEnum>::KEYS);
+                    let Some(word) = read_tag::<$type>(parts, has_fields)? else { return Ok(None) };
+                    let $choice = read_variant(&word, parts)?;
+                    Ok(Some($name { $head: <$codec as Codec<_>>::read(parts, $key)?, $choice }))
+                }
 
-            fn write<'o>(&self, object: $crate::encode::ObjectWriter<'o>) -> $crate::encode::ObjectWriter<'o> {
-                use $crate::declaration::declare::{TaggedEnum, Codec};
-                let object = object.text(<$type as TaggedEnum>::BY, self.$choice.word());
-                self.$choice.write_fields(<$codec as Codec<_>>::write(&self.$head, $key, object))
+                fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+                    let object = object.text(<$type>::BY, self.$choice.word());
+                    self.$choice.write_fields(<$codec as Codec<_>>::write(&self.$head, $key, object))
+                }
             }
-        }
+        };
     )+};
 }
 pub(crate) use headed;
@@ -370,14 +362,27 @@ macro_rules! words {
 pub(crate) use words;
 
 /// Declares codecs for a single type from a read and a write function. Codecs used in client messages also need a
-/// [`Schema`].
+/// [`Schema`]. Without a write function, the field is written as by [`PlainCodec`].
 macro_rules! codec {
+    (@write $type:ty) => {
+        codec!(@write $type, value, key, object, {
+            <$crate::declaration::declare::PlainCodec as $crate::declaration::declare::Codec<$type>>::write(value, key, object)
+        });
+    };
+    (@write $type:ty, $value:pat, $key:pat, $object:ident, $write:block) => {
+        #[inline(always)]
+        fn write<'o>(
+            $value: &$type,
+            $key: &str,
+            $object: $crate::encode::ObjectWriter<'o>,
+        ) -> $crate::encode::ObjectWriter<'o> $write
+    };
     ($(
         $(#[$doc:meta])*
         $name:ident $(<$($param:ident: $kind:ty),+>)? for $type:ty {
             $(schema($schema:expr))?
             read($parts:pat, $key:pat) $read:block
-            write($value:pat, $write_key:pat, $object:ident) $write:block
+            $(write($value:pat, $write_key:pat, $object:ident) $write:block)?
         }
     )+) => {$(
         $(#[$doc])*
@@ -391,16 +396,27 @@ macro_rules! codec {
                 $key: &str,
             ) -> Result<$type, $crate::declaration::parts::FieldError> $read
 
-            #[inline(always)]
-            fn write<'o>(
-                $value: &$type,
-                $write_key: &str,
-                $object: $crate::encode::ObjectWriter<'o>,
-            ) -> $crate::encode::ObjectWriter<'o> $write
+            codec!(@write $type $(, $value, $write_key, $object, $write)?);
         }
     )+};
 }
 pub(crate) use codec;
+
+/// Gives declared structs a method `size`, with which other crates fill a page or a packet.
+macro_rules! sized {
+    ($($type:ty),+) => {$(
+        impl $type {
+            /// The encoded size in a JSON list, including the comma.
+            #[doc(hidden)]
+            pub fn size(&self) -> usize {
+                let mut json = Vec::with_capacity(512);
+                $crate::declaration::declare::FieldValue::write_json(self, &mut json);
+                json.len() + 1
+            }
+        }
+    )+};
+}
+pub(crate) use sized;
 
 /// Returns the schema of codec `C` for a field of `M`. A macro that cannot name the field's type passes an accessor for
 /// the field, which is never called and only lets the compiler infer `T`.

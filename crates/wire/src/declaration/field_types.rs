@@ -6,10 +6,13 @@ use std::time::Duration;
 use super::declare::{FieldValue, codec};
 use super::parts::{self, FieldError, WireInteger, string};
 use super::schema::Schema;
+use crate::apps::Environment;
 use crate::encode::{push_decimal, push_number, push_text, push_thousandths};
+use crate::gossip::Bits;
+use crate::shared::Version;
 use crate::{
     Address, Epoch, GroupId, JobId, Json, LoanId, MAX_ID_BYTES, MAX_NAME_BYTES, MAX_TERM, Permille, RaftId, Role,
-    Score, ServerId, ServiceName, SettingName,
+    Score, ServerId, ServiceName, SettingName, Stream,
 };
 
 const _: () = assert!(MAX_ID_BYTES == 128 && MAX_NAME_BYTES == 64, "the words of the error answers say so");
@@ -74,6 +77,8 @@ texts! {
     ServiceName, SERVICE_FORM, ServiceName::new, Schema::Text("^[A-Za-z0-9_-]{1,64}$", "sleep");
     Role, "master or worker", |text| Role::parse(&text),
         Schema::Words(&[("master", "Schedules jobs and serves clients."), ("worker", "Works for a master.")]);
+    Stream, "stdout or stderr", |text| Stream::parse(&text),
+        Schema::Words(&[("stdout", " Standard output. `stdout`."), ("stderr", " Standard error. `stderr`.")]);
 }
 
 values! {
@@ -107,6 +112,15 @@ values! {
     RaftId: Schema::Integer(1, MAX_TERM), "a whole number from 1 to 9007199254740991",
         |json| json.parse().ok().filter(|number| (1..=MAX_TERM).contains(number)).map(RaftId),
         |id, out| push_number(out, id.0);
+    Bits: Schema::Text("^[0-9a-f]{16}$", "9e3779b97f4a7c15"), "16 hexadecimal digits",
+        |json| u64::from_str_radix(&string(json).filter(|digits| digits.len() == 16)?, 16).ok().map(Bits),
+        |bits, out| push_text(out, &format!("{:016x}", bits.0));
+    Version: Schema::Text("^[0-9a-f]{16}-.+$", "019b54321f000000-example"), "the VERSION of a shared value",
+        |json| Version::parse(&string(json)?),
+        |version, out| push_text(out, &version.to_string());
+    Environment: Vec::<String>::SCHEMA, "a list of strings, each as NAME=VALUE",
+        |json| Vec::read_json(json).map(Environment),
+        |variables, out| variables.0.write_json(out);
 }
 
 /// Implements a formatting trait for string types by writing `as_str()` verbatim.

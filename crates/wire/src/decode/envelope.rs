@@ -14,7 +14,7 @@ use crate::declaration::declare::{Codec, Declared, NodeName, PlainCodec, maybe};
 use crate::declaration::fields::LineFields;
 use crate::declaration::parts::JsonParts;
 use crate::{
-    Body, LoanAnswer, LoanRequest, MAX_LINE_BYTES, MAX_SERVICES, MAX_WORKERS_NEEDED, Message, MoveKind,
+    Body, LoanAnswer, LoanForm, LoanRequest, MAX_LINE_BYTES, MAX_SERVICES, MAX_WORKERS_NEEDED, Message, MoveKind,
     NativeLoanRequest, NativeMove, OfferTerms, OfferedWorker, Registration, RequestId, Returned, ServerId, ServiceName,
     StatusAck, WorkerMove, is_valid_name,
 };
@@ -96,11 +96,11 @@ fn shape(outer: &LenientReader, fields: &LineFields) -> LineShape {
     let payload = outer.find(&["payload"], |raw| JsonParts::read(raw).ok()).ok().flatten();
     let has = |is_case: fn(char) -> bool| payload.iter().flat_map(JsonParts::all).any(|(key, _)| key.contains(is_case));
     if fields.is_absent("type") {
-        LineShape::UpperEnvelope
+        LineShape::Loan(LoanForm::UpperEnvelope)
     } else if has(char::is_uppercase) && !has(char::is_lowercase) {
         LineShape::UpperPayload
     } else {
-        LineShape::Envelope
+        LineShape::Loan(LoanForm::Envelope)
     }
 }
 

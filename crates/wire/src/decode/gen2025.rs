@@ -80,17 +80,13 @@ pub(super) fn shape_of_request(text: &str, fields: &LineFields) -> LineShape {
     let line = LenientReader::read(text);
     let has = |key: &str| line.as_ref().is_some_and(|line| line.has(&[key]) == Ok(true));
     let draft = !has("REQUESTOR_INFO") && has("WORKERS_NEEDED");
-    shape(if draft { LineShape::Draft } else { LineShape::Gen2025 }, fields)
+    shape(if draft { LoanForm::Draft } else { LoanForm::Older }, fields)
 }
 
-/// Adjusts `shape` to the letter case of the line's keys.
-fn shape(shape: LineShape, fields: &LineFields) -> LineShape {
+/// The shape of a line in `form`, adjusted to the letter case of its keys.
+fn shape(form: LoanForm, fields: &LineFields) -> LineShape {
     let upper = ["TASK", "RESPONSE", "STATUS"].iter().any(|key| !fields.is_absent(key));
-    match shape {
-        LineShape::Gen2025 if !upper => LineShape::LowerGen2025,
-        LineShape::Draft if !upper => LineShape::LowerDraft,
-        shape => shape,
-    }
+    LineShape::Loan(if upper { form } else { form.to_lower() })
 }
 
 /// Reads a 2025/2 loan message. `fields` must have been parsed from `text`.
@@ -98,7 +94,7 @@ pub(super) fn read(kind: LoanLineKind, text: &str, fields: &LineFields) -> Resul
     let line = LenientReader::read(text).ok_or("the message is not a JSON object")?;
     let body = match kind {
         LoanLineKind::WorkerRequest => return worker_request(&line).map(|(body, found)| (body, shape(found, fields))),
-        LoanLineKind::WorkerResponse => return Ok((worker_response(&line)?, shape(LineShape::Draft, fields))),
+        LoanLineKind::WorkerResponse => return Ok((worker_response(&line)?, shape(LoanForm::Draft, fields))),
         LoanLineKind::Available => Body::LoanAnswer(Box::new(available(&line)?)),
         LoanLineKind::Unavailable => Body::LoanAnswer(Box::new(unavailable(&line)?)),
         LoanLineKind::Redirect => Body::Move(Box::new(redirect(&line)?)),
@@ -112,7 +108,7 @@ pub(super) fn read(kind: LoanLineKind, text: &str, fields: &LineFields) -> Resul
             completed: kind == LoanLineKind::ReleaseCompleted,
         })),
     };
-    Ok((body, shape(LineShape::Gen2025, fields)))
+    Ok((body, shape(LoanForm::Older, fields)))
 }
 
 /// The sending master's ID. An invalid one counts as absent.
@@ -120,7 +116,7 @@ fn master(line: &LenientReader) -> Result<Option<ServerId>, IgnoreReason> {
     line.id(&["SERVER_UUID", "MASTER_UUID"])
 }
 
-fn worker_request(line: &LenientReader) -> Result<(Body, LineShape), IgnoreReason> {
+fn worker_request(line: &LenientReader) -> Result<(Body, LoanForm), IgnoreReason> {
     let info = line.find(&["REQUESTOR_INFO"], LenientReader::read)?;
     let is_draft = info.is_none();
     if is_draft && !line.has(&["WORKERS_NEEDED"])? {
@@ -142,8 +138,8 @@ fn worker_request(line: &LenientReader) -> Result<(Body, LineShape), IgnoreReaso
         dialect: Some(LoanForm::Older),
         native: None,
     };
-    let shape = if is_draft { LineShape::Draft } else { LineShape::Gen2025 };
-    Ok((Body::LoanRequest(Box::new(request)), shape))
+    let form = if is_draft { LoanForm::Draft } else { LoanForm::Older };
+    Ok((Body::LoanRequest(Box::new(request)), form))
 }
 
 fn worker_response(line: &LenientReader) -> Result<Body, IgnoreReason> {

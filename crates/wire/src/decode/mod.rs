@@ -33,7 +33,8 @@ use super::course::Envelope;
 use super::dialect::gen2026_1::is_answer_type;
 use super::message::read_answer;
 use super::{
-    Body, ErrorAnswer, ErrorCode, HeartbeatAnswer, JobTask, Message, Piggyback, Presence, Proof, RequestId, ServerId,
+    Body, ErrorAnswer, ErrorCode, HeartbeatAnswer, JobTask, LoanForm, Message, Piggyback, Presence, Proof, RequestId,
+    ServerId,
 };
 use crate::classroom::version1;
 use crate::declaration::declare::Declared;
@@ -68,20 +69,10 @@ pub(super) enum LineShape {
     /// A heartbeat, or a message between a worker and its master, with lower-case keys. Some third-party programs write
     /// everything in lower case.
     Lower,
-    /// An envelope of 2026/1: `type`, `request_id`, `payload`.
-    Envelope,
-    /// An envelope of 2026/1 with upper-case keys.
-    UpperEnvelope,
+    /// A loan message in this format.
+    Loan(LoanForm),
     /// An envelope of 2026/1 in which only the keys inside `payload` are in upper case.
     UpperPayload,
-    /// A loan message in the format of generation 2025/2.
-    Gen2025,
-    /// A loan message in the format of the draft specifications that preceded 2025/2.
-    Draft,
-    /// Like `Gen2025`, with lower-case keys.
-    LowerGen2025,
-    /// Like `Draft`, with lower-case keys.
-    LowerDraft,
 }
 
 /// Reads one line, given without its `\n`.

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use serde_json::value::RawValue;
 
 use super::Dialect;
+use super::edge::LinkSide;
 use crate::declaration::fields::is_known;
 use crate::decode::LineShape;
 use crate::encode::{ObjectWriter, encode};
@@ -46,39 +47,29 @@ pub(super) enum Disposition {
     RefuseCommand(&'static str),
 }
 
-/// How to treat `body` on a link that this node opened (`outbound`) or accepted. `is_worker` is set if this node has
-/// acted as a worker on it.
-pub(super) fn disposition(body: &Body, outbound: bool, is_worker: bool) -> Disposition {
-    match (body, outbound, is_worker) {
+/// How to treat `body`, received on this `side` of a link.
+pub(super) fn disposition(body: &Body, side: LinkSide) -> Disposition {
+    use LinkSide::{Accepted, Opened, OpenedAsWorker};
+    match (body, side) {
         // Messages from a master to its worker.
-        (Body::Job(_) | Body::JobStop(_) | Body::KeepAlive | Body::NoTask | Body::StatusAck(_), true, true) => {
-            Disposition::Deliver
-        }
-        (Body::JobNeeds(_), false, _) => Disposition::RefuseCommand("NEEDS"),
-        (Body::OutputTaken(_) | Body::JobNeeds(_), outbound, is_worker) if !(outbound && is_worker) => {
-            Disposition::Stray
-        }
-        (Body::ElectionAccepted { .. } | Body::WorkerWelcome(_) | Body::Query { .. }, true, true) => {
-            Disposition::Deliver
-        }
-        (Body::Job(_), false, _) => Disposition::RefuseCommand("JOB"),
-        (Body::JobStop(_), false, _) => Disposition::RefuseCommand("STOP"),
-        (Body::KeepAlive, true, false) => Disposition::Deliver,
-        (Body::KeepAlive, false, _) => Disposition::RefuseCommand("KEEPALIVE"),
-        (Body::Job(_) | Body::JobStop(_) | Body::NoTask | Body::StatusAck(_), _, _) => Disposition::Stray,
-        (Body::ElectionAccepted { .. } | Body::WorkerWelcome(_), _, _) => Disposition::Stray,
-        // Messages from a worker to its master, or from a client to any node. Both open the link themselves.
-        (Body::WorkerAlive(_) | Body::WorkerStatus(_) | Body::TaskRequest { .. }, true, _) => Disposition::Stray,
-        (Body::Pong { .. } | Body::ElectionAck { .. }, true, _) => Disposition::Stray,
+        (Body::Job(_), Accepted) => Disposition::RefuseCommand("JOB"),
+        (Body::JobStop(_), Accepted) => Disposition::RefuseCommand("STOP"),
+        (Body::JobNeeds(_), Accepted) => Disposition::RefuseCommand("NEEDS"),
+        (Body::KeepAlive, Accepted) => Disposition::RefuseCommand("KEEPALIVE"),
+        (Body::Job(_) | Body::JobStop(_) | Body::JobNeeds(_), Opened) => Disposition::Stray,
+        (Body::NoTask | Body::StatusAck(_) | Body::OutputTaken(_), Accepted | Opened) => Disposition::Stray,
+        (Body::ElectionAccepted { .. } | Body::WorkerWelcome(_), Accepted | Opened) => Disposition::Stray,
+        // Messages from a worker to its master. The worker opens the link itself.
+        (_, Opened | OpenedAsWorker) if is_worker_message(body) => Disposition::Stray,
         // Some masters give out work in reply to a heartbeat.
-        (Body::Query { .. }, true, false) => Disposition::Deliver,
+        (Body::Query { .. }, Opened) => Disposition::Deliver,
         // A third-party master may send loan requests and commands on any link; the core checks its authority. Answers
         // arrive on outbound links.
-        (Body::Register(_), true, _) | (Body::LoanRequest(_) | Body::Returned(_), true, true) => Disposition::Stray,
-        (Body::LoanAnswer(_), false, _) => Disposition::Stray,
+        (Body::LoanRequest(_) | Body::Returned(_), OpenedAsWorker) => Disposition::Stray,
+        (Body::LoanAnswer(_), Accepted) => Disposition::Stray,
         // On a worker's link to its master, REDIRECT is a third-party master's command, not a query. That master would
         // not understand an answer.
-        (Body::WhereTo { .. }, true, true) => Disposition::Stray,
+        (Body::WhereTo { .. }, OpenedAsWorker) => Disposition::Stray,
         _ => Disposition::Deliver,
     }
 }
@@ -118,9 +109,9 @@ pub(super) fn infer_form(form: Option<CycleForm>, body: &Body, shape: LineShape)
         LineShape::Lower => CycleForm::Lower,
         LineShape::Plain if matches!(body, Body::Piggyback(_)) => CycleForm::Piggyback,
         LineShape::Plain if matches!(body, Body::Version1(_)) => CycleForm::Version1,
-        LineShape::Plain | LineShape::Id | LineShape::Uuid => return form,
-        LineShape::Envelope | LineShape::UpperEnvelope | LineShape::UpperPayload => return form,
-        LineShape::Gen2025 | LineShape::Draft | LineShape::LowerGen2025 | LineShape::LowerDraft => return form,
+        LineShape::Plain | LineShape::Id | LineShape::Uuid | LineShape::Loan(_) | LineShape::UpperPayload => {
+            return form;
+        }
     };
     if form == Some(CycleForm::Native) && !matches!(body, Body::WorkerAlive(_)) {
         return form;

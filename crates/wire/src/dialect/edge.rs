@@ -14,9 +14,11 @@ use crate::batch_names::CancelledBy;
 use crate::cause::{CauseCodes, ExtraKeys};
 use crate::classroom::version1;
 use crate::course::{Envelope, Payload, VERSION};
+use crate::declaration::declare::FieldValue;
 use crate::decode::{LineShape, Undecoded, fast_path, guess, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
 use crate::facts::{Facts, ListedResources};
+use crate::output_cursor::OutputCursor;
 use crate::third_party::{HeartbeatDetails, PeerLoad};
 use crate::time::Time;
 use crate::{
@@ -70,7 +72,8 @@ pub struct Edge {
     form: Option<CycleForm>,
     /// The form of loan messages on this link, once it is known.
     loan_form: Option<LoanForm>,
-    /// The key case of the last 2026/1 loan message received: `Envelope` or `UpperPayload`. `None` until there is one.
+    /// The key case of the last 2026/1 loan message received: `Loan(Envelope)` or `UpperPayload`. `None` until there is
+    /// one.
     envelope: Option<LineShape>,
     /// The ID of the worker that last reported on this link, kept to avoid allocating it for each line. In the
     /// `Piggyback` form, this instead holds this node's own ID, which the answers include.
@@ -98,7 +101,7 @@ pub enum PeerProbe {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LinkSide {
+pub(super) enum LinkSide {
     /// The other side opened the connection.
     Accepted,
     /// This node opened the connection.
@@ -483,45 +486,7 @@ impl Edge {
                         self.cached_id = prepared.server_id().map(Box::new);
                     }
                     loans::record_request_form(&mut message.body, shape);
-                    if matches!(self.probe, Some(PeerProbe::Heartbeats | PeerProbe::CourseHeartbeats))
-                        && let Body::HeartbeatAnswer(answer) = &message.body
-                        && let Some(details) = self.heartbeat_details(answer, line)
-                    {
-                        message.body = message.body.with(ExtraKeys::Heartbeat(details));
-                    }
-                    if self.reads_causes
-                        && self.is_outbound()
-                        && matches!(
-                            message.body,
-                            Body::HistoryAnswer(_) | Body::WorkersAnswer(_) | Body::LoansAnswer(_)
-                        )
-                    {
-                        let line = String::from_utf8_lossy(line);
-                        if matches!(message.body, Body::WorkersAnswer(_)) {
-                            message.body = message.body.with_worker_resources(ListedResources::from_line(&line));
-                        }
-                        message.body = message.body.with_facts(Facts::from_lines(&[line]));
-                    }
-                    let reads_requests = self.reads_causes && !self.is_outbound();
-                    if reads_requests
-                        && matches!(&message.body, Body::WorkerStatus(status) if !status.ok && status.attempt.is_some())
-                        && let Some(codes) = str::from_utf8(line).ok().and_then(CauseCodes::from_line)
-                    {
-                        message.body = message.body.with_cause(codes);
-                    }
-                    if reads_requests
-                        && matches!(message.body, Body::Cancel(_))
-                        && let Some(sender) = str::from_utf8(line).ok().and_then(CancelledBy::from_line)
-                    {
-                        message.body = message.body.with(ExtraKeys::Sender(sender));
-                    }
-                    if reads_requests
-                        && matches!(message.body, Body::Result(_))
-                        && let Some(cursor) =
-                            str::from_utf8(line).ok().and_then(crate::output_cursor::OutputCursor::from_line)
-                    {
-                        message.body = message.body.with(ExtraKeys::Cursor(cursor));
-                    }
+                    message.body = self.with_extra_keys(message.body, line);
                     return Ok(Some(Decoded::Message(message)));
                 }
                 Disposition::Stray => None,
@@ -569,6 +534,31 @@ impl Edge {
                 None
             }
         })
+    }
+
+    /// Adds to `body` those extra keys of its `line` that [`Edge::probe`] and [`Edge::reads_causes`] select.
+    #[inline]
+    fn with_extra_keys(&self, body: Body, line: &[u8]) -> Body {
+        let text = || String::from_utf8_lossy(line);
+        let facts = || Facts::from_lines(&[text()]);
+        let probes_heartbeats = matches!(self.probe, Some(PeerProbe::Heartbeats | PeerProbe::CourseHeartbeats));
+        let extra = match (&body, self.is_outbound()) {
+            (Body::HeartbeatAnswer(answer), _) if probes_heartbeats => {
+                self.heartbeat_details(answer, line).map(ExtraKeys::Heartbeat)
+            }
+            _ if !self.reads_causes => None,
+            (Body::HistoryAnswer(_) | Body::LoansAnswer(_), true) => return body.with_facts(facts()),
+            (Body::WorkersAnswer(_), true) => {
+                return body.with_worker_resources(ListedResources::from_line(&text())).with_facts(facts());
+            }
+            (Body::WorkerStatus(status), false) if !status.ok && status.attempt.is_some() => {
+                CauseCodes::from_line(&text()).map(ExtraKeys::CauseCodes)
+            }
+            (Body::Cancel(_), false) => CancelledBy::read_json(&text()).map(ExtraKeys::Sender),
+            (Body::Result(_), false) => OutputCursor::from_line(&text()).map(ExtraKeys::Cursor),
+            _ => None,
+        };
+        if let Some(extra) = extra { body.with(extra) } else { body }
     }
 
     /// Counts consecutive unusable lines, and returns the reason if this line must not be answered. This prevents
@@ -623,11 +613,7 @@ impl Edge {
     fn disposition(&self, body: &Body) -> Disposition {
         // The peer may acknowledge a loan message with the same `ACK` that it uses for a STATUS.
         let is_loan_ack = matches!(body, Body::StatusAck(_)) && self.is_outbound() && self.loan_form.is_some();
-        if is_loan_ack {
-            Disposition::Deliver
-        } else {
-            cycle::disposition(body, self.is_outbound(), self.side == LinkSide::OpenedAsWorker)
-        }
+        if is_loan_ack { Disposition::Deliver } else { cycle::disposition(body, self.side) }
     }
 
     fn stray(&mut self, line: &[u8]) -> Decoded {
@@ -652,13 +638,12 @@ impl Edge {
             body => {
                 self.form = cycle::infer_form(self.form, body, shape);
                 self.loan_form = LoanForm::from_shape(shape).or(self.loan_form);
-                self.envelope =
-                    matches!(shape, LineShape::Envelope | LineShape::UpperPayload).then_some(shape).or(self.envelope);
+                if matches!(shape, LineShape::Loan(LoanForm::Envelope) | LineShape::UpperPayload) {
+                    self.envelope = Some(shape);
+                }
                 // 2025/2 and 2026/1 have the same heartbeats, so only loan messages can identify 2025/2.
-                if matches!(
-                    shape,
-                    LineShape::Gen2025 | LineShape::Draft | LineShape::LowerGen2025 | LineShape::LowerDraft
-                ) && self.peer_dialect != Some(Dialect::Native)
+                if matches!(shape, LineShape::Loan(form) if !form.is_envelope())
+                    && self.peer_dialect != Some(Dialect::Native)
                 {
                     self.peer_dialect = Some(Dialect::Gen2025_2);
                 }
@@ -718,10 +703,7 @@ impl Edge {
             LineShape::Lower => gen2026_1::lower_heartbeat_answer(&answer.server_id, id, out),
             LineShape::Native => encode(message, out),
             // Heartbeats never have these forms.
-            LineShape::Envelope | LineShape::UpperEnvelope | LineShape::UpperPayload => encode(message, out),
-            LineShape::Gen2025 | LineShape::Draft | LineShape::LowerGen2025 | LineShape::LowerDraft => {
-                encode(message, out)
-            }
+            LineShape::Loan(_) | LineShape::UpperPayload => encode(message, out),
         }
     }
 

@@ -19,18 +19,9 @@ impl LoanForm {
     /// The format of loan messages that a received line's syntax implies. `None` if the line is not a loan message.
     pub(super) fn from_shape(shape: LineShape) -> Option<LoanForm> {
         match shape {
-            LineShape::Envelope | LineShape::UpperPayload => Some(LoanForm::Envelope),
-            LineShape::UpperEnvelope => Some(LoanForm::UpperEnvelope),
-            LineShape::Gen2025 => Some(LoanForm::Older),
-            LineShape::Draft => Some(LoanForm::Draft),
-            LineShape::LowerGen2025 => Some(LoanForm::LowerOlder),
-            LineShape::LowerDraft => Some(LoanForm::LowerDraft),
-            LineShape::Plain
-            | LineShape::Id
-            | LineShape::Uuid
-            | LineShape::Native
-            | LineShape::Upper
-            | LineShape::Lower => None,
+            LineShape::Loan(form) => Some(form),
+            LineShape::UpperPayload => Some(LoanForm::Envelope),
+            _ => None,
         }
     }
 
@@ -43,7 +34,7 @@ impl LoanForm {
         }
     }
 
-    fn to_lower(self) -> LoanForm {
+    pub(crate) fn to_lower(self) -> LoanForm {
         match self {
             LoanForm::Older => LoanForm::LowerOlder,
             LoanForm::Draft => LoanForm::LowerDraft,

@@ -7,12 +7,9 @@ use super::object::{ObjectWriter, push_text};
 use super::request;
 use crate::declaration::declare::{Codec, MAX_TEXT_BYTES, PlainCodec};
 use crate::{
-    Body, LoanAnswer, LoanForm, LoanId, LoanRequest, MAX_LINE_BYTES, MoveKind, OfferedWorker, Registration, Release,
-    ReleaseAnswer, RequestId, Returned, ServerId, ServiceName, WorkerMove,
+    LoanAnswer, LoanId, LoanRequest, MAX_LINE_BYTES, MoveKind, OfferedWorker, Registration, Release, ReleaseAnswer,
+    RequestId, Returned, ServerId, ServiceName, WorkerMove,
 };
-
-/// The loan message format of generation 2025/2, which has no `type` and `payload` envelope.
-const GEN2025: Option<LoanForm> = Some(LoanForm::Older);
 
 /// Bytes reserved at the end of a line for the fields after its last list.
 const END_RESERVE: usize = 64;
@@ -22,25 +19,6 @@ const END_RESERVE: usize = 64;
 ///
 /// The list of workers comes after the terms, and needs the rest of the line.
 const MAX_TERMS_BYTES: usize = 24 * 1024;
-
-/// Appends a loan message. Does nothing for any other message.
-pub(super) fn encode(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    match body {
-        Body::LoanRequest(loan) if loan.dialect == GEN2025 => gen2025_request(loan, id, out),
-        Body::LoanRequest(loan) => loan_request(loan, id, out),
-        Body::LoanAnswer(answer) if matches!(**answer, LoanAnswer::Accepted { dialect: GEN2025, .. }) => {
-            gen2025_answer(answer, id, out);
-        }
-        Body::LoanAnswer(answer) => loan_answer(answer, id, out),
-        Body::Move(command) if command.dialect == GEN2025 => gen2025_move(command, id, out),
-        Body::Move(command) => worker_move(command, id, out),
-        Body::Register(registration) => register(registration, id, out),
-        Body::Release(release) => gen2025_release(release, id, out),
-        Body::ReleaseAnswer(answer) => gen2025_release_answer(answer, id, out),
-        Body::Returned(returned) => worker_returned(returned, id, out),
-        _ => {}
-    }
-}
 
 /// Begins an envelope.
 fn envelope<'o>(kind: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> ObjectWriter<'o> {
@@ -141,7 +119,7 @@ pub(crate) fn worker_move(command: &WorkerMove, id: Option<&RequestId>, out: &mu
 ///
 /// Some masters answer `ACK` if the message has `original_master_id` or `worker_address`, so alternative keys are used
 /// unless `wants_ack` is set.
-fn register(registration: &Registration, id: Option<&RequestId>, out: &mut Vec<u8>) {
+pub(super) fn register(registration: &Registration, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let Registration { worker, home, owner, listens, wants_ack } = registration;
     let payload = |payload: ObjectWriter<'_>| {
         let payload = payload.text("worker_id", worker.as_str()).text("worker_uuid", worker.as_str());
@@ -158,7 +136,7 @@ fn register(registration: &Registration, id: Option<&RequestId>, out: &mut Vec<u
 }
 
 /// Appends a `notify_worker_returned` envelope.
-fn worker_returned(returned: &Returned, id: Option<&RequestId>, out: &mut Vec<u8>) {
+pub(super) fn worker_returned(returned: &Returned, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let worker = returned.worker.as_str();
     let line =
         envelope("notify_worker_returned", id, out).maybe("LOAN_ID", returned.loan_id.as_ref().map(LoanId::as_str));
@@ -239,7 +217,7 @@ pub(crate) fn gen2025_release(release: &Release, id: Option<&RequestId>, out: &m
 }
 
 /// Appends a 2025/2 `RELEASE_ACK` or `RELEASE_COMPLETED`.
-fn gen2025_release_answer(answer: &ReleaseAnswer, id: Option<&RequestId>, out: &mut Vec<u8>) {
+pub(super) fn gen2025_release_answer(answer: &ReleaseAnswer, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let line = ObjectWriter::begin(out).server("SERVER_UUID", answer.master.as_ref());
     let word = if answer.completed { "RELEASE_COMPLETED" } else { "RELEASE_ACK" };
     line.text("RESPONSE", word).id(id).ids("WORKERS_UUID", &answer.workers).end();

@@ -20,10 +20,10 @@ pub(super) use object::{push_decimal, push_text, push_thousandths};
 pub use report::{ReportNames, encode_named_report, encode_report};
 
 use super::message::{declared_message, write_declared};
-use super::{Body, Message, Proof, RequestId};
+use super::{Body, LoanAnswer, LoanForm, Message, Proof, RequestId};
 use crate::cause::{CauseCodes, ExtraKeys};
-use crate::declaration::declare::{Codec, Declared, PAGE_END_RESERVE, PlainCodec, Sparse, TaggedEnum};
-use crate::needs::WorkerResources;
+use crate::declaration::declare::{Codec, Declared, PAGE_END_RESERVE, Sparse, TaggedEnum};
+use crate::facts::ListedResources;
 
 /// The bytes that must be free in a line for cause codes to include `UNMET`, which describes the needs of a job that no
 /// worker can run.
@@ -31,6 +31,9 @@ const UNMET_RESERVE: usize = 1024;
 
 /// The maximum size of `NON_VOTERS` with one entry, in bytes.
 const NON_VOTER_RESERVE: usize = 4096;
+
+/// The loan message format of generation 2025/2, which has no `type` and `payload` envelope.
+const GEN2025: Option<LoanForm> = Some(LoanForm::Older);
 
 /// Appends `message` as a line in native form, newline included.
 ///
@@ -101,13 +104,19 @@ fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
             };
             proof.write_fields(line).end();
         }
-        Body::LoanRequest(_)
-        | Body::LoanAnswer(_)
-        | Body::Move(_)
-        | Body::Register(_)
-        | Body::Release(_)
-        | Body::ReleaseAnswer(_)
-        | Body::Returned(_) => loans::encode(body, id, out),
+        Body::LoanRequest(loan) if loan.dialect == GEN2025 => loans::gen2025_request(loan, id, out),
+        Body::LoanRequest(loan) => loans::loan_request(loan, id, out),
+        Body::LoanAnswer(answer) if matches!(**answer, LoanAnswer::Accepted { dialect: GEN2025, .. }) => {
+            loans::gen2025_answer(answer, id, out);
+        }
+        Body::LoanAnswer(answer) => loans::loan_answer(answer, id, out),
+        Body::Move(command) if command.dialect == GEN2025 => loans::gen2025_move(command, id, out),
+        Body::Move(command) => loans::worker_move(command, id, out),
+        Body::Register(registration) => loans::register(registration, id, out),
+        Body::Release(release) => loans::gen2025_release(release, id, out),
+        Body::ReleaseAnswer(answer) => loans::gen2025_release_answer(answer, id, out),
+        Body::Returned(returned) => loans::worker_returned(returned, id, out),
+
         Body::Course(envelope) => out.extend((envelope.line() + "\n").bytes()),
         Body::Version1(line) => out.extend(line.as_str().bytes().chain(*b"\n")),
         Body::Piggyback(line) => line.write(None, out),
@@ -122,12 +131,7 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
         let entries = page.workers.iter().zip(resources);
         let (line, is_truncated) =
             line.list("WORKERS", crate::MAX_LINE_BYTES - PAGE_END_RESERVE, entries, |(worker, has), out| {
-                <PlainCodec as Codec<Option<WorkerResources>>>::write(
-                    has,
-                    "HAS",
-                    ObjectWriter::begin(out).flatten(worker),
-                )
-                .close();
+                ObjectWriter::begin(out).flatten(worker).flatten(&ListedResources { resources: has.clone() }).close();
             });
         return line.flag("MORE", page.more || is_truncated).end();
     }
@@ -143,10 +147,6 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
     encode_body(body, id, out);
     // Reopen the object to append the extra keys. Its human-readable texts left room for a cause code.
     out.truncate(out.len() - "}\n".len());
-    // The members of a very large group may already have filled the line. `NON_VOTERS` must then be left out, because a
-    // list always includes its first entry, which might not fit.
-    let is_full =
-        matches!(extra, ExtraKeys::NonVoters(_)) && out.len() - start > crate::MAX_LINE_BYTES - NON_VOTER_RESERVE;
     let line = ObjectWriter { out, start, page: None };
     match extra {
         ExtraKeys::Facts(facts) => {
@@ -166,7 +166,9 @@ fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out:
         ExtraKeys::Sender(sender) => line.flatten(sender).end(),
         ExtraKeys::Job(job) => line.text("JOB_ID", job.as_str()).end(),
         ExtraKeys::Loan(loan) => line.text("LOAN_ID", loan.as_str()).end(),
-        ExtraKeys::NonVoters(_) if is_full => line.end(),
+        // The members of a very large group may already have filled the line. `NON_VOTERS` must then be left out,
+        // because a list always includes its first entry, which might not fit.
+        ExtraKeys::NonVoters(_) if line.length() > crate::MAX_LINE_BYTES - NON_VOTER_RESERVE => line.end(),
         ExtraKeys::NonVoters(peers) => line.flatten(peers).end(),
         ExtraKeys::Heartbeat(details) => line.maybe("NAME", details.name.as_deref()).end(),
         ExtraKeys::Resources(_) | ExtraKeys::Nodes(_) => line.end(),

@@ -195,15 +195,6 @@ impl<'o> ObjectWriter<'o> {
         self.number(key, seconds.saturating_add(u64::from(duration.subsec_millis())))
     }
 
-    /// Writes a duration in whole milliseconds, unless it is `None`.
-    #[inline(always)]
-    pub(crate) fn maybe_millis(self, key: &str, duration: Option<Duration>) -> ObjectWriter<'o> {
-        match duration {
-            Some(duration) => self.millis(key, duration),
-            None => self,
-        }
-    }
-
     /// Writes a boolean field only if it is `true`.
     #[inline(always)]
     pub(crate) fn flag_if_set(self, key: &str, flag: bool) -> ObjectWriter<'o> {

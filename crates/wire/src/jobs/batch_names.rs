@@ -1,7 +1,7 @@
 //! Message fields for labs with several users: the names of batches that collide, and who has cancelled a job. The
 //! `conventions` crate decides which stored batch a user means by a name.
 
-use crate::declaration::declare::{FieldValue, declare};
+use crate::declaration::declare::declare;
 use crate::{BatchName, JobOptions};
 
 declare! {
@@ -19,12 +19,6 @@ declare! {
     pub struct CancelledBy {
         /// `BY`: the user who cancels the job.
         pub user: String = "BY" as crate::declaration::codecs::IdString,
-    }
-}
-
-impl CancelledBy {
-    pub(crate) fn from_line(line: &str) -> Option<CancelledBy> {
-        CancelledBy::read_json(line)
     }
 }
 

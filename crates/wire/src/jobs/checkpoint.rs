@@ -112,7 +112,6 @@ codec! {
     CheckpointPath for Option<String> {
         schema(Schema::Optional(&Schema::Text("^[^/].{0,254}$", "state.pt")))
         read(parts, key) { parts.maybe_text(key, PATH_FORM, |text| parse_path(&text)) }
-        write(path, key, object) { object.maybe(key, path.as_deref()) }
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::declaration::codecs::{AtMost, IdString, InRange};
-use crate::declaration::declare::{FieldValue, Sparse, codec, declare, words};
+use crate::declaration::declare::{FieldValue, Sparse, codec, declare, sized, words};
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
@@ -186,17 +186,4 @@ impl FieldValue for HistoryCursor {
     }
 }
 
-macro_rules! sized {
-    ($($type:ty),+) => {$(
-        impl $type {
-            /// The encoded size in a JSON list, including the comma.
-            #[doc(hidden)]
-            pub fn size(&self) -> usize {
-                let mut json = Vec::with_capacity(512);
-                self.write_json(&mut json);
-                json.len() + 1
-            }
-        }
-    )+};
-}
 sized!(HistoryAnswer, HistoryEntry, Unreached);

@@ -12,10 +12,10 @@ use crate::declaration::declare::{
     Codec, Declared, FieldValue, Flat, MessageText, MoreFlag, OrDefault, PagedList, PlainCodec, Sparse, declare, maybe,
     words,
 };
-use crate::declaration::parts::{FieldError, JsonParts, string};
+use crate::declaration::parts::{FieldError, JsonParts};
 use crate::declaration::scan::all_bytes;
 use crate::declaration::schema::{FieldSchema, Schema, field};
-use crate::encode::{ObjectWriter, push_text};
+use crate::encode::ObjectWriter;
 use crate::names::inline_str;
 use crate::{
     Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_JOB_TIME, MAX_PRIORITY,
@@ -271,20 +271,6 @@ impl Watch {
     /// Whether the output is streamed.
     pub const fn is_wanted(self) -> bool {
         !matches!(self, Watch::No)
-    }
-}
-
-impl FieldValue for Stream {
-    const FORM: &'static str = "stdout or stderr";
-    const SCHEMA: Schema =
-        Schema::Words(&[("stdout", " Standard output. `stdout`."), ("stderr", " Standard error. `stderr`.")]);
-
-    fn read_json(json: &str) -> Option<Stream> {
-        Stream::parse(&string(json)?)
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        push_text(out, self.as_str());
     }
 }
 

@@ -123,7 +123,6 @@ codec! {
     NameField for Option<ServiceName> {
         schema(Schema::Optional(&Schema::Text("^[A-Za-z0-9_-]{1,64}$", "photos")))
         read(parts, key) { parts.maybe_text(key, "a name of 1 to 64 letters, digits, `_` and `-`", ServiceName::new) }
-        write(name, key, object) { object.maybe(key, name.as_ref().map(ServiceName::as_str)) }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::declaration::codecs::{AtMost, InRange, UnboundedJson};
-use crate::declaration::declare::{Codec, FieldValue, Flat, MessageText, PlainCodec, Sparse, codec, declare, maybe};
+use crate::declaration::declare::{Codec, Flat, MessageText, PlainCodec, Sparse, codec, declare, maybe, sized};
 use crate::{Address, JobId, JobOptions, JobStatus, Json, MAX_LINE_BYTES, ServerId, ServiceName};
 
 /// The maximum size of the jobs in one `COPY`, in bytes. The rest of the line is enough for the other fields.
@@ -149,13 +149,9 @@ impl CopiedSpec {
     }
 }
 
-impl JobCopy {
-    /// The encoded size in a JSON list, including the comma.
-    #[doc(hidden)]
-    pub fn size(&self) -> usize {
-        self.json_bytes().len() + 1
-    }
+sized!(JobCopy);
 
+impl JobCopy {
     /// Shrinks the entry to [`COPY_MAX_BYTES`]. Returns true if the job's status and result did not fit beside its
     /// `SPEC`, and must be sent separately.
     #[doc(hidden)]

@@ -6,7 +6,6 @@ use std::time::Duration;
 use crate::cause::Cause;
 use crate::declaration::codecs::{AtMost, InRange, UpTo};
 use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, PagedList, Sparse, declare, words};
-use crate::declaration::schema::Schema;
 use crate::needs::{MAX_MEMORY, NestedNeeds, WorkerResources};
 use crate::{Address, AppName, InvalidInput, Json, MAX_SLOTS, Needs, ServerId, destructure};
 
@@ -438,19 +437,6 @@ impl Environment {
 impl fmt::Debug for Environment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Environment")
-    }
-}
-
-impl FieldValue for Environment {
-    const FORM: &'static str = "a list of strings, each as NAME=VALUE";
-    const SCHEMA: Schema = Vec::<String>::SCHEMA;
-
-    fn read_json(json: &str) -> Option<Environment> {
-        Vec::read_json(json).map(Environment)
-    }
-
-    fn write_json(&self, out: &mut Vec<u8>) {
-        self.0.write_json(out);
     }
 }
 

@@ -117,7 +117,6 @@ codec! {
     StateId for GroupId {
         schema(GroupId::SCHEMA)
         read(parts, key) { parts.text(key, "a uuid, 8 to 64 characters of 0-9, a-f and `-`", GroupId::new) }
-        write(id, key, object) { object.text(key, id.as_str()) }
     }
 
     /// `LEDGER`, the ledger format version: see [`crate::LEDGER_VERSION`]. The field is omitted for version 1 (release
@@ -135,7 +134,6 @@ codec! {
                 (text.len() == DIGITS && text.bytes().all(is_digit)).then(|| text.into_owned())
             })
         }
-        write(digits, key, object) { object.text(key, digits) }
     }
 
     /// A string of at most `MOST` bytes.
@@ -144,7 +142,6 @@ codec! {
             let form = format!("a string of at most {MOST} bytes");
             parts.maybe_text(key, &form, |text| (text.len() <= MOST).then(|| text.into_owned()))
         }
-        write(text, key, object) { object.maybe(key, text.as_deref()) }
     }
 
     /// `DATA`: one chunk of a snapshot.
@@ -153,7 +150,6 @@ codec! {
             let data = BoundedString::<AGREE_BYTES>::read(parts, key)?;
             data.ok_or_else(|| parts.missing(key, &format!("a string of at most {AGREE_BYTES} bytes")))
         }
-        write(data, key, object) { object.text(key, data) }
     }
 
     /// `OFFSET` of a chunk in the snapshot. The chunk must end within [`MAX_SNAPSHOT_BYTES`].
@@ -162,7 +158,6 @@ codec! {
             let data: String = SnapshotChunk::read(parts, "DATA")?;
             parts.number(key, 0..=(MAX_SNAPSHOT_BYTES - data.len()) as u64)
         }
-        write(offset, key, object) { object.number(key, *offset) }
     }
 
     /// `HINT_INDEX` and `HINT_TERM` in a rejected `APPEND`.
@@ -247,7 +242,6 @@ codec! {
             }
             Ok(ids)
         }
-        write(ids, key, object) { object.each(key, ids, RaftId::write_json) }
     }
 
     /// A snapshot's voter and learner sets, checked for consistency. The lists that are only used during a voter change
@@ -302,6 +296,5 @@ codec! {
             let number = SettingName::parse(&name).and_then(|name| name.with_unit(&string(value.as_str())?));
             Ok(Some(number.unwrap_or(value)))
         }
-        write(value, key, object) { OpaqueJson::<MAX_SETTING_BYTES>::write(value, key, object) }
     }
 }
