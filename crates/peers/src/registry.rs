@@ -261,13 +261,12 @@ impl Registry {
     /// would trigger another task, so heartbeats are paused for as long as the peer accepts connections. Returns
     /// `false` if they were not paused, because the peer has never answered or a heartbeat is still pending.
     pub fn on_unexpected_task(&mut self, link: LinkId) -> bool {
-        let is_paused = self.with_link(link, |peer, _| {
-            let known = peer.heartbeat.is_paused();
-            let is_paused = peer.last_seen.is_some() && peer.heartbeat.pause();
-            (is_paused, (is_paused && !known).then(|| peer.address.clone()))
-        });
-        let Some((is_paused, address_to_report)) = is_paused else { return false };
-        if let Some(address) = address_to_report {
+        let Some(peer) = self.row_on(link) else { return false };
+        let address = peer.address.clone();
+        let was_paused = peer.heartbeat.is_paused();
+        let is_paused =
+            self.with_link(link, |peer, _| peer.last_seen.is_some() && peer.heartbeat.pause()) == Some(true);
+        if is_paused && !was_paused {
             let text = format!(
                 "peer {address} answers heartbeats with tasks, as if this master were a worker: it gets no more heartbeats, and counts \
                  as ALIVE while it can be connected to"
@@ -494,12 +493,12 @@ impl Registry {
 
     /// The id of the peer on this link, if the registry opened the link and the peer has answered.
     pub fn peer_of(&self, link: LinkId) -> Option<&ServerId> {
-        self.peers.get(self.by_link.get(&link)?)?.server_id.as_ref()
+        self.row_on(link)?.server_id.as_ref()
     }
 
     /// The address to which the registry opened this link.
     pub fn address_of(&self, link: LinkId) -> Option<&Address> {
-        Some(&self.peers.get(self.by_link.get(&link)?)?.address)
+        Some(&self.row_on(link)?.address)
     }
 
     /// The row for which the registry has opened this link.
@@ -549,7 +548,7 @@ impl Registry {
     /// A master's status, how long it has been down, and its address. If it has several rows, the healthiest is used.
     /// `None` if it is unknown.
     pub fn status_of(&self, server_id: &ServerId, now: Time) -> Option<(Status, Duration, Address)> {
-        let here = self.peers.values().filter(|peer| !peer.is_self && peer.server_id.as_ref() == Some(server_id));
+        let here = self.rows_of(server_id).filter(|peer| !peer.is_self);
         let best = here.min_by_key(|peer| (peer.status != Status::Alive, now.since(peer.silent_since)))?;
         let silent = if best.status == Status::Alive { Duration::ZERO } else { now.since(best.gone_since) };
         Some((best.status, silent, best.address.clone()))
@@ -557,20 +556,18 @@ impl Registry {
 
     /// The name of a peer.
     pub fn name_of(&self, server_id: &ServerId) -> Option<&str> {
-        self.peers.values().filter(|peer| peer.server_id.as_ref() == Some(server_id)).find_map(RegistryPeer::name)
+        self.rows_of(server_id).find_map(RegistryPeer::name)
     }
 
     /// The open link to this native peer, if any.
     pub fn native_link_to(&self, server_id: &ServerId) -> Option<LinkId> {
-        let rows =
-            self.peers.values().filter(|peer| peer.presence.is_some() && peer.server_id.as_ref() == Some(server_id));
+        let rows = self.rows_of(server_id).filter(|peer| peer.presence.is_some());
         rows.filter(|peer| peer.status == Status::Alive).find_map(RegistryPeer::link)
     }
 
     /// The registry's open link to this peer, if any.
     pub fn link_to(&self, server_id: &ServerId) -> Option<LinkId> {
-        let rows = self.peers.values().filter(|peer| peer.server_id.as_ref() == Some(server_id));
-        rows.into_iter().find_map(RegistryPeer::link)
+        self.rows_of(server_id).find_map(RegistryPeer::link)
     }
 
     /// Sends a heartbeat soon to every connected peer that may be native, because this node's description of itself has
@@ -683,10 +680,8 @@ impl Registry {
 
     /// Whether any peer has neither answered nor refused a connection yet, and so may be slow rather than down.
     pub fn has_untried_peer(&self) -> bool {
-        self.find(|peer| {
-            peer.status == Status::Unknown && (peer.last_error.is_none() || peer.left_unanswered) && !peer.is_self
-        })
-        .is_some()
+        let mut unknown = self.rows().filter(|peer| peer.status == Status::Unknown && !peer.is_self);
+        unknown.any(|peer| peer.last_error.is_none() || peer.left_unanswered)
     }
 
     fn rearm(&mut self, key: PeerRowId) {

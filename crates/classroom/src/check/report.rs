@@ -144,9 +144,33 @@ fn reproduction(run: &CheckRun, result: &CaseResult) -> String {
     short.unwrap_or_else(|| command(run, result))
 }
 
-pub(super) fn escape_xml(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;");
     text.replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}")
+}
+
+/// A JUnit report around `cases`, which has one `testcase` element for each of the `verdicts`.
+pub(super) fn junit_suite(heading: &str, verdicts: &[CaseVerdict], cases: &str) -> String {
+    let tests = verdicts.len();
+    let failures = verdicts.iter().filter(|verdict| **verdict == CaseVerdict::Failed).count();
+    let skipped = verdicts.iter().filter(|verdict| **verdict > CaseVerdict::Differs).count() - failures;
+    format!(
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
+         <testsuite name=\"{}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\" skipped=\"{skipped}\">\n\
+         {cases}</testsuite>\n",
+        escape_xml(heading)
+    )
+}
+
+/// The content of a JUnit `testcase` element.
+pub(super) fn junit_body(verdict: CaseVerdict, message: &str, details: &str) -> String {
+    let [message, details] = [message, details].map(escape_xml);
+    match verdict {
+        CaseVerdict::Failed => format!("<failure message=\"{message}\">{details}</failure>"),
+        CaseVerdict::Passed if details.is_empty() => String::new(),
+        CaseVerdict::Passed | CaseVerdict::Differs => format!("<system-out>{details}</system-out>"),
+        _ => format!("<skipped message=\"{message}\"/><system-out>{details}</system-out>"),
+    }
 }
 
 fn count(results: &[CaseResult], verdict: CaseVerdict) -> usize {
@@ -304,32 +328,16 @@ impl Language {
     }
 
     fn junit(self, run: &CheckRun, results: &[CaseResult]) -> String {
-        let tests = results.len();
-        let failures = count(results, CaseVerdict::Failed);
-        let skipped: usize = [CaseVerdict::NotReached, CaseVerdict::NotApplicable, CaseVerdict::Undecided]
-            .map(|it| count(results, it))
-            .iter()
-            .sum();
-        let mut out = format!(
-            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
-             <testsuite name=\"{}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\" skipped=\"{skipped}\">\n",
-            escape_xml(&self.heading(run))
-        );
+        let mut out = String::new();
         for result in results {
-            let message =
-                result.findings.first().map(|finding| escape_xml(&self.explain(finding)[0])).unwrap_or_default();
-            let details = escape_xml(&self.text(run, result, &[], true));
-            let body = match result.verdict {
-                CaseVerdict::Failed => format!("<failure message=\"{message}\">{details}</failure>"),
-                CaseVerdict::Passed | CaseVerdict::Differs => format!("<system-out>{details}</system-out>"),
-                _ => format!("<skipped message=\"{message}\"/><system-out>{details}</system-out>"),
-            };
+            let [message, _] = result.findings.first().map(|finding| self.explain(finding)).unwrap_or_default();
+            let body = junit_body(result.verdict, &message, &self.text(run, result, &[], true));
             let role = cli_name(&result.case.role);
             let id = result.case.id;
             let time = result.duration.as_secs_f64();
             out += &format!("<testcase classname=\"{role}\" name=\"{id}\" time=\"{time:.3}\">{body}</testcase>\n");
         }
-        out + "</testsuite>\n"
+        junit_suite(&self.heading(run), &Vec::from_iter(results.iter().map(|result| result.verdict)), &out)
     }
 }
 

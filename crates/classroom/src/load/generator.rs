@@ -78,27 +78,20 @@ impl<'a> LoadGenerator<'a> {
         address: SocketAddr,
     ) -> io::Result<Self> {
         let clients = (plan.connections - index).div_ceil(plan.threads);
-        let origins = vec![(plan.request.url.origin.clone(), Some(address))];
-        let connections = (0..clients).map(|_| LoadConnection::default()).collect();
-        let free = (0..clients).cycle().take(clients * plan.pipeline).collect();
-        let poll = Poll::new()?;
-        let buffer = vec![0; 64 * 1024];
-        let stats = LoadTestStats::default();
-        let (backing_off, to_read, to_write) = Default::default();
         Ok(Self {
             plan,
             shared,
             index,
             clients,
-            poll,
-            origins,
-            connections,
-            free,
-            backing_off,
-            to_read,
-            to_write,
-            buffer,
-            stats,
+            poll: Poll::new()?,
+            origins: vec![(plan.request.url.origin.clone(), Some(address))],
+            connections: (0..clients).map(|_| LoadConnection::default()).collect(),
+            free: (0..clients).cycle().take(clients * plan.pipeline).collect(),
+            backing_off: Vec::new(),
+            to_read: Vec::new(),
+            to_write: VecDeque::new(),
+            buffer: vec![0; 64 * 1024],
+            stats: LoadTestStats::default(),
         })
     }
 

@@ -8,7 +8,7 @@ mod classic;
 mod relay;
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::check::CheckedGeneration;
+use super::recording;
 use super::socket::lock;
 
 /// The response timeout in the course's specification.
@@ -95,10 +96,8 @@ impl PracticePartner {
     }
 
     fn connect(&self, to: &Address) -> io::Result<TcpStream> {
-        let next = |last: io::Result<_>, at| last.or_else(|_| TcpStream::connect_timeout(&at, ANSWER_TIMEOUT));
-        let stream =
-            to.to_string().to_socket_addrs().and_then(|all| all.fold(Err(io::ErrorKind::NotFound.into()), next));
-        stream.inspect_err(|error| self.print("--", to, &format!("cannot connect: {error}")))
+        recording::connect(to, ANSWER_TIMEOUT)
+            .inspect_err(|error| self.print("--", to, &format!("cannot connect: {error}")))
     }
 
     /// Reads and prints the next line. Fails at EOF, or if the line is not terminated by a newline.

@@ -28,6 +28,13 @@ pub(crate) struct DiagramRow {
     pub(crate) detail: String,
 }
 
+impl DiagramRow {
+    /// A row without a tooltip.
+    pub(crate) fn new(t: f64, arrow: Option<[usize; 2]>, label: String) -> DiagramRow {
+        DiagramRow { t, arrow, label, detail: String::new() }
+    }
+}
+
 impl SequenceDiagram {
     /// A diagram of exactly these rows. There must be at least one lane.
     pub(crate) fn new(lanes: Vec<String>, rows: Vec<DiagramRow>) -> SequenceDiagram {
@@ -57,7 +64,7 @@ impl SequenceDiagram {
                 TrafficEvent::Close { .. } | TrafficEvent::Proc { .. } => continue,
             };
             let arrow = names.map(|names| names.map(|name| diagram.lane(name)));
-            diagram.rows.push(DiagramRow { t: *t, arrow, label: clipped(&label, 100), detail: String::new() });
+            diagram.rows.push(DiagramRow::new(*t, arrow, clipped(&label, 100)));
         }
         if !all {
             diagram.collapse_repeats();

@@ -366,6 +366,7 @@ impl InstanceRunner {
         let Some((&fence, it)) = self.instances.iter_mut().find(|(_, it)| it.process == Some(process)) else { return };
         let state = it.report.state;
         let start_within = it.order.spec.as_ref().map(|spec| spec.start_within);
+        let is_checked = it.order.spec.as_ref().is_some_and(|spec| spec.health.is_some());
         match event {
             ProcessEvent::Printed(lines) => lines.into_iter().for_each(|text| self.log_line(fence, text)),
             ProcessEvent::Ended(cause, how) => {
@@ -379,7 +380,6 @@ impl InstanceRunner {
             }
             _ if !matches!(state, Starting | Ready) => {}
             ProcessEvent::Started(port) => {
-                let is_checked = it.order.spec.as_ref().is_some_and(|spec| spec.health.is_some());
                 it.report.address = Some(Address::of(SocketAddr::new(it.host, port)));
                 it.due = now + if is_checked { SHORT_DELAY } else { UNCHECKED_READY_DELAY };
                 it.former_port = it.keeps_running().then_some(port);
@@ -393,7 +393,6 @@ impl InstanceRunner {
                 it.failed_checks = 0;
                 it.due = now + READY_CHECK_INTERVAL;
                 if state == Starting {
-                    let is_checked = it.order.spec.as_ref().is_some_and(|spec| spec.health.is_some());
                     let why = if is_checked { "the health check passed" } else { "the process is still running" };
                     self.set_state(fence, Ready, why, now);
                 }

@@ -22,7 +22,7 @@ use super::log::RaftLog;
 use super::outbox::AppendBatcher;
 use super::reads::PendingReads;
 use super::snapshots::{SnapshotReceiver, SnapshotSendStep, SnapshotSender};
-use super::validate::{MessageVerdict, RaftValidator, invalid_sets, validate_change};
+use super::validate::{MessageVerdict, invalid_sets, validate_change};
 use super::{LogTicket, RaftAction, RaftMessage, RaftRefusal, RaftStatus, RaftTiming};
 
 /// Maximum number of bytes of entries in one APPEND, unless a single entry is longer.
@@ -253,11 +253,9 @@ impl RaftEngine {
         if self.commit_unsaved_since.is_some_and(|since| now.since(since) >= MAX_COMMIT_LAG) {
             self.write_hard_state(self.raw.raft.hard_state());
         }
-        let due: Vec<RaftId> = self.snapshot_senders.keys().copied().collect();
-        for to in due {
-            let Some(sender) = self.snapshot_senders.get_mut(&to) else { continue };
-            let progress = sender.tick(now);
-            self.advance_snapshot(to, progress);
+        let steps = Vec::from_iter(self.snapshot_senders.iter_mut().map(|(to, sender)| (*to, sender.tick(now))));
+        for (to, step) in steps {
+            self.advance_snapshot(to, step);
         }
         self.settle();
     }
@@ -275,7 +273,7 @@ impl RaftEngine {
     pub(crate) fn step(&mut self, peer_message: RaftMessage, now: Time) -> Result<(), RaftRefusal> {
         self.observe(now);
         self.count_silence(now);
-        if self.validator().validate(&peer_message)? == MessageVerdict::Drop {
+        if self.validate(&peer_message)? == MessageVerdict::Drop {
             return Ok(());
         }
         if self.raw.raft.state == StateRole::Leader && peer_message.envelope().term == self.raw.raft.term {
@@ -460,20 +458,6 @@ impl RaftEngine {
 
     pub(super) fn current_members(&self) -> &VoterSets {
         &self.members.back().expect("the newest voter sets are never dropped").1
-    }
-
-    fn validator(&self) -> RaftValidator<'_> {
-        RaftValidator {
-            me: self.me,
-            group_id: &self.group_id,
-            term: self.raw.raft.term,
-            leader: RaftId(self.raw.raft.leader_id),
-            committed: self.raw.raft.raft_log.committed,
-            log: self.raw.store(),
-            persisted: self.is_log_durable(),
-            vote_request: self.vote_request,
-            members: self.current_members(),
-        }
     }
 
     pub(super) fn envelope(&self, to: RaftId, term: u64) -> Envelope {

@@ -6,11 +6,11 @@
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::{
-    AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Elect, ElectKind, ElectVote, Envelope, GroupId,
-    MAX_MEMBERS, MAX_SNAPSHOT_BYTES, MAX_VOTERS, RaftId, VoterChange, VoterSets,
+    AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Elect, ElectKind, ElectVote, Envelope, MAX_MEMBERS,
+    MAX_SNAPSHOT_BYTES, MAX_VOTERS, RaftId, VoterChange, VoterSets,
 };
 
-use super::log::RaftLog;
+use super::engine::RaftEngine;
 use super::{RaftMessage, RaftRefusal};
 
 /// The largest accepted increase of the term. At four elections a second, reaching it would take three days.
@@ -19,22 +19,6 @@ pub(super) const MAX_TERM_STEP: u64 = 1_000_000;
 pub(super) const MAX_INDEX: u64 = 1 << 60;
 /// Maximum length of a heartbeat's context, in bytes.
 const MAX_CONTEXT: usize = 64;
-
-/// The state of the receiver, against which a message is validated.
-pub(super) struct RaftValidator<'a> {
-    pub(super) me: RaftId,
-    pub(super) group_id: &'a GroupId,
-    pub(super) term: u64,
-    /// The current leader, or 0 if unknown.
-    pub(super) leader: RaftId,
-    pub(super) committed: u64,
-    pub(super) log: &'a RaftLog,
-    /// Whether the whole log is durable.
-    pub(super) persisted: bool,
-    /// The last request for votes: whether it was a pre-vote, and its term.
-    pub(super) vote_request: Option<(bool, u64)>,
-    pub(super) members: &'a VoterSets,
-}
 
 /// What to do with a valid message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +33,8 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, RaftRefusal> {
     Err(RaftRefusal::Invalid(text.into()))
 }
 
-impl RaftValidator<'_> {
+impl RaftEngine {
+    /// Validates a message against the state of this member.
     pub(super) fn validate(&self, peer_message: &RaftMessage) -> Result<MessageVerdict, RaftRefusal> {
         self.validate_envelope(peer_message.envelope())?;
         match peer_message {
@@ -61,7 +46,7 @@ impl RaftValidator<'_> {
     }
 
     fn validate_envelope(&self, envelope: &Envelope) -> Result<(), RaftRefusal> {
-        if envelope.group_id != *self.group_id {
+        if envelope.group_id != self.group_id {
             return invalid("the message is for another group of masters (GROUP_ID differs)");
         }
         if envelope.to != self.me {
@@ -70,7 +55,7 @@ impl RaftValidator<'_> {
         if envelope.from == self.me || envelope.from.0 == 0 {
             return invalid(format!("the sender (FROM is {}) is not another master of this group", envelope.from));
         }
-        let limit = self.term.saturating_add(MAX_TERM_STEP);
+        let limit = self.raw.raft.term.saturating_add(MAX_TERM_STEP);
         if envelope.term == 0 || envelope.term > limit {
             return invalid(format!("TERM is {}; expected 1 to {limit}", envelope.term));
         }
@@ -78,7 +63,8 @@ impl RaftValidator<'_> {
     }
 
     fn validate_elect(&self, elect: &Elect) -> Result<MessageVerdict, RaftRefusal> {
-        let term = elect.envelope.term;
+        let raft = &self.raw.raft;
+        let Envelope { from, term, .. } = elect.envelope;
         match elect.kind {
             ElectKind::Vote { last_log_index, last_log_term, commit_index, commit_term, .. } => {
                 if last_log_index > MAX_INDEX || last_log_term >= term {
@@ -94,7 +80,7 @@ impl RaftValidator<'_> {
             }
             // `Now` tells this member to take over the leadership. A leader sends it only to a member that has stored
             // the whole log, so in any other state the message is outdated.
-            ElectKind::Now if term == self.term && self.leader == elect.envelope.from && self.persisted => {
+            ElectKind::Now if term == raft.term && raft.leader_id == from.0 && self.is_log_durable() => {
                 Ok(MessageVerdict::Accept)
             }
             ElectKind::Now => Ok(MessageVerdict::Drop),
@@ -106,11 +92,12 @@ impl RaftValidator<'_> {
             return invalid("another master sent an invalid vote: COMMIT_INDEX or COMMIT_TERM is too large");
         }
         let from = vote.envelope.from;
-        if !self.members.voters.contains(&from) && !self.members.voters_outgoing.contains(&from) {
+        let members = self.current_members();
+        if !members.voters.contains(&from) && !members.voters_outgoing.contains(&from) {
             return invalid(format!("a vote came from a master that is not a voter (FROM is {from})"));
         }
         // A rejection with a newer term is accepted regardless of which request it answers.
-        if !vote.granted && vote.envelope.term > self.term {
+        if !vote.granted && vote.envelope.term > self.raw.raft.term {
             return Ok(MessageVerdict::Accept);
         }
         match self.vote_request == Some((vote.pre, vote.envelope.term))
@@ -122,11 +109,14 @@ impl RaftValidator<'_> {
     }
 
     fn validate_agree(&self, agree: &Agree) -> Result<MessageVerdict, RaftRefusal> {
+        let raft = &self.raw.raft;
+        let log = self.raw.store();
+        let committed = raft.raft_log.committed;
         let Envelope { from, term, .. } = agree.envelope;
-        if term == self.term && self.leader.0 != 0 && self.leader != from {
+        if term == raft.term && raft.leader_id != 0 && raft.leader_id != from.0 {
             return invalid(format!(
                 "the sender (FROM is {from}) acts as leader, but master {} leads in TERM {term}",
-                self.leader
+                RaftId(raft.leader_id)
             ));
         }
         match &agree.kind {
@@ -156,17 +146,17 @@ impl RaftValidator<'_> {
                 if *leader_commit > MAX_INDEX {
                     return invalid("invalid update from the leader: LEADER_COMMIT is too large");
                 }
-                if term >= self.term && prev_index >= self.committed {
-                    let agreed = self.log.term_at(self.committed).unwrap_or_default();
-                    if prev_term < agreed || (prev_index == self.committed && prev_term != agreed) {
+                if term >= raft.term && prev_index >= committed {
+                    let agreed = log.term_at(committed).unwrap_or_default();
+                    if prev_term < agreed || (prev_index == committed && prev_term != agreed) {
                         return invalid("invalid update from the leader: PREV_LOG_TERM contradicts a committed entry");
                     }
                 }
                 Ok(MessageVerdict::Accept)
             }
             AgreeKind::Heartbeat { leader_commit, context } => {
-                if term >= self.term && *leader_commit > self.log.last() {
-                    let last = self.log.last();
+                if term >= raft.term && *leader_commit > log.last() {
+                    let last = log.last();
                     return invalid(format!(
                         "invalid heartbeat from the leader: LEADER_COMMIT is {leader_commit}; expected at most {last}"
                     ));
@@ -174,7 +164,7 @@ impl RaftValidator<'_> {
                 self.validate_context(context.as_deref())
             }
             AgreeKind::Snapshot { last_index, last_term, members, offset, data, done } => {
-                if term < self.term {
+                if term < raft.term {
                     return Ok(MessageVerdict::Drop);
                 }
                 if *last_index == 0 || *last_index > MAX_INDEX || *last_term == 0 || *last_term > term {
@@ -192,8 +182,7 @@ impl RaftValidator<'_> {
                 if data.is_empty() && !done {
                     return invalid("the leader sent an invalid part of the cluster state: DATA is empty");
                 }
-                if *last_index <= self.committed && self.log.term_at(*last_index).is_some_and(|mine| mine != *last_term)
-                {
+                if *last_index <= committed && log.term_at(*last_index).is_some_and(|mine| mine != *last_term) {
                     return invalid(
                         "the leader sent invalid cluster state: LAST_INCLUDED_TERM contradicts a committed entry",
                     );
@@ -204,18 +193,19 @@ impl RaftValidator<'_> {
     }
 
     fn validate_answer(&self, answer: &AgreeAnswer) -> Result<MessageVerdict, RaftRefusal> {
+        let raft = &self.raw.raft;
         let term = answer.envelope.term;
-        if term > self.term {
+        if term > raft.term {
             return match &answer.kind {
                 AgreeAnswerKind::Piece { .. } => Ok(MessageVerdict::Drop),
                 AgreeAnswerKind::Append { .. } => Ok(MessageVerdict::Accept),
                 AgreeAnswerKind::Heartbeat { context, .. } => self.validate_context(context.as_deref()),
             };
         }
-        if term < self.term || self.leader != self.me {
+        if term < raft.term || raft.leader_id != self.me.0 {
             return Ok(MessageVerdict::Drop);
         }
-        let last = self.log.last();
+        let last = self.raw.store().last();
         match &answer.kind {
             AgreeAnswerKind::Append { success, match_index, hint, commit_index } => {
                 if *match_index > last || *commit_index > last {

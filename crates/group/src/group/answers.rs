@@ -95,19 +95,14 @@ impl ConsensusGroup {
     }
 
     pub(super) fn explain(&self, refusal: &LedgerRefusal) -> (ErrorCode, String) {
+        let held_by = |lease: &Lease| {
+            let Lease { holder, fence, .. } = self.client_lease(lease.clone());
+            format!("held by `{}` with fence {fence}", holder.as_deref().unwrap_or("nobody"))
+        };
         match refusal {
-            LedgerRefusal::Held(lease) => {
-                let lease = self.client_lease(lease.clone());
-                let holder = lease.holder.as_deref().unwrap_or("nobody");
-                (ErrorCode::Held, format!("`{}` is held by `{holder}` with fence {}", lease.name, lease.fence))
-            }
+            LedgerRefusal::Held(lease) => (ErrorCode::Held, format!("`{}` is {}", lease.name, held_by(lease))),
             LedgerRefusal::GrantEnded { lease: Some(lease) } => {
-                let lease = self.client_lease(lease.clone());
-                let holder = lease.holder.as_deref().unwrap_or("nobody");
-                let detail = format!(
-                    "the lock expired or was released; `{}` is now held by `{holder}` with fence {}",
-                    lease.name, lease.fence
-                );
+                let detail = format!("the lock expired or was released; `{}` is now {}", lease.name, held_by(lease));
                 (ErrorCode::Over, detail)
             }
             LedgerRefusal::GrantEnded { lease: None } => {

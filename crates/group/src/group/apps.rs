@@ -91,17 +91,9 @@ impl ConsensusGroup {
 
     fn change_app(&mut self, change: &AppChange, pending: PendingRequest, now: Time) {
         let Some(active) = &self.active else { return };
-        let older_than = |needed| {
-            let is_older = |id: &_| active.versions.get(id).is_some_and(|version| *version < needed);
-            // An older master blocks only changes that declare an app's settings. Other changes stay possible, so that
-            // running apps can still be controlled after an older master joins.
-            active
-                .ledger
-                .members()
-                .map(|(raft_id, _)| raft_id)
-                .find(is_older)
-                .filter(|_| change.declaration().is_some())
-        };
+        // An older master blocks only changes that declare an app's settings. Other changes stay possible, so that
+        // running apps can still be controlled after an older master joins.
+        let older_than = |needed| active.members_older_than(needed).next().filter(|_| change.declaration().is_some());
         if let Some(older) = older_than(APPS_VERSION) {
             let detail =
                 format!("{} runs a version that does not support apps; update it first", self.member_label(older));

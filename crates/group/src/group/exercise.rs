@@ -43,7 +43,7 @@ const ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The state of a leaderless master's check whether to abandon its classroom exercise group: the other masters'
 /// answers, and the progress of archiving the group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ExerciseReview {
     /// No query is sent and no decision is made before this time.
     not_before: Time,
@@ -63,8 +63,9 @@ struct ExerciseInquiry {
     is_older: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ArchiveState {
+    #[default]
     Missing,
     Requested,
     Stored,
@@ -164,12 +165,7 @@ impl ConsensusGroup {
     pub fn review_exercise(&mut self, contacts: Option<&[PeerContact]>, now: Time) {
         let review = self.review.take();
         let Some(contacts) = contacts else { return };
-        let mut review = review.unwrap_or_else(|| ExerciseReview {
-            not_before: now + GRACE,
-            inquiries: SortedMap::new(),
-            archive: ArchiveState::Missing,
-            ignored: Vec::new(),
-        });
+        let mut review = review.unwrap_or_else(|| ExerciseReview { not_before: now + GRACE, ..Default::default() });
         if now < review.not_before {
             self.review = Some(review);
             return;

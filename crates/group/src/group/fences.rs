@@ -29,6 +29,9 @@ use super::active_member::ActiveMember;
 use super::state_machine::ConsensusGroup;
 use crate::election::RaftMessage;
 
+/// The first [`mutirao_wire::LEDGER_VERSION`] that supports `AHEAD` and `BACK`.
+const FENCE_OFFSET_VERSION: u64 = 2;
+
 /// The start of 2026, as Unix time. An earlier time means that the clock was never set.
 const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
 
@@ -80,12 +83,16 @@ impl ActiveMember {
     /// A member that supports neither fencing token offsets (`AHEAD`) nor claims of an earlier tick (`BACK`). Members
     /// whose version is unknown do not count.
     fn older_member(&self) -> Option<RaftId> {
-        let own = self.membership.raft_id;
-        self.ledger.members().map(|(raft_id, _)| raft_id).find(|id| *id != own && !self.supports_fence_offset(*id))
+        self.members_older_than(FENCE_OFFSET_VERSION).find(|id| *id != self.membership.raft_id)
     }
 
-    fn supports_fence_offset(&self, raft_id: RaftId) -> bool {
-        self.versions.get(&raft_id).is_none_or(|version| *version >= 2)
+    /// The members that are known to understand only ledger versions before `version`.
+    pub(super) fn members_older_than(&self, version: u64) -> impl Iterator<Item = RaftId> {
+        self.ledger.members().map(|(raft_id, _)| raft_id).filter(move |id| self.is_older_than(*id, version))
+    }
+
+    fn is_older_than(&self, raft_id: RaftId, version: u64) -> bool {
+        self.versions.get(&raft_id).is_some_and(|known| *known < version)
     }
 
     /// Whether this is a vote request from a version 0.1 member, which would issue smaller fencing tokens, while this
@@ -95,7 +102,7 @@ impl ActiveMember {
         let ElectKind::Vote { last_log_index, last_log_term, transfer: false, .. } = kind else { return false };
         let own = self.engine.last();
         self.ledger.fence_offset() > 0
-            && !self.supports_fence_offset(envelope.from)
+            && self.is_older_than(envelope.from, FENCE_OFFSET_VERSION)
             && own >= (*last_log_term, *last_log_index)
     }
 }

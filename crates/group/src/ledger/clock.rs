@@ -20,6 +20,7 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, LedgerEntry};
 
+use super::leases::LeaseState;
 use super::{ApplyResult, Ledger};
 
 /// The delay before an EXPIRE that could not be proposed is tried again.
@@ -43,8 +44,6 @@ struct LeaseTimer {
     updated_index: u64,
     ttl: Duration,
     expires_at: Time,
-    /// Whether [`LeaseClock::due`] has returned the lease's EXPIRE.
-    is_expired: bool,
 }
 
 /// Why a renewal failed.
@@ -69,15 +68,8 @@ impl LeaseClock {
         self.resign();
         self.is_leader = true;
         for (name, held) in ledger.leases.held() {
-            let expires_at = now + held.ttl;
-            let timer = LeaseTimer {
-                fence: held.fence,
-                updated_index: held.updated_index,
-                ttl: held.ttl,
-                expires_at,
-                is_expired: false,
-            };
-            self.put(name.clone(), timer);
+            let LeaseState { fence, updated_index, ttl, .. } = *held;
+            self.put(name.clone(), LeaseTimer { fence, updated_index, ttl, expires_at: now + ttl });
         }
     }
 
@@ -100,13 +92,7 @@ impl LeaseClock {
                 // index.
                 let before = self.take(&lease.name).filter(|timer| timer.fence == lease.fence);
                 let expires_at = before.map_or(whole, |timer| timer.expires_at.max(whole));
-                let timer = LeaseTimer {
-                    fence: lease.fence,
-                    updated_index: entry.index,
-                    ttl: lease.ttl,
-                    expires_at,
-                    is_expired: false,
-                };
+                let timer = LeaseTimer { fence: lease.fence, updated_index: entry.index, ttl: lease.ttl, expires_at };
                 self.put(lease.name.clone(), timer);
             }
             ApplyResult::Freed { name, fence } if self.timers.get(name).is_some_and(|timer| timer.fence == *fence) => {
@@ -123,7 +109,7 @@ impl LeaseClock {
             return Err(RenewError::NotLeader);
         }
         let timer = self.timers.get(name).filter(|timer| timer.fence == fence).ok_or(RenewError::GrantEnded)?;
-        if timer.is_expired {
+        if self.is_expired(name, timer) {
             return Err(RenewError::Expiring);
         }
         let ttl = timer.ttl;
@@ -142,8 +128,7 @@ impl LeaseClock {
         let mut due = Vec::new();
         while self.deadline().is_some_and(|ends| ends <= now) {
             let Some((_, name)) = self.expiries.pop_first() else { break };
-            if let Some(timer) = self.timers.get_mut(&name) {
-                timer.is_expired = true;
+            if let Some(timer) = self.timers.get(&name) {
                 due.push(Command::Expire { name, fence: timer.updated_index });
             }
         }
@@ -153,7 +138,7 @@ impl LeaseClock {
     /// Ends the lease that entry `index` granted, because its holder disappeared before it got the answer. Does nothing
     /// if the holder has acquired the lease again since.
     pub(crate) fn expire_undelivered(&mut self, name: &str, index: u64, now: Time) {
-        if self.timers.get(name).is_some_and(|timer| timer.updated_index == index && !timer.is_expired) {
+        if self.timers.get(name).is_some_and(|timer| timer.updated_index == index && !self.is_expired(name, timer)) {
             self.set_expiry(name, now);
         }
     }
@@ -161,20 +146,15 @@ impl LeaseClock {
     /// Schedules a retry of an EXPIRE that the engine refused. The lease may be renewed until then. `fence` is the
     /// value from the command.
     pub(crate) fn retry_expire(&mut self, name: &str, fence: u64, now: Time) {
-        let Some(timer) = self.timers.get_mut(name).filter(|timer| timer.updated_index == fence && timer.is_expired)
-        else {
-            return;
-        };
-        timer.is_expired = false;
-        self.set_expiry(name, now + EXPIRE_RETRY_DELAY);
+        if self.timers.get(name).is_some_and(|timer| timer.updated_index == fence && self.is_expired(name, timer)) {
+            self.set_expiry(name, now + EXPIRE_RETRY_DELAY);
+        }
     }
 
     /// Gives an expired lease its full TTL again, instead of proposing its EXPIRE.
     pub(crate) fn extend(&mut self, name: &str, now: Time) {
-        let Some(timer) = self.timers.get_mut(name) else { return };
-        timer.is_expired = false;
-        let ends = now + timer.ttl;
-        self.set_expiry(name, ends);
+        let Some(timer) = self.timers.get(name) else { return };
+        self.set_expiry(name, now + timer.ttl);
     }
 
     /// Extends all unexpired leases by `lost`, the time for which this process was suspended and could not receive
@@ -183,6 +163,11 @@ impl LeaseClock {
         for (ends, name) in std::mem::take(&mut self.expiries) {
             self.set_expiry(&name, ends + lost);
         }
+    }
+
+    /// Whether [`LeaseClock::due`] has returned the lease's EXPIRE.
+    fn is_expired(&self, name: &str, timer: &LeaseTimer) -> bool {
+        !self.expiries.contains(&(timer.expires_at, name.to_owned()))
     }
 
     fn put(&mut self, name: String, timer: LeaseTimer) {
@@ -196,7 +181,7 @@ impl LeaseClock {
         Some(timer)
     }
 
-    /// Changes the expiry time of a lease that has not expired.
+    /// Changes the expiry time of a lease, which then no longer counts as expired.
     fn set_expiry(&mut self, name: &str, ends: Time) {
         if let Some(timer) = self.timers.get_mut(name) {
             self.expiries.remove(&(timer.expires_at, name.to_owned()));
@@ -209,9 +194,7 @@ impl LeaseClock {
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
         assert!(self.is_leader || self.timers.is_empty());
-        let open = self.timers.iter().filter(|(_, timer)| !timer.is_expired);
-        let ends: SortedSet<(Time, String)> = open.map(|(name, timer)| (timer.expires_at, name.clone())).collect();
-        assert_eq!(ends, self.expiries);
+        assert!(self.expiries.iter().all(|(ends, name)| self.timers[name].expires_at == *ends));
         assert!(self.timers.values().all(|timer| timer.fence <= timer.updated_index));
     }
 }

@@ -225,21 +225,8 @@ impl Gossip {
         Some(notice)
     }
 
-    /// When [`Gossip::run_timers`] is due. `None` until a second member is known.
-    pub fn next_timer(&self) -> Option<Time> {
-        let steps = self.deadlines.first_key_value().map(|((due, _), _)| *due);
-        [steps, self.probes.deadline(), self.rumors.deadline()].into_iter().flatten().min().map(|due| due + self.lag)
-    }
-
-    pub fn run_timers(&mut self, now: Time) {
-        self.advance(now);
-        self.run_member_timers();
-        self.run_probes();
-        self.send_round();
-    }
-
     fn advance(&mut self, now: Time) {
-        let late = self.next_timer().map_or(Duration::ZERO, |due| now.since(due.max(self.now())));
+        let late = self.deadline().map_or(Duration::ZERO, |due| now.since(due.max(self.now())));
         if late > self.timing.period / 10 {
             self.lag += late;
         }
@@ -255,12 +242,17 @@ impl Gossip {
 impl StateMachine for Gossip {
     type Notice = GossipNotice;
 
+    /// `None` until a second member is known.
     fn deadline(&self) -> Option<Time> {
-        self.next_timer()
+        let steps = self.deadlines.first_key_value().map(|((due, _), _)| *due);
+        [steps, self.probes.deadline(), self.rumors.deadline()].into_iter().flatten().min().map(|due| due + self.lag)
     }
 
     fn tick(&mut self, now: Time) {
-        self.run_timers(now);
+        self.advance(now);
+        self.run_member_timers();
+        self.run_probes();
+        self.send_round();
     }
 
     fn outbox(&mut self) -> Option<&mut Outbox<GossipNotice>> {

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_peers::gossip::{Gossip, GossipMember, GossipNotice, GossipPurpose, MemberTable};
-use mutirao_state_machine::Config;
 use mutirao_state_machine::requests::{REQUEST_TIMEOUT, RequestFailure};
 use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::{Config, StateMachine};
 use mutirao_wire::gossip::{Bits, MAX_PACKET_BYTES, Packet, Profile, Request, State};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Host, LoadReport, Message, ServerId, ServiceName, encode};
@@ -147,7 +147,7 @@ impl GossipCluster {
             }
         }
         let node = &mut self.nodes[at];
-        if let Some(due) = node.gossip.next_timer().filter(|due| *due < node.next_tick) {
+        if let Some(due) = node.gossip.deadline().filter(|due| *due < node.next_tick) {
             node.next_tick = due;
             self.schedule(due.since(self.now), at, GossipEvent::Tick);
         }
@@ -252,7 +252,7 @@ impl GossipCluster {
             (_, GossipEvent::Tick) if self.now < self.nodes[at].next_tick => {}
             (_, GossipEvent::Tick) => {
                 self.nodes[at].next_tick = Time::FAR;
-                self.drive(at, Gossip::run_timers);
+                self.drive(at, Gossip::tick);
                 assert!(self.nodes[at].next_tick > self.now, "after a tick nothing is due");
             }
             (_, GossipEvent::Datagram(packet)) => _ = self.drive(at, |gossip, now| gossip.on_datagram(*packet, now)),

@@ -1,4 +1,5 @@
 use mutirao_peers::gossip::GossipNotice;
+use mutirao_state_machine::StateMachine;
 use mutirao_wire::ServiceName;
 use mutirao_wire::gossip::{Bits, Packet, State};
 
@@ -55,7 +56,7 @@ fn a_suspicion_does_not_expire_while_its_holder_is_suspended() {
     cluster.split = 1;
     cluster.run(4 * SECOND);
     assert!(cluster.nodes[0].gossip.members().iter().any(|member| member.state == State::Suspect));
-    cluster.drive(0, |gossip, now| gossip.run_timers(now + 60 * SECOND));
+    cluster.drive(0, |gossip, now| gossip.tick(now + 60 * SECOND));
     assert_eq!(cluster.nodes[0].gossip.members().live(), 2);
 }
 
@@ -112,8 +113,8 @@ fn the_nodes_agree_after_any_churn() {
 fn replayed_and_misdirected_packets_are_dropped_without_an_answer() {
     let mut cluster = GossipCluster::formed(2, 1);
     let [sender, receiver] = &mut cluster.nodes[..] else { unreachable!() };
-    let now = sender.gossip.next_timer().unwrap();
-    sender.gossip.run_timers(now);
+    let now = sender.gossip.deadline().unwrap();
+    sender.gossip.tick(now);
     let Some(GossipNotice::Send { packet, .. }) = std::iter::from_fn(|| sender.gossip.poll_notice()).last() else {
         panic!()
     };

@@ -70,16 +70,16 @@ pub fn run(options: &ClusterOptions, stop: &Receiver<()>, progress: &dyn Fn(&str
         let Some(fault) = schedule.next(run.judge.conditions(), run.judge.roles()) else { break true };
         let is_partition = matches!(fault, Fault::Partition(_));
         if is_partition {
-            run.testbed.look_for_bypass();
+            run.testbed.bypass.scan();
         }
         if !run.judge.has_open_properties() || !run.step(&fault)? {
             break false;
         }
         if is_partition {
-            run.testbed.look_for_bypass();
+            run.testbed.bypass.scan();
         }
     };
-    let results = run.judge.finish(is_complete, run.testbed.bypass());
+    let results = run.judge.finish(is_complete, run.testbed.bypass.result);
     Ok(ClusterReport::new(options.clone(), results, run.testbed.finish()))
 }
 
@@ -116,7 +116,7 @@ impl ClusterRun<'_> {
             if self.testbed.is_starting() {
                 self.judge.restart_deadline(self.testbed.now());
             }
-            lines.extend(self.judge.tick(self.testbed.bypass(), self.testbed.now()));
+            lines.extend(self.judge.tick(self.testbed.bypass.result, self.testbed.now()));
             lines.iter().for_each(|line| self.tell(line));
         }
         Ok(true)

@@ -14,7 +14,7 @@ use super::judge::{PropertyResult, StoryLine};
 use super::timeline::Timeline;
 use super::{ClusterOptions, Node, Text};
 use crate::check::CaseVerdict;
-use crate::check::report::{CheckReportFormat, escape_xml, name};
+use crate::check::report::{CheckReportFormat, junit_body, junit_suite, name};
 
 /// The result of [`run`](super::run).
 pub struct ClusterReport {
@@ -148,25 +148,12 @@ impl ClusterReport {
     }
 
     fn junit(&self) -> String {
-        let tests = self.results.len();
-        let failures = self.count(CaseVerdict::Failed);
-        let skipped = tests - failures - self.count(CaseVerdict::Passed);
-        let mut out = format!(
-            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
-             <testsuite name=\"{}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\" skipped=\"{skipped}\">\n",
-            escape_xml(&self.heading())
-        );
+        let mut out = String::new();
         for result in &self.results {
             let last = result.story.last().map(|line| line.text.render(self.options.language));
-            let message = escape_xml(&last.unwrap_or_default());
-            let details = escape_xml(&self.details(result));
-            let body = match result.verdict {
-                CaseVerdict::Failed => format!("<failure message=\"{message}\">{details}</failure>"),
-                CaseVerdict::Passed => String::new(),
-                _ => format!("<skipped message=\"{message}\"/><system-out>{details}</system-out>"),
-            };
+            let body = junit_body(result.verdict, &last.unwrap_or_default(), &self.details(result));
             out += &format!("<testcase classname=\"cluster\" name=\"{}\">{body}</testcase>\n", result.property.id());
         }
-        out + "</testsuite>\n"
+        junit_suite(&self.heading(), &Vec::from_iter(self.results.iter().map(|result| result.verdict)), &out)
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, unbounded};
 use tempfile::TempDir;
 
-use super::bypass::{Bypass, BypassDetector};
+use super::bypass::BypassDetector;
 use super::ports::{self, PortBlock};
 use super::probe::{ProbeAnswer, Prober};
 use super::process::NodeProcess;
@@ -50,7 +50,7 @@ pub(super) struct Testbed {
     relays: Vec<([Node; 2], Relay)>,
     prober: Prober,
     answers: Receiver<ProbeAnswer>,
-    bypass: BypassDetector,
+    pub(super) bypass: BypassDetector,
     timeline: Arc<Mutex<Timeline>>,
     /// Keeps the state of our own nodes apart from the user's and from that of earlier runs.
     data_dir: TempDir,
@@ -105,14 +105,6 @@ impl Testbed {
 
     pub(super) fn timeline(&self) -> MutexGuard<'_, Timeline> {
         lock(&self.timeline)
-    }
-
-    pub(super) fn bypass(&self) -> Bypass {
-        self.bypass.result
-    }
-
-    pub(super) fn look_for_bypass(&mut self) {
-        self.bypass.scan();
     }
 
     /// The answers that have arrived since the last call.

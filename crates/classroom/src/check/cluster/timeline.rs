@@ -83,13 +83,7 @@ impl Timeline {
     pub(super) fn add_answer(&mut self, answer: &ProbeAnswer) {
         let ProbeAnswer { node, task, asked_at, content } = answer;
         if self.last_answers.insert((*task, *node), content.clone()).as_ref() != Some(content) {
-            let label = format!("{task}: {content}");
-            self.add_row(DiagramRow {
-                t: asked_at.as_secs_f64(),
-                arrow: Some([node.0; 2]),
-                label,
-                detail: String::new(),
-            });
+            self.add_row(DiagramRow::new(asked_at.as_secs_f64(), Some([node.0; 2]), format!("{task}: {content}")));
         }
     }
 
@@ -147,12 +141,7 @@ impl Timeline {
     }
 
     fn diagram(&self, step: &TimelineStep) -> SequenceDiagram {
-        let note = |t: f64, text: &Text| DiagramRow {
-            t,
-            arrow: None,
-            label: clipped(&text.render(self.language), 100),
-            detail: String::new(),
-        };
+        let note = |t: f64, text: &Text| DiagramRow::new(t, None, clipped(&text.render(self.language), 100));
         let mut rows = Vec::from_iter(step.lines.iter().map(|line| note(line.at.as_secs_f64(), &line.text)));
         rows.extend(step.rows.iter().map(|(row, count)| match count {
             1 => row.clone(),

@@ -63,11 +63,14 @@ fn is_about_tasks(got: &Value) -> bool {
     got["type"] == "task_request" || got["type"] == "task_result"
 }
 
+/// Records each way in which a message of the checked program violates the protocol.
+pub(super) fn note_invalid(run: &CheckRun, message: &Value) {
+    validate(message).into_iter().for_each(|finding| run.note(finding));
+}
+
 fn validate_received(run: &CheckRun, received: ReceivedLine) -> CaseOutcome<Value> {
     let got = expect_object(received)?;
-    for finding in validate(&got) {
-        run.note(finding);
-    }
+    note_invalid(run, &got);
     Ok(got)
 }
 

@@ -16,11 +16,11 @@ use uuid::Uuid;
 
 use super::SHORT_DELAY;
 use super::catalogue::{
-    IDENTITY, checker_master, copy_keys, envelope, now_ms, number, reply, text, validate, with_address, worker_of,
+    IDENTITY, checker_master, copy_keys, envelope, now_ms, number, reply, text, with_address, worker_of,
 };
 use super::connection::{
-    ASSIGNMENT_KEYS, EnvelopeConn, IncomingMessage, answer_by_default, await_message, is_refusal, payload, reason,
-    require_equal,
+    ASSIGNMENT_KEYS, EnvelopeConn, IncomingMessage, answer_by_default, await_message, is_refusal, note_invalid,
+    payload, reason, require_equal,
 };
 use super::master::{checked_master, connect, drain, register, register_free_worker, register_worker, submit};
 use crate::check::{
@@ -648,9 +648,7 @@ pub(super) fn report(run: &CheckRun, workers: &[EnvelopeConn], fits: impl Fn(&Va
     collector.catch_up();
     if let Some((channel, got)) = collector.reports.borrow().iter().rfind(|it| fits(&it.1["payload"])) {
         run.log.add(*channel, TranscriptEvent::Received, &format!("{got}\n"));
-        for finding in validate(got) {
-            run.note(finding);
-        }
+        note_invalid(run, got);
         return Ok(got["payload"].clone());
     }
     let mut missing = not_reached("ct-no-report");

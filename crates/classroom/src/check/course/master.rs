@@ -10,10 +10,8 @@ use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::catalogue::{
-    GROUP, checker_master, copy_keys, envelope, node, number, text, validate, with_address, worker_of,
-};
-use super::connection::{ASSIGNMENT_KEYS, EnvelopeConn, is_refusal, payload, reason, require_equal};
+use super::catalogue::{GROUP, checker_master, copy_keys, envelope, node, number, text, with_address, worker_of};
+use super::connection::{ASSIGNMENT_KEYS, EnvelopeConn, is_refusal, note_invalid, payload, reason, require_equal};
 use super::{SHORT_DELAY, require_supported_dialect, require_version};
 use crate::check::detect::probe;
 use crate::check::{CaseFinding, CaseOutcome, CheckRun, differs, failed, not_reached, poll_until, require};
@@ -204,9 +202,7 @@ pub(super) fn heartbeats(run: &CheckRun) -> CaseOutcome {
     match received {
         Some(heartbeat) => {
             run.log.add(worker.link.channel, TranscriptEvent::Received, &format!("{heartbeat}\n"));
-            for finding in validate(&heartbeat) {
-                run.note(finding);
-            }
+            note_invalid(run, &heartbeat);
             worker.check_heartbeat()
         }
         None if listened >= limit => worker.check_heartbeat().and(Err(differs("ct-not-sent").with("heartbeat"))),

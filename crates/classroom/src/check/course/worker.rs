@@ -5,9 +5,10 @@ use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::catalogue::{IDENTITY, checker_master, copy_keys, number, reply, validate, with_address};
+use super::catalogue::{IDENTITY, checker_master, copy_keys, number, reply, with_address};
 use super::connection::{
-    ASSIGNMENT_KEYS, EnvelopeConn, IncomingMessage, answer_by_default, await_message, listen_as_master, require_equal,
+    ASSIGNMENT_KEYS, EnvelopeConn, IncomingMessage, answer_by_default, await_message, listen_as_master, note_invalid,
+    require_equal,
 };
 use super::loans::{new_loan, release};
 use super::{SHORT_DELAY, require_supported_dialect, require_version};
@@ -40,9 +41,7 @@ pub(super) fn with_registered_worker(
             return Ok(None);
         };
         require_version(&got).map_err(|finding| run.block_later_cases(finding))?;
-        for finding in validate(&got) {
-            run.note(finding);
-        }
+        note_invalid(run, &got);
         Ok((got["type"] == "register_worker").then_some((link, got)))
     });
     let incoming = incoming?.ok_or_else(|| run.block_later_cases(failed("ct-not-sent").with("register_worker")))?;
