@@ -19,13 +19,13 @@ use serde::de::{self, Deserializer, Unexpected, Visitor};
 const MAX_SECONDS: f64 = 366.0 * 86_400.0;
 
 /// A parser for a whole number in `range`. Its error states the range in words, which that of clap does not.
-pub fn whole_number<T>(range: RangeInclusive<T>) -> impl Fn(&str) -> Result<T, String> + Clone
+pub fn whole_number<T>(range: RangeInclusive<T>) -> impl Fn(&str) -> Result<T, InvalidInput> + Clone
 where
     T: FromStr + PartialOrd + fmt::Display + Clone,
 {
     move |text| match text.parse() {
         Ok(number) if range.contains(&number) => Ok(number),
-        _ => Err(format!("expected a whole number from {} to {}", range.start(), range.end())),
+        _ => Err(format!("expected a whole number from {} to {}", range.start(), range.end()).into()),
     }
 }
 
