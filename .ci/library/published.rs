@@ -5,6 +5,8 @@
 
 #[path = "1508f714.rs"]
 mod commit_1508f714;
+#[path = "2510d20d.rs"]
+mod commit_2510d20d;
 #[path = "432211c6.rs"]
 mod commit_432211c6;
 #[path = "b2bc6b99.rs"]
