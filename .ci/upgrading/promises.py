@@ -64,7 +64,8 @@ class Promises:
         code = self.laptop.spawn([program(release), *words], "notes", "../asked/notes").wait(PATIENCE_SECONDS)
         files = {file.name: file.read_text() for file in self.notes.iterdir() if file.is_file()}
         errors = (self.laptop.home / "asked/notes.log").read_text()[-400:]
-        self._expect(code == 0 and files == expected, f"the {release} {words} exited with {code}, left {files}: {errors}")
+        outcome = f"the {release} {words} exited with {code}, and left {files}: {errors}"
+        self._expect(code == 0 and files == expected, outcome)
 
     def before_the_upgrade(self) -> None:
         self.stored_results = self._run_stored_calls("old")
