@@ -386,7 +386,7 @@ impl TransferState {
         self.max_stop_within = max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN);
     }
 
-    /// Queues a file set for replication. The core gets the result as [`CoreInput::FilesPushed`].
+    /// Queues a file set for replication. The core gets the result as [`mutirao_core::CoreInput::FilesPushed`].
     pub fn queue_push(&mut self, push: FilePush) {
         self.pushes.push_back(push);
     }
