@@ -85,17 +85,18 @@ class Promises:
     def with_one_old_worker(self) -> None:
         """Both masters are new, and the worker b1 is old."""
         options = ["--project", "--neighbours", "--batch", "joined", "--needs", "b1"]
-        words = ["submit", *options, "--", "sh", "-c", "cat a.up b.up > all"]
-        self._change_notes("new", words, RENAMED_NOTES | {"all": "FIRST\nSECOND\n"})
+        self._change_notes("new", ["each", *options, "--detach", "cat a.up b.up > {}", ":::", "all"], RENAMED_NOTES)
         student = self.machines["student"]
         student.install("new")
         student.type_in(re.findall(r"join \S+/\S+", self.machines["alpha"].type_in("invite --user eva"))[0])
         student.type_in("submit --batch sandboxed --needs b1 -- true")
         self.machines["alpha"].type_in("submit --wait --needs b1 -- true")
-        attempts = [job.get("ATTEMPT", 0) for job in student.listed("job ls --batch sandboxed")]
-        self._expect(attempts == [0], f"beside an old worker, a sandboxed user's job has the attempts {attempts}")
+        jobs = student.listed("job ls --batch sandboxed") + self.laptop.listed("job ls --batch joined")
+        attempts = [job.get("ATTEMPT", 0) for job in jobs]
+        self._expect(attempts == [0, 0], f"jobs that an old worker cannot run have the attempts {attempts}")
 
     def after_the_upgrade(self) -> None:
+        self._change_notes("new", ["batch", "results", "joined", "--wait"], RENAMED_NOTES | {"all": "FIRST\nSECOND\n"})
         self._change_notes("new", ["batch", "undo", "joined"], RENAMED_NOTES)
         self._change_notes("new", ["batch", "undo", "notes"], ORIGINAL_NOTES)
         student = self.machines["student"]
