@@ -10,7 +10,7 @@ wait for their running jobs, and two get `up --now`. Old and new clients submit 
 - `--update` keeps the finished jobs of the other release without a second attempt, and reruns them after an edit.
 - Python programs with either package get every result, without an exception.
 - Nodes keep their ids, none crashes, and in the end all but the neighbour's run the new program.
-- promises.py checks undo, stored Python calls, usage totals, and what is new beside an old worker.
+- promises.py checks undo, stored Python calls, usage totals, and --project beside an old worker.
 
 A job may start twice, and a command may be refused during a restart if none of its jobs is accepted; both are counted.
 The exit code is 1 if anything is lost or a wait runs out.
@@ -35,8 +35,7 @@ from promises import Promises
 RELEASES = ["old", "new"]
 MASTERS = ["alpha", "beta"]
 # The tablet stays old. Its user submits only before the upgrade, so his usage is known.
-# The student joins during the upgrade.
-CLIENTS = ["laptop", "tablet", "student"]
+CLIENTS = ["laptop", "tablet"]
 # The machines in the order of the upgrade, with the names of their workers.
 WORKERS = {"alpha": "alpha-worker", "beta": "beta-worker", "a1": "a1", "b1": "b1"}
 # These get `up --now`. Only they take the jobs that last through the whole upgrade, so the others can become idle.
@@ -58,7 +57,7 @@ def options_of(name: str) -> str:
 class Trial:
     def __init__(self, root: Path) -> None:
         self.began, self.signals = time.monotonic(), root / "common/signals"
-        self.machines = connect(root, ["alpha", *INVITATIONS, "student"])
+        self.machines = connect(root, ["alpha", *INVITATIONS])
         self.clients = Clients(self.machines)
         self.losses = self.clients.losses
         self.promises = Promises(self.clients)

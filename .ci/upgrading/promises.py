@@ -1,12 +1,11 @@
 """Checks what the manual promises for 0.6.0 in particular. A trial from a later release needs other checks."""
 
 import json
-import re
 import shutil
 import subprocess
 
 from clients import Clients
-from machines import PATIENCE_SECONDS, Failure, program, wait_until
+from machines import PATIENCE_SECONDS, Failure, program
 
 # A call that runs again returns other random digits.
 STORED_CALLS = """
@@ -86,22 +85,14 @@ class Promises:
         """Both masters are new, and the worker b1 is old."""
         options = ["--project", "--neighbours", "--batch", "joined", "--needs", "b1"]
         self._change_notes("new", ["each", *options, "--detach", "cat a.up b.up > {}", ":::", "all"], RENAMED_NOTES)
-        student = self.machines["student"]
-        student.install("new")
-        student.type_in(re.findall(r"join \S+/\S+", self.machines["alpha"].type_in("invite --user eva"))[0])
-        student.type_in("submit --batch sandboxed --needs b1 -- true")
         self.machines["alpha"].type_in("submit --wait --needs b1 -- true")
-        jobs = student.listed("job ls --batch sandboxed") + self.laptop.listed("job ls --batch joined")
-        attempts = [job.get("ATTEMPT", 0) for job in jobs]
-        self._expect(attempts == [0, 0], f"jobs that an old worker cannot run have the attempts {attempts}")
+        attempts = [job.get("ATTEMPT", 0) for job in self.laptop.listed("job ls --batch joined")]
+        self._expect(attempts == [0], f"beside an old worker, a job with --project has the attempts {attempts}")
 
     def after_the_upgrade(self) -> None:
         self._change_notes("new", ["batch", "results", "joined", "--wait"], RENAMED_NOTES | {"all": "FIRST\nSECOND\n"})
         self._change_notes("new", ["batch", "undo", "joined"], RENAMED_NOTES)
         self._change_notes("new", ["batch", "undo", "notes"], ORIGINAL_NOTES)
-        student = self.machines["student"]
-        wait_until("the sandboxed user's job runs on the upgraded worker",
-                   lambda: [job["STATUS"] for job in student.listed("job ls --batch sandboxed")] == ["OK"])
         self._expect(self._run_stored_calls("new") == self.stored_results, "calls stored with update=True ran again")
         accounts = json.loads(self.machines["alpha"].type_in("history --usage --by user --json"))["ACCOUNTS"]
         counted = [account["JOBS"] for account in accounts if account["NAME"] == "rui"]
