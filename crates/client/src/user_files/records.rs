@@ -193,12 +193,21 @@ impl Registry {
         if let Some((file, path)) = &mut self.file {
             let has_records = |name| journal_named(name).is_ok_and(|journal| journal.exists());
             let live = self.known.values().filter(|known| has_records(&known.name) || is_at(known.id, &known.path));
+            unlock_on_windows(file);
             // After a failure, the next command finds the same name, and tries again.
             let _: io::Result<()> =
                 file.append_compacting(path, &directory, |_| json_lines::lines(live.chain([&directory])));
+            unlock_on_windows(file);
             let _: io::Result<()> = file.0.lock();
         }
         self.known.insert(directory.name.clone(), directory);
+    }
+}
+
+/// Releases a lock before it is taken again. Windows would wait for it, even if the same handle holds it.
+fn unlock_on_windows(journal: &Journal) {
+    if cfg!(windows) {
+        let _: io::Result<()> = journal.0.unlock();
     }
 }
 
