@@ -3,7 +3,6 @@
 import multiprocessing
 import os
 import random
-import time
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
@@ -90,17 +89,21 @@ def test_joblib_takes_the_options_of_loky(cluster):
         assert joblib.Parallel(2, env={"GIVEN": "yes"})(calls) == ["3", "yes"]
 
 
-def test_a_leak_fails_no_call(cluster):
-    def leak(megabytes):
-        leaked = vars(os).setdefault("leaked", [])
-        leaked.append(b"x" * (megabytes << 20))
-        if sum(map(len, leaked)) > 100 << 20:
-            time.sleep(600)
-        return megabytes
-
-    for attempts, sizes in ((1, [15] * 8), (None, [55] * 2)):
-        with mutirao.Executor(1, memory="100M", attempts=attempts) as pool:
-            assert list(pool.map(leak, sizes)) == sizes
+def test_a_leak_fails_no_call(cluster, tmp_path):
+    # A call from this module imports it, and so Dask, if an earlier test has changed a setting. That fills the limit.
+    text = """
+        import mutirao, os, time
+        def leak(megabytes):
+            leaked = vars(os).setdefault("leaked", [])
+            leaked.append(b"x" * (megabytes << 20))
+            if sum(map(len, leaked)) > 100 << 20:
+                time.sleep(600)
+            return megabytes
+        for attempts, sizes in ((1, [15] * 8), (None, [55] * 2)):
+            with mutirao.Executor(1, memory="100M", attempts=attempts) as pool:
+                print(sum(pool.map(leak, sizes)))
+    """
+    assert printed_by(tmp_path, text)[0] == "120\n110\n"
 
 
 def test_a_killed_program_leaves_no_files(cluster, tmp_path):
