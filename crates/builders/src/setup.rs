@@ -330,7 +330,7 @@ impl Setup {
         // Open the group store first, because the job store may use up the remaining disk space.
         let group = is_master.then(|| open_group(dir.as_ref(), &identity.server_id)).transpose()?;
         let (group, stored_group) = group.unzip();
-        let master_dir = dir.as_ref().filter(|_| is_master);
+        let master_dir = if is_master { dir.as_ref() } else { None };
         let opened = master_dir.map(|dir| open_jobs(dir, config.queue.durability, &identity.server_id));
         let (jobs, recovered) = opened.transpose()?.unzip();
         storage.restore_history = jobs.as_ref().map(JobStore::restore_history).unwrap_or_default();

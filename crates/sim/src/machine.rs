@@ -224,8 +224,8 @@ impl SimMachine {
             other => return Err(format!("{other:?} is no node")),
         };
         let is_master = config.role == Role::Master;
-        let loans = plan.loans.as_ref().filter(|_| is_master);
-        let agreement = plan.agreement.as_ref().filter(|_| is_master);
+        let loans = if is_master { plan.loans.as_ref() } else { None };
+        let agreement = if is_master { plan.agreement.as_ref() } else { None };
         if let Some(loans) = loans {
             config.load = loans.load.clone();
             config.forget_owner = loans.forget_owner;

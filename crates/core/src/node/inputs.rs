@@ -55,12 +55,17 @@ impl Node {
     }
 
     fn with_gossip<T>(&mut self, now: Time, act: impl FnOnce(&mut Gossip, Time) -> T) -> Option<T> {
-        self.run_input(now, |node, now| node.gossip.as_mut().filter(|_| !node.own.stopped).map(|it| act(it, now)))
+        self.run_input(
+            now,
+            |node, now| if node.own.stopped { None } else { node.gossip.as_mut().map(|it| act(it, now)) },
+        )
     }
 
     pub(super) fn on_process_event(&mut self, process: u64, event: ProcessEvent, now: Time) {
         self.run_input(now, |node, now| {
-            if let Some(runner) = node.instance_runner.as_mut().filter(|_| !node.own.stopped) {
+            if !node.own.stopped
+                && let Some(runner) = &mut node.instance_runner
+            {
                 runner.on_process_event(process, event, now);
                 node.worker_side().allocate_instances(now);
             }
@@ -78,7 +83,9 @@ impl Node {
 
     pub(super) fn with_worker(&mut self, now: Time, act: impl FnOnce(&mut mutirao_worker::WorkerMachine, Time)) {
         self.run_input(now, |node, now| {
-            if let Some(worker) = node.worker.as_mut().filter(|_| !node.own.stopped) {
+            if !node.own.stopped
+                && let Some(worker) = &mut node.worker
+            {
                 act(worker, now);
             }
         });

@@ -220,7 +220,7 @@ impl Startup {
         if let Some((run, has_udp)) = self.gossip {
             node.start_gossip(run, has_udp, self.seed.rotate_left(48), now);
         }
-        if let Some(stored) = self.values.filter(|_| is_master) {
+        if is_master && let Some(stored) = self.values {
             node.start_values(stored, wall, now);
         }
         if self.is_lab {
