@@ -14,7 +14,7 @@ use mutirao_dashboard::LabMember;
 use mutirao_supervisor::presence;
 use mutirao_wire::guests::{GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::printable;
-use mutirao_wire::time::Seconds;
+use mutirao_wire::time::span_text;
 use mutirao_wire::{
     Address, Body, Decision, ErrorAnswer, ErrorCode, JobId, JobRef, Lease, LoanId, LoanView, MAX_ID_BYTES, NodesAnswer,
     NodesQuery, ServerId, ServiceName, WhyAnswer, WhyQuery, quote,
@@ -262,7 +262,7 @@ fn text(found: &[Explanation]) -> String {
 fn line(decision: &Decision, named: bool) -> String {
     let Decision { seq, age, about, text } = decision;
     let about = if named { String::new() } else { format!("{}: ", quote(about, MAX_DECISION_CHARS)) };
-    format!("  {seq}, {} s ago: {about}{}", Seconds(*age), quote(text, MAX_DECISION_CHARS))
+    format!("  {seq}, {} ago: {about}{}", span_text(*age), quote(text, MAX_DECISION_CHARS))
 }
 
 /// The minimum length of an abbreviated id.

@@ -13,7 +13,9 @@ use std::ops::{Add, Sub};
 use std::time::Duration;
 
 pub use backoff::Backoff;
-pub use duration_text::{age_text, exact_duration_text, human_duration, parse_duration, scale_decimal, split_unit};
+pub use duration_text::{
+    age_text, exact_duration_text, human_duration, parse_duration, scale_decimal, span_text, split_unit,
+};
 
 /// A point in time: whole microseconds since an arbitrary epoch of this process' clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

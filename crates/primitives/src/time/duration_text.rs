@@ -57,6 +57,15 @@ pub fn exact_duration_text(ms: u64) -> String {
     }
 }
 
+/// Formats how long a job waits or runs, rounding down: `7.2 s` below ten minutes, then `45 min` and `7 h 59 min`.
+pub fn span_text(span: Duration) -> String {
+    match span.as_secs() / 60 {
+        0..10 => format!("{} s", super::Seconds(span)),
+        minutes @ 10..60 => format!("{minutes} min"),
+        minutes => format!("{} h {} min", minutes / 60, minutes % 60),
+    }
+}
+
 /// Formats an age roughly: `1.2 s`, `12 min`, `3 h`, `2 d`.
 pub fn age_text(age: Duration) -> String {
     match age.as_secs() {
@@ -81,6 +90,12 @@ mod tests {
         for text in ["", "s", ".", "-1", "+1", "1e3", "2 days", "1.2.3", "nan", "inf", "1S", "99999999999999999999h"] {
             assert_eq!(parse_duration(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn a_long_span_has_minutes_and_hours() {
+        let texts = [599_990, 600_000, 3_599_999, 28_799_900].map(|ms| span_text(Duration::from_millis(ms)));
+        assert_eq!(texts, ["599.9 s", "10 min", "59 min", "7 h 59 min"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::{Identity, JobNumber};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::message_text::for_display;
-use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::time::{Time, span_text};
 use mutirao_wire::{
     ABOUT_OWNER, EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId,
     MAX_LINE_BYTES, status_words,
@@ -184,12 +184,12 @@ impl History {
         let named = node.as_ref().map(|id| (id.as_str(), name.unwrap_or(id.tag())));
         let (about, loan, task, detail) = match &record.payload {
             RecordPayload::Job { number, service, method, attempt, took_ms, owner, status, .. } => {
-                let took = Seconds(Duration::from_millis(*took_ms));
+                let took = span_text(Duration::from_millis(*took_ms));
                 let on = named.map(|(_, name)| format!(" on {name}, attempt {attempt},")).unwrap_or_default();
                 let colon = if text.is_empty() { "" } else { ": " };
                 let of = owner.as_ref().map(|owner| format!(" of {owner}")).unwrap_or_default();
                 let outcome = status_words::phrase(*status);
-                let detail = format!("{service}.{method}{of} {outcome}{on} after {took} s{colon}{text}");
+                let detail = format!("{service}.{method}{of} {outcome}{on} after {took}{colon}{text}");
                 (Some(job_id(*number).to_string()), None, (Some(service.clone()), Some(method.clone())), detail)
             }
             RecordPayload::Event { kind, loan, .. } => {

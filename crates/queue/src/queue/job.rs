@@ -8,7 +8,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::command::may_be_resident;
 use mutirao_wire::files::ATTACHED_FIELD;
 use mutirao_wire::message_text;
-use mutirao_wire::time::{Backoff, Seconds, Time, micros};
+use mutirao_wire::time::{Backoff, Time, micros, span_text};
 use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{
     After, JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, abridge,
@@ -674,17 +674,17 @@ impl Job {
                 run.worker,
                 if self.oom_retry().is_some() { "memory ran out" } else { "a worker went down while running the job" }
             ),
-            JobState::Running(run) => format!("on worker {} for {} s", run.worker, Seconds(now.since(run.started))),
+            JobState::Running(run) => format!("on worker {} for {}", run.worker, span_text(now.since(run.started))),
             JobState::Delayed if self.attempt == 0 => {
                 format!(
-                    "starts in {} s at the earliest, because it was submitted with a delay",
-                    Seconds(self.since.since(now))
+                    "starts in {} at the earliest, because it was submitted with a delay",
+                    span_text(self.since.since(now))
                 )
             }
             JobState::Delayed => {
                 let next = self.attempt + 1;
                 let limit = self.attempt_limit();
-                let mut text = format!("attempt {next} of {limit} in {} s", Seconds(self.since.since(now)));
+                let mut text = format!("attempt {next} of {limit} in {}", span_text(self.since.since(now)));
                 if let Some(last) = &self.failure_reason {
                     text.push_str(": ");
                     text.push_str(last);

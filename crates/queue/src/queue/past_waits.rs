@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::time::{Time, span_text};
 
 use super::job_classes::JobClassId;
 use super::signed_time::SignedTime;
@@ -99,8 +99,8 @@ impl super::QueueReport<'_> {
         let because = match job.past_wait {
             PastWait::Resumed => {
                 return Some(format!(
-                    "its worker reconnected with the job {} s after it was submitted",
-                    Seconds(waited)
+                    "its worker reconnected with the job {} after it was submitted",
+                    span_text(waited)
                 ));
             }
             // Give no reason, because part of the time was spent on earlier attempts.
@@ -117,10 +117,10 @@ impl super::QueueReport<'_> {
             PastWait::After => ", as it waited for other jobs".to_owned(),
             PastWait::Delay => ", as it was submitted with a delay".to_owned(),
         };
-        let ran = if job.running().is_none() { format!(", and ran for {} s", Seconds(took)) } else { String::new() };
+        let ran = if job.running().is_none() { format!(", and ran for {}", span_text(took)) } else { String::new() };
         let earlier =
             job.earlier_failure().map(|why| format!("; the previous attempt failed: {why}")).unwrap_or_default();
         let what = if job.attempt > 1 { "this attempt" } else { "it" };
-        Some(format!("{what} started after {} s{because}{ran}{earlier}", Seconds(waited)))
+        Some(format!("{what} started after {}{because}{ran}{earlier}", span_text(waited)))
     }
 }
