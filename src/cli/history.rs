@@ -13,9 +13,12 @@ use mutirao_client::question::{WithLines, question};
 use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName, status_words};
+use mutirao_wire::{
+    Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, JobRef, ServerId, ServiceName, status_words,
+};
 
 use crate::cli::exit;
+use crate::cli::names::{self, Access, Noun, Work};
 use crate::cli::node_args::{NodeArgs, is_plain_address};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::parse_service;
@@ -96,9 +99,18 @@ pub(crate) fn run(args: HistoryArgs) -> CliResult {
     let states = state.unwrap_or_default();
     let query =
         HistoryQuery { about, service, worker, state: states.first().copied(), kind, ..HistoryQuery::default() };
-    let channel = &mut node.to().open();
-    let found =
-        if states.len() > 1 { search_each(channel, &query, &states, limit) } else { search(channel, &query, limit) };
+    let to = node.to();
+    let channel = &mut to.open();
+    let mut find = |query: &HistoryQuery| {
+        if states.len() > 1 { search_each(channel, query, &states, limit) } else { search(channel, query, limit) }
+    };
+    let mut found = find(&query);
+    if query.about.as_deref() == Some(names::LAST)
+        && found.as_ref().is_ok_and(|(_, all)| all.entries.is_empty())
+        && let Work::Job(JobRef::Id(id)) = names::latest(&mut to.join()?, Noun::Job, Access::Read)?
+    {
+        found = find(&HistoryQuery { about: Some(id.to_string()), ..query });
+    }
     let style = OutputStyle::for_stdout(json);
     Ok(CommandOutput::answer(found, style, |all| listing(&all, style)).print())
 }

@@ -41,6 +41,7 @@ fn a_pause_survives_a_restart_needs_no_administrator_and_ends_with_its_batch() {
 
     bob.ok("node batch pause b && node batch rm b");
     assert_eq!(bob.ok("node each --batch b --workdir . 'echo {}' ::: 4"), "4");
+    bob.until("node history last | grep 'of bob succeeded'");
 }
 
 #[test]
