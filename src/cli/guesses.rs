@@ -67,6 +67,11 @@ const OPTION_TIPS: &[(&str, &str, &str)] = &[
     ("submit|each", "--time|--time-limit|--walltime", "to set a time limit, use --job-timeout, as in --job-timeout 2h"),
     ("submit", "--name|--job-name|--label", "to name a job, use --batch NAME"),
     (
+        "submit",
+        "--detach|--background",
+        "submit waits only with --wait or to save files, and Ctrl-C leaves the job running; `mutirao each` has --detach",
+    ),
+    (
         "job|batch retry",
         "--env",
         "a retry keeps the job's variables; repeat its `mutirao submit` or `mutirao each` with --env",

@@ -37,7 +37,7 @@ fn jobs_share_the_card_that_no_colleague_fills_and_every_display_shows_it() {
     assert_eq!(ana.ok("cat started"), ["2 PCI_BUS_ID 10737418240"; 2].join("\n"));
     ana.ok("node member ls | grep -E ' 1 .* 19.5 GiB of 24.0 GiB +97% +used by others'");
     ana.ok(r#"node member ls --json | grep '"RESERVED":21474836480'"#);
-    ana.until(&format!("node top | grep -E 'GPU 2 .* 18.3 GiB of 24.0 GiB shared by .*, runs .*{job}'"));
+    ana.until(&format!("node top | grep -E 'GPU 2 .* 18.3 GiB of 24.0 GiB used; shared by .*, runs .*{job}'"));
 
     let whole = ana.ok("node submit --needs gpu -- sh -c 'echo $NEEDS_GPU > ~/whole' | cut -d ' ' -f 1");
     ana.ok(&format!("node job show {whole} | grep QUEUED; node up --use-busy-gpus"));

@@ -177,7 +177,10 @@ pub(crate) fn run(args: ClassCheckArgs) -> CliResult {
     };
     let target = if role == Some(CheckedRole::Worker) { target.preferred() } else { target.reachable(timeout) };
     match role {
-        Some(CheckedRole::Worker) => eprintln!("{} {target}", lang.phrase("waiting")),
+        Some(CheckedRole::Worker) => match discovery {
+            Some(port) => eprintln!("{} {port}", lang.phrase("waiting_for_discovery")),
+            None => eprintln!("{} {target}", lang.phrase("waiting")),
+        },
         _ => eprintln!("{}", lang.phrase("warning")),
     }
     let neighbours = args.neighbour;

@@ -154,7 +154,9 @@ pub(crate) fn run(args: &InviteArgs) -> CliResult<CommandOutput> {
     let until = Iso8601(Duration::from_secs(expires)).to_string();
     let times = if args.uses == 1 { "once".to_owned() } else { format!("{} times", args.uses) };
     let joiner = args.circle.as_ref().map_or(role.as_str().to_owned(), |circle| format!("{circle} member"));
-    let err = format!("Type this on the new {joiner}'s machine. It works {times}, until {until}; keep it private.\n");
+    let which = if args.uses == 1 { "the" } else { "each" };
+    let err =
+        format!("Type this on {which} new {joiner}'s machine. It works {times}, until {until}; keep it private.\n");
     let line = format!("{} join {}", ProgramName::invocation(), shell_word(&invitation));
     let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
     Ok(CommandOutput { err, ..style.text_or_json(line, &fields) })

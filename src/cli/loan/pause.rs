@@ -112,19 +112,22 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
         }
         false => "",
     };
-    let note = |(process, is_own): &(u32, bool)| match is_own {
-        true => format!(
+    let (stuck, foreign): (Vec<_>, Vec<_>) = silent.iter().partition(|(_, is_own)| *is_own);
+    let mut err = String::from_iter(stuck.iter().map(|(process, _): &&(u32, bool)| {
+        format!(
             "error: the worker with process id {process} did not respond; it is stuck, or runs an earlier release\n"
-        ),
-        false => format!(
-            "note: nothing has changed for the worker with process id {process}, which has another user or home \
-             directory; repeat this command as that user{how}\n"
-        ),
-    };
-    let has_failed =
-        silent.iter().any(|(_, is_own)| *is_own) || (pause.is_some() && answers.iter().any(|answer| answer.has_guests));
+        )
+    }));
+    if !foreign.is_empty() {
+        let processes = Vec::from_iter(foreign.iter().map(|(process, _)| process.to_string())).join(", ");
+        err += &format!(
+            "note: nothing has changed for workers with another user or home directory (process id {processes}); \
+             their users must repeat this command{how}\n"
+        );
+    }
+    let has_failed = !stuck.is_empty() || (pause.is_some() && answers.iter().any(|answer| answer.has_guests));
     let code = if has_failed { exit::FAILURE } else { exit::OK };
-    CommandOutput { err: silent.iter().map(note).collect(), ..CommandOutput::line(lines.join("\n"), code) }
+    CommandOutput { err, ..CommandOutput::line(lines.join("\n"), code) }
 }
 
 /// The process ids of the workers on this machine, each with whether it uses the same state directory as this process.

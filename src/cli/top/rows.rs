@@ -267,7 +267,9 @@ impl RowSource {
         let is_current = self.state.masters.get(&worker.at).is_some_and(|master| self.is_current(master));
         let load = gpu.load.map(|percent| format!("{percent}%")).unwrap_or_default();
         let was = if is_current { "" } else { "was " };
-        let mut text = format!("{load:>12} {:>21} {was}{}", gpu.memory_text(), gpu.status_text());
+        let memory = gpu.memory_text();
+        let used = if memory.is_empty() { "" } else { "used;" };
+        let mut text = format!("{load:>12} {memory:>21} {used:5} {was}{}", gpu.status_text());
         text.extend((!gpu.users.is_empty()).then(|| format!(" by {}", gpu.users.join(", "))));
         text.extend((!gpu.jobs.is_empty()).then(|| format!(", runs {}", gpu.jobs.join(" "))));
         text.extend((!gpu.model.is_empty()).then(|| format!(", {}", gpu.model)));
