@@ -21,6 +21,8 @@ from typing import Any
 Message = Any  # A JSON object.
 LEADS_FOR = 5  # Seconds. This leader replicates nothing, so it must make way for one that does.
 RUN = secrets.token_hex(16)
+if len(sys.argv) != 3 or not all(map(str.isdigit, sys.argv[1:])):
+    sys.exit(__doc__)
 master = ("127.0.0.1", int(sys.argv[2]))
 server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
 address = "{}:{}".format(*server.getsockname())
