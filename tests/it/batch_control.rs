@@ -45,6 +45,7 @@ fn a_pause_survives_a_restart_needs_no_administrator_and_ends_with_its_batch() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_limit_can_be_raised_whether_or_not_the_client_is_attached() {
     for detach in ["--detach", "-k"] {
         let fixture = CliFixture::new(&[]);
@@ -63,6 +64,7 @@ fn a_limit_can_be_raised_whether_or_not_the_client_is_attached() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn the_time_limit_of_a_running_job_can_be_extended_and_shortened() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("2");

@@ -23,6 +23,7 @@ fn kill(ana: &Account, command: &str, condition: &str) {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn results_saves_only_what_a_killed_run_has_left_even_after_a_rename() {
     let ana = project();
     for (batch, options) in [("merged", "--output ."), ("named", "--output {}")] {
@@ -67,6 +68,7 @@ fn results_saves_nothing_of_a_run_that_was_undone() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_in_place_job_is_saved_after_a_retry_with_a_repaired_input() {
     let ana = project();
     for (batch, output, wait) in [("m", ".", "--wait"), ("n", "{}", "--wait"), ("o", ".", "")] {
@@ -95,6 +97,7 @@ fn edits_and_undo_follow_a_renamed_project_but_not_its_copy() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn edits_and_undo_survive_restoring_the_project_and_the_state_from_a_backup() {
     let ana = project();
     let each = "node each --batch r --input . --output . 'sh edit {}' ::: a b";
@@ -106,6 +109,7 @@ fn edits_and_undo_survive_restoring_the_project_and_the_state_from_a_backup() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn an_update_knows_its_outputs_and_links_after_a_rename() {
     let ana = project();
     let update = "node each --batch u --update --input edit --output out/{} 'echo {} > out/{}' :::";

@@ -50,6 +50,7 @@ fn jobs_share_the_card_that_no_colleague_fills_and_every_display_shows_it() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_job_without_a_gpu_sees_no_held_card_and_is_told_so() {
     let ana = Account::new();
     add_gpus(&ana, "Big|24576\nBig|24576");
@@ -72,6 +73,7 @@ fn a_job_without_a_gpu_sees_no_held_card_and_is_told_so() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_free_card_starts_its_job_beside_a_sweep_that_fills_the_default_slots() {
     let ana = Account::new();
     add_gpus(&ana, "Big|24576");

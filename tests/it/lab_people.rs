@@ -69,6 +69,7 @@ fn answered(account: &Account, line: &str, answer: &str) -> (Option<i32>, String
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_terminal_asks_before_a_colleagues_work_is_cancelled() {
     let alpha = lab("alpha");
     let bob = invited(&alpha, "--client bob", "");
@@ -103,6 +104,7 @@ fn a_terminal_asks_before_a_colleagues_work_is_cancelled() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_secret_in_a_jobs_variables_gets_one_warning_at_every_entrance() {
     let alpha = lab("alpha");
     let warnings = |line: &str| alpha.ok(&format!("{line} 2>&1")).matches("other users can read").count();

@@ -51,6 +51,7 @@ fn a_host_joins_although_others_fail_and_those_stay_as_they_were() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn confine_is_set_on_new_running_and_stopped_hosts_and_never_unset() {
     let alpha = lab("alpha");
     let pc = Account::new();

@@ -92,6 +92,7 @@ fn sigterm_says_goodbye_and_ends_with_zero() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_stopped_peer_goes_from_left_to_timeout_in_nodes_and_elect_and_alarms_nobody() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");

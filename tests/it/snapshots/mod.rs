@@ -5,6 +5,7 @@
 mod masks;
 mod story;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -19,38 +20,30 @@ fn check(name: &str) {
 }
 
 macro_rules! stories {
-    ($($name:ident),* $(,)?) => {
+    (main: $($main:ident),*; extended: $($extended:ident),*;) => {
         $(#[test]
-        fn $name() {
-            check(stringify!($name));
+        fn $main() {
+            check(stringify!($main));
+        })*
+
+        $(#[test]
+        #[ignore = "a longer story: .ci/run ignored"]
+        fn $extended() {
+            check(stringify!($extended));
         })*
 
         #[test]
         fn every_story_is_a_test() {
             let names = fs::read_dir(file("")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-            let mut stories: Vec<String> = names.filter_map(|name| Some(name.strip_suffix(".txt")?.to_owned())).collect();
-            stories.sort();
-            assert_eq!(stories, [$(stringify!($name)),*]);
+            let stories = BTreeSet::from_iter(names.filter_map(|name| Some(name.strip_suffix(".txt")?.to_owned())));
+            let tests = [$(stringify!($main),)* $(stringify!($extended),)*];
+            assert_eq!(stories, tests.map(str::to_owned).into());
         }
     };
 }
 
 stories!(
-    backups,
-    batches,
-    doctor,
-    each,
-    each_files,
-    each_stopping,
-    job_files,
-    job_options,
-    jobs,
-    joining,
-    names,
-    no_node,
-    starting,
-    typos,
-    up,
-    values_and_locks,
-    waiting,
+    main: each, jobs, no_node, starting, typos, up;
+    extended: backups, batches, doctor, each_files, each_stopping, job_files, job_options, joining, names,
+        values_and_locks, waiting;
 );

@@ -58,6 +58,7 @@ const LAYOUT: &str = r#"test "$PWD" = "$JOB_PROJECT/scripts" && test "$FILES" -e
     cat ../data.txt > copy && echo "$JOB_PROJECT" > "$JOB_PROJECT/root" && echo beside > ../../beside"#;
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn without_its_own_path_a_job_gets_the_same_layout_or_is_refused() {
     for (is_on, options, why) in [(false, &[][..], "MUTIRAO_NO_OWN_PATH is set"), (true, &["--confine"], "sandbox")] {
         let lab = ProjectLab::start(is_on, options);
@@ -131,6 +132,7 @@ fn the_projects_environment_leads_to_the_jobs_software_and_is_no_output() {
 }
 
 #[test]
+#[ignore = "extended suite: .ci/run ignored"]
 fn a_resident_process_sees_each_jobs_copy_at_one_path() {
     // It prints its process id, the project's path, and the data as seen through both.
     let serve = r#"while read -r line; do
