@@ -5,10 +5,10 @@
 
 #[path = "1508f714.rs"]
 mod commit_1508f714;
-#[path = "2510d20d.rs"]
-mod commit_2510d20d;
 #[path = "432211c6.rs"]
 mod commit_432211c6;
+#[path = "5da2bd1c.rs"]
+mod commit_5da2bd1c;
 #[path = "b2bc6b99.rs"]
 mod commit_b2bc6b99;
 #[path = "b9a1b22d.rs"]

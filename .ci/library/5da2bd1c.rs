@@ -1,4 +1,4 @@
-//! What 2510d20d added to the library: this file compiles while it exists. Written by record.py; do not edit.
+//! What 5da2bd1c added to the library: this file compiles while it exists. Written by record.py; do not edit.
 #![cfg_attr(rustfmt, rustfmt::skip)]
 #![allow(warnings, clippy::all)]
 use mutirao as m;
