@@ -140,8 +140,11 @@ def test_the_option_for_warnings_of_the_workers_still_counts(cluster):
         assert type(pool.submit(warnings.warn, "careful").exception()) is UserWarning
 
 
-def test_a_map_ends_with_an_error_if_the_connection_does(cluster):
-    with mutirao.Executor() as pool, pytest.raises(mutirao.ClusterError):
+def test_a_map_ends_with_an_error_if_the_connection_does(nodes):
+    # Nothing is left to cancel the call, so it would keep a slot of the shared cluster.
+    master = nodes.master("master")
+    nodes.worker(master, "worker")
+    with mutirao.Executor(to=master.address) as pool, pytest.raises(mutirao.ClusterError):
         results = pool.map(time.sleep, [600])
         pool._calls.bridge._process.terminate()
         next(results)

@@ -169,7 +169,8 @@ def test_a_hidden_program_gets_the_active_environment_or_keeps_its_step_here(lab
     subprocess.run(["micromamba", "create", "-qy", "-p", tmp_path / "active", "-c", channel, "greet=1"], check=True)
     private = tmp_path / "private/sort"
     private.parent.mkdir()
-    private.write_text("#!/bin/sh\necho mine\n")
+    # It reads its input, or the `echo` before it could die of SIGPIPE.
+    private.write_text("#!/bin/sh\nread -r line\necho mine\n")
     private.chmod(0o755)
     monkeypatch.setenv("CONDA_PREFIX", str(tmp_path / "active"))
     monkeypatch.setenv("PATH", f"{tmp_path}/active/bin:{private.parent}:{os.environ['PATH']}")
