@@ -11,8 +11,6 @@
 # qemu-user, or their like. Cargo then builds in target/aarch64-unknown-linux-gnu.
 set -eu
 glibc=2.28
-# The newest Rust for which conda-forge has the standard library of ARM64.
-spare_rust=1.94.0
 machine=$(uname -m)
 compiler=cc
 if [ "${1-}" = --for ]; then
@@ -34,17 +32,6 @@ fetch() {
 exec $compiler --sysroot="$sysroot" -isystem "$sysroot/usr/include" -B"$sysroot/usr/lib64" -L"$sysroot/usr/lib64" -Wl,--allow-shlib-undefined "\$@"
 END
     chmod +x "$kept/cc"
-}
-
-# Makes sure that Cargo finds a standard library for the target. A library serves only the compiler of its own version.
-find_rust() {
-    if [ -d "$(rustc --print target-libdir --target "$target")" ] || timeout 120 rustup target add "$target" 2>/dev/null; then return; fi
-    rust=$kept/rust-$spare_rust
-    echo "rustup has no standard library for $target, so this build uses Rust $spare_rust from conda-forge." >&2
-    [ -e "$rust/complete" ] || micromamba create -y -q -p "$rust" -c conda-forge --no-deps "rust=$spare_rust" \
-        "rust-std-$target=$spare_rust" "rust-std-$(rustc --print host-tuple)=$spare_rust"
-    touch "$rust/complete"
-    export RUSTC="$rust/bin/rustc"
 }
 
 check() {
@@ -71,7 +58,7 @@ if [ "$1" = --check ]; then
     for program; do check "$program"; done
 else
     if [ "$compiler" != cc ]; then
-        find_rust
+        [ -d "$(rustc --print target-libdir --target "$target")" ] || rustup target add "$target"
         export CARGO_BUILD_TARGET="$target"
     fi
     name=$(echo "$target" | tr - _)

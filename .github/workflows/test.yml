@@ -20,7 +20,10 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       # Each new version of clippy has new warnings, so this is the version that `.ci/run` passes with.
-      - run: rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt --no-self-update && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 --profile minimal --component clippy,rustfmt --no-self-update && rustup default 1.100.1
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - if: runner.os == 'Linux'
         run: .ci/run format clippy site
       # The first command of the README.

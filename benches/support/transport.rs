@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_transport::tls::crypto_provider;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, Stream};
 use tempfile::TempDir;
@@ -32,11 +33,10 @@ impl BenchTls {
         let mut roots = RootCertStore::empty();
         roots.add(made.cert.der().clone())?;
         let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
-        let client =
-            ClientConfig::builder_with_provider(CryptoProvider { cipher_suites, ..ring::default_provider() }.into())
-                .with_protocol_versions(&[&rustls::version::TLS13])?
-                .with_root_certificates(roots)
-                .with_no_client_auth();
+        let client = ClientConfig::builder_with_provider(CryptoProvider { cipher_suites, ..crypto_provider() }.into())
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         Ok(BenchTls { certificate, key, client: client.into(), _directory: directory })
     }
 }

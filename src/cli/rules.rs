@@ -48,7 +48,8 @@ fn every_client_command_accepts_a_target_and_json() {
         }
         let to = option(&command, "to").unwrap_or_else(|| panic!("`{path}` lacks --to"));
         let variable = to.get_env().and_then(|name| name.to_str());
-        assert_eq!(variable, Some("NODE_TO").filter(|_| !PROXY_COMMANDS.contains(&path.as_str())), "{path}");
+        let expected = if PROXY_COMMANDS.contains(&path.as_str()) { None } else { Some("NODE_TO") };
+        assert_eq!(variable, expected, "{path}");
         assert_eq!(to.get_default_values().len(), 1, "`{path}` has no default for --to");
         for name in ["json", "token-file"] {
             assert!(option(&command, name).is_some(), "`{path}` lacks --{name}");

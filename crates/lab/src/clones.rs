@@ -42,7 +42,7 @@ pub fn machine_id(home: &LabHome) -> String {
     // Cache the value, so that a change of host name or clock does not make one supervisor look like two machines.
     static MACHINE: LazyLock<String> = LazyLock::new(|| {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id");
-        boot.unwrap_or_else(|_| sysinfo::System::boot_time().to_string()) + &host_name()
+        boot.unwrap_or_else(|_| sysinfo::System::boot_time().unwrap_or(0).to_string()) + &host_name()
     });
     let created = fs::metadata(&home.0).and_then(|dir| dir.created()).ok();
     fingerprint(format!("{} {} {created:?}", *MACHINE, home.0.display()).as_bytes())

@@ -18,4 +18,5 @@ pub mod time;
 pub use invalid_input::InvalidInput;
 pub use json_hints::json_mistake;
 pub use json_stream::JsonStream;
+use mutirao_dependency_features as _;
 pub use stream::Stream;

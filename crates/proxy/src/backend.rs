@@ -251,8 +251,12 @@ impl Backend {
     pub(super) fn lease(self: &Arc<Backend>, limit: u32) -> Option<BackendLease> {
         // Increment before checking for a drain, so that either a drain sees this request or this request sees the
         // drain.
-        self.live.active.fetch_update(SeqCst, SeqCst, |active| (active < limit).then(|| active + 1)).ok()?;
-        let lease = Some(BackendLease(Arc::clone(self))).filter(|_| !self.live.draining.load(SeqCst))?;
+        self.live.active.try_update(SeqCst, SeqCst, |active| (active < limit).then(|| active + 1)).ok()?;
+        // Dropping the lease gives the place back.
+        let lease = BackendLease(Arc::clone(self));
+        if self.live.draining.load(SeqCst) {
+            return None;
+        }
         self.live.requests.fetch_add(1, Relaxed);
         Some(lease)
     }

@@ -92,7 +92,7 @@ impl RoutingTable {
 fn has_dot_segment(path: &str) -> bool {
     // The length of the segment so far, if it has only dots.
     let mut dots = Some(0_usize);
-    for byte in percent_decode_str(path).chain([b'/']) {
+    for byte in percent_decode_str(path).chain(*b"/") {
         dots = match byte {
             b'/' | b'\\' | b';' | b'#' if matches!(dots, Some(1 | 2)) => return true,
             b'/' | b'\\' => Some(0),

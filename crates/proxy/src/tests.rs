@@ -63,7 +63,7 @@ fn round_robin_is_exact_and_smooth() {
         assert!(choices(algorithm, &weighted_candidates(&[1.0; 3]), false).chunks(3).all(|it| it == [0, 1, 2]));
     }
     let turns = choices(Algorithm::Weighted, &weighted_candidates(&[5.0, 1.0, 1.0]), false);
-    assert!(turns.chunks_exact(7).all(|it| it == [0, 0, 1, 0, 2, 0, 0]));
+    assert!(turns.as_chunks().0.iter().all(|it| *it == [0, 0, 1, 0, 2, 0, 0]));
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub(super) fn start(
     let timeout = timeout.map_or(left, |timeout| timeout.min(left)).clamp(Duration::from_millis(1), MAX_CALL);
     let counts = Arc::clone(&running.counts);
     let count = |open: usize| (open < MAX_IN_FLIGHT).then_some(open + 1);
-    if counts.open_calls.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
+    if counts.open_calls.try_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
         return Err(Failure::broken(format!(
             "{name} was not called: {MAX_IN_FLIGHT} service calls are already waiting on this node"
         )));

@@ -63,9 +63,13 @@ pub(super) fn apply_device_order(command: &mut Command) {
 
 /// The memory available to this process in bytes: the machine's total, or the lowest cgroup limit if that is less.
 pub fn usable_memory() -> u64 {
-    let mut system = sysinfo::System::new();
-    system.refresh_memory_specifics(sysinfo::MemoryRefreshKind::nothing().with_ram());
-    system.total_memory().min(mutirao_process::cgroup::memory_limit().unwrap_or(u64::MAX))
+    machine_memory().0.min(mutirao_process::cgroup::memory_limit().unwrap_or(u64::MAX))
+}
+
+/// The machine's total and used memory in bytes. Both are 0 if the operating system cannot be measured.
+pub(crate) fn machine_memory() -> (u64, u64) {
+    let wanted = sysinfo::RefreshKind::nothing().with_memory(sysinfo::MemoryRefreshKind::nothing().with_ram());
+    sysinfo::System::new_with_specifics(wanted).map_or((0, 0), |system| (system.total_memory(), system.used_memory()))
 }
 
 /// The GPUs that this process is restricted to. `None` if it may use all of them.

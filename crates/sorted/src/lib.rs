@@ -21,5 +21,6 @@ mod tests;
 
 pub use iterators::{IntoIter, Iter, IterMut, KeysIter, ValuesIter, ValuesMut};
 pub use map::{MapEntry, SortedMap};
+use mutirao_dependency_features as _;
 pub use order::SliceOrder;
 pub use set::{IntoKeys, SortedSet};

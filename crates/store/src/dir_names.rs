@@ -103,7 +103,7 @@ pub(super) fn machine_name() -> String {
         .filter_map(|path| fs::read_to_string(path).ok())
         .map(|id| id.trim().to_owned())
         .find(|id| !id.is_empty())
-        .or_else(sysinfo::System::host_name)
+        .or_else(|| sysinfo::System::host_name().ok())
         .unwrap_or_else(|| "localhost".to_owned())
 }
 

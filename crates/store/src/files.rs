@@ -490,7 +490,7 @@ pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
 
 #[cfg(not(unix))]
 pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
-    let disks = sysinfo::Disks::new_with_refreshed_list();
+    let disks = sysinfo::Disks::new_with_refreshed_list().ok()?;
     let dir = std::path::absolute(dir).ok()?;
     let around = disks.iter().filter(|disk| dir.starts_with(disk.mount_point()));
     around.max_by_key(|disk| disk.mount_point()).map(sysinfo::Disk::available_space)

@@ -53,7 +53,7 @@ struct MachineIdentity {
 
 impl MachineIdentity {
     fn current() -> MachineIdentity {
-        let name = sysinfo::System::host_name().unwrap_or_else(|| "localhost".to_owned());
+        let name = sysinfo::System::host_name().unwrap_or_else(|_| "localhost".to_owned());
         let name: String = name.split_whitespace().collect::<Vec<_>>().join("-");
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned());
         MachineIdentity { boot: boot.unwrap_or_else(|_| name.clone()), name }

@@ -111,7 +111,7 @@ fn is_cron_enabled() -> bool {
     let states = NAMES.map(|name| state(name).unwrap_or_default());
     let any_is = |word: &str| states.iter().any(|state| state.trim_ascii() == word.as_bytes());
     let is_cron = |process: &sysinfo::Process| NAMES.iter().any(|name| process.name() == *name);
-    let runs = || launch::processes().processes().values().any(is_cron);
+    let runs = || launch::processes().is_some_and(|system| system.processes().values().any(is_cron));
     // macOS starts cron whenever a crontab exists.
     cfg!(target_os = "macos") || any_is("enabled") || !any_is("disabled") && !any_is("masked") && runs()
 }
@@ -129,7 +129,11 @@ pub(crate) fn install_unit(home: &LabHome, machine: &MachineConfig) -> Option<()
     (systemctl(&["show-environment"]) && (lingers() || may_linger())).then_some(())?;
     let command = unit_command(launch::command_line(home, machine));
     // Restrict the unit to this host, because every machine that shares the home directory sees it.
-    let host = sysinfo::System::host_name().filter(|_| mutirao_os::is_on_network(&home.0)).unwrap_or_default();
+    let host = if mutirao_os::is_on_network(&home.0) {
+        sysinfo::System::host_name().unwrap_or_default()
+    } else {
+        String::new()
+    };
     let unit = format!(
         "# Written by `node up`; `node down` removes it.\n\
          [Unit]\nDescription=mutirão\nConditionHost={host}\nStartLimitIntervalSec=0\n\n\

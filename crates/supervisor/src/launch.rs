@@ -28,19 +28,19 @@ pub(crate) fn detach(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> 
     Ok(())
 }
 
-/// Lists this machine's processes, including their command lines.
-pub(crate) fn processes() -> System {
-    let mut system = System::new();
+/// Lists this machine's processes, including their command lines. `None` if the system cannot list them.
+pub(crate) fn processes() -> Option<System> {
+    let mut system = System::new().ok()?;
     let wanted = ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always);
     system.refresh_processes_specifics(ProcessesToUpdate::All, true, wanted);
-    system
+    Some(system)
 }
 
 /// Kills a background supervisor so that one from another executable can take over. A graceful stop would stop its
 /// nodes too.
 pub(crate) fn kill_supervisor(home: &LabHome, machine: &MachineConfig) {
     let [_, arguments @ ..] = command_line(home, machine).map(std::ffi::OsString::from);
-    for (id, process) in processes().processes() {
+    for (id, process) in processes().iter().flat_map(System::processes) {
         if process.cmd().ends_with(&arguments) && shares_directory(home, id.as_u32()) && process.kill() {
             wait_until_running(home, false);
         }

@@ -203,7 +203,7 @@ impl MachineConfig {
         if ips.is_empty() {
             all.push(self.local_address());
         } else {
-            let name = sysinfo::System::host_name().and_then(|name| name.parse::<Host>().ok());
+            let name = sysinfo::System::host_name().ok().and_then(|name| name.parse::<Host>().ok());
             all.extend(name.filter(|name| server_name(name).is_ok()).map(at).filter(|it| !it.is_loopback()));
             all.extend(ips.into_iter().map(Host::Ip).map(at));
         }

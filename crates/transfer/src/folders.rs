@@ -148,7 +148,7 @@ impl SharedFiles {
                 ((packed, None), Object::of(key.as_bytes()).to_string()[..32].to_owned())
             }
         };
-        let version = Some(version).filter(|_| !packed.0.files.is_empty());
+        let version = if packed.0.files.is_empty() { None } else { Some(version) };
         let listing = FolderListing { version, max_bytes: Some(max_bytes), ..packed.0.listing() };
         Ok(PlainFolder { shared: self, location, listing, packed: Some(packed) })
     }

@@ -309,7 +309,8 @@ fn bundle<'a>(
     let (parts, pin) = match shared.mailbox.query(move |transfers| transfers.inputs_of(&attempt.job_id, None))? {
         Some(TransferGrant::Inputs(_, Some(dependency_spec), _)) => {
             // Call this even without `TAKE`, because it also fails if a dependency's outputs are incomplete.
-            Some(shared.taken_by_dependency(&dependency_spec)?).filter(|_| !dependency_spec.take.is_empty())
+            let taken = shared.taken_by_dependency(&dependency_spec)?;
+            if dependency_spec.take.is_empty() { None } else { Some(taken) }
         }
         _ => None,
     }

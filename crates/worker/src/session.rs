@@ -404,7 +404,7 @@ impl WorkerMachine {
         self.ownership.mark_native_master();
         // Ignore a borrower's failover list, because only the owner's says where to go if the owner is lost.
         let lent = self.session().is_some_and(|session| self.ownership.is_lent_to(&session.address));
-        let failover = Some(&welcome.failover[..]).filter(|_| !lent);
+        let failover = if lent { None } else { Some(&welcome.failover[..]) };
         self.join(AssigningMaster::Native(welcome.server_id.clone()), Some(&name), failover);
         let was_moving = self.ownership.moving.is_some();
         self.apply_terms(&welcome.server_id, welcome.terms.map(|terms| *terms), sent_at);

@@ -134,7 +134,7 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
 fn worker_processes() -> Vec<(u32, bool)> {
     let wanted =
         ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always).with_environ(UpdateKind::Always);
-    let mut system = System::new();
+    let Ok(mut system) = System::new() else { return Vec::new() };
     system.refresh_processes_specifics(ProcessesToUpdate::All, true, wanted);
     let own = env::current_exe().unwrap_or_default();
     let is_worker = |process: &&Process| {

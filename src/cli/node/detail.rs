@@ -71,7 +71,7 @@ fn missing_options(view: &ConsoleView, peer: &NodeEntry, own: &str) -> Option<St
     }
     let host = match peer.address.host {
         Host::Ip(ip) => Host::Ip(source_for(ip).ok()?),
-        Host::Name(_) => Host::Name(sysinfo::System::host_name()?),
+        Host::Name(_) => Host::Name(sysinfo::System::host_name().ok()?),
     };
     Some(format!("--peer {}", Address { host, ..own }))
 }

@@ -96,7 +96,7 @@ impl TopView {
                 self.explained = Some((row?.key.clone(), 0));
                 let asks = !row?.why.is_empty();
                 self.answer = vec![if asks { "asking...".to_owned() } else { row?.detail.clone() }];
-                return Some(KeyAction::Ask(row?.why.clone())).filter(|_| asks);
+                return if asks { Some(KeyAction::Ask(row?.why.clone())) } else { None };
             }
             (KeyCode::Char('/') | KeyCode::Esc, _) => (*filter, self.typing) = (String::new(), !key.code.is_esc()),
             (KeyCode::Char('f'), _) => row?.name.trim().clone_into(filter),

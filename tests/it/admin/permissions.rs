@@ -180,7 +180,7 @@ fn each_credential_allows_the_same_over_every_transport() {
     let key = keys.file("key", &made.signing_key.serialize_pem());
     let mut roots = rustls::RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
-    let tls = Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    let tls = Arc::new(mutirao_transport::tls::client_builder().with_root_certificates(roots).with_no_client_auth());
     let start = |open| keys.master(&["--tls-cert", &certificate, "--tls-key", &key, "--allow-open", open]);
     let node = start("127.0.0.2");
     let open = start("127.0.0.0/8");

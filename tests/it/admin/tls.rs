@@ -98,7 +98,7 @@ fn a_slow_reader_gets_all_its_answers_and_a_clean_end() {
     let master = master.tls(files.load().unwrap()).start().unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(site.path("certs/ca.pem")).unwrap()).unwrap();
-    let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let config = mutirao_transport::tls::client_builder().with_root_certificates(roots).with_no_client_auth();
     let tls = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
     let mut stream = rustls::StreamOwned::new(tls, TcpStream::connect(master.address()).unwrap());
     stream.sock.set_read_timeout(Some(DEADLINE)).unwrap();

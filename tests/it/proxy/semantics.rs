@@ -7,7 +7,7 @@ use std::thread;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection, StreamOwned};
+use rustls::{ClientConnection, ServerConnection, StreamOwned};
 use serde_json::Value;
 
 use crate::support::proxy::{FakeBackend, ProxyProcess, ok, refusing};
@@ -471,7 +471,7 @@ fn terminating(site: &SecuredDir) -> ProxyFixture {
 fn tls_client(site: &SecuredDir, proxy: &ProxyProcess) -> HttpConn<impl Read + Write + use<>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(site.path("certs/ca.pem")).unwrap()).unwrap();
-    let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let config = mutirao_transport::tls::client_builder().with_root_certificates(roots).with_no_client_auth();
     let connection = ClientConnection::new(config.into(), "localhost".try_into().unwrap()).unwrap();
     HttpConn(BufReader::new(StreamOwned::new(connection, proxy.send("").0.into_inner())))
 }
@@ -543,7 +543,8 @@ fn an_https_backend_needs_a_trusted_certificate() {
     let text = long_text();
     let chain = vec![CertificateDer::from_pem_file(site.path("certs/localhost.pem")).unwrap()];
     let key = PrivateKeyDer::from_pem_file(site.path("certs/localhost.key")).unwrap();
-    let config = Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap());
+    let config =
+        Arc::new(mutirao_transport::tls::server_builder().with_no_client_auth().with_single_cert(chain, key).unwrap());
     let backend = FakeBackend::scripted(move |plain| {
         let mut wire =
             HttpConn(BufReader::new(StreamOwned::new(ServerConnection::new(config.clone()).unwrap(), plain.socket())));

@@ -204,5 +204,5 @@ pub fn tls_config(file: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, Inva
     if file.is_some() && roots.is_empty() {
         return Err("expected certificates in PEM form".into());
     }
-    Ok(Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()))
+    Ok(Arc::new(mutirao_transport::tls::client_builder().with_root_certificates(roots).with_no_client_auth()))
 }

@@ -185,7 +185,8 @@ impl SubmissionRecord {
 
     /// Discards the interrupted run, so that every job is submitted again.
     pub fn restart(&mut self) -> io::Result<()> {
-        self.discarded_run = Some(std::mem::replace(&mut self.run, new_key())).filter(|_| !self.masters.is_empty());
+        let interrupted = std::mem::replace(&mut self.run, new_key());
+        self.discarded_run = if self.masters.is_empty() { None } else { Some(interrupted) };
         self.was_halted = false;
         self.has_conflicts = false;
         self.masters.clear();

@@ -137,7 +137,7 @@ impl JobOutputs {
                 checkpoint.merge_missing(&tree);
                 tree = checkpoint;
             }
-            Ok(Some(tree).filter(|_| !answer.plain))
+            Ok(if answer.plain { None } else { Some(tree) })
         });
         match in_store {
             Ok(Some(tree)) => Ok((tree, OutputStorage::InStore)),

@@ -430,7 +430,7 @@ mod tests {
         }
 
         fn take(&mut self) -> Vec<(LinkId, Body)> {
-            self.sent.drain(..).collect()
+            std::mem::take(&mut self.sent)
         }
 
         /// The messages on this link since the last call.

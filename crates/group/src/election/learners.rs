@@ -75,8 +75,10 @@ impl RaftEngine {
     }
 
     fn rotation_slot(&self, id: RaftId) -> Option<usize> {
-        let sets = Some(self.current_members()).filter(|_| self.is_large())?;
-        sets.learners.binary_search(&id).ok().map(|at| at / LEARNERS_PER_HEARTBEAT)
+        if !self.is_large() {
+            return None;
+        }
+        self.current_members().learners.binary_search(&id).ok().map(|at| at / LEARNERS_PER_HEARTBEAT)
     }
 
     fn rotation_len(&self) -> usize {

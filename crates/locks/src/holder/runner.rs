@@ -105,7 +105,7 @@ pub(super) fn print_message(text: &str) {
 
 /// Unique name of this process as a holder.
 fn holder_name() -> String {
-    let mut host = sysinfo::System::host_name().unwrap_or_else(|| "host".to_owned());
+    let mut host = sysinfo::System::host_name().unwrap_or_else(|_| "host".to_owned());
     host.retain(|letter| letter.is_ascii_graphic());
     host.truncate(HOST_BYTES);
     let random = uuid::Uuid::new_v4().simple().to_string();

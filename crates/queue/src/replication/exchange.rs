@@ -410,7 +410,7 @@ impl Replicator {
         match queue.merge(number, replica, wins_tie, self.now) {
             // Pass the new state on to the other masters that hold the job. Include the sender unless it is in sync,
             // because an older state may still be in flight to it.
-            MergeResult::Applied => self.mark_dirty(number, Some(from).filter(|_| is_synced)),
+            MergeResult::Applied => self.mark_dirty(number, is_synced.then_some(from)),
             MergeResult::Ahead if is_synced => partner.set_stage(number, SyncStage::Dirty),
             _ => {}
         }

@@ -97,7 +97,8 @@ fn bind(
 /// The IPv4 addresses of this machine. The loopback address is always the first.
 fn interfaces() -> Vec<Ipv4Addr> {
     let mut found = vec![Ipv4Addr::LOCALHOST];
-    for network in Networks::new_with_refreshed_list().values() {
+    let Ok(networks) = Networks::new_with_refreshed_list() else { return found };
+    for network in networks.values() {
         for address in network.ip_networks().iter().map(|network| network.addr) {
             if let IpAddr::V4(address) = address
                 && !found.contains(&address)

@@ -74,7 +74,8 @@ pub(super) fn resource_usage(ids: &[i32]) -> Option<ResourceUsage> {
 /// Measures the CPU load of all processes except this machine's nodes and their jobs.
 #[derive(Default)]
 pub(super) struct ExternalLoadMeter {
-    system: System,
+    /// It is created at the first sample.
+    system: Option<System>,
     /// The time of the last sample, and the CPU time that the nodes and their jobs had then.
     last: Option<(Instant, Duration)>,
 }
@@ -82,27 +83,31 @@ pub(super) struct ExternalLoadMeter {
 impl ExternalLoadMeter {
     /// How many cores other programs have used since the last call. `None` at the first call.
     pub(super) fn used_cores(&mut self) -> Option<f32> {
-        self.system.refresh_cpu_usage();
+        let system = match &mut self.system {
+            Some(system) => system,
+            none => none.insert(System::new().ok()?),
+        };
+        system.refresh_cpu_usage();
         let now = Instant::now();
-        let own = node_cpu_time(&self.processes(), std::process::id());
+        let own = node_cpu_time(&Self::processes(system), std::process::id());
         let (then, own_before) = self.last.replace((now, own))?;
-        let all = self.system.global_cpu_usage() / 100.0 * self.system.cpus().len() as f32;
+        let all = system.global_cpu_usage() / 100.0 * system.cpus().len() as f32;
         Some(all - own.saturating_sub(own_before).div_duration_f32(now - then))
     }
 
-    fn processes(&mut self) -> SortedMap<u32, ProcessCpu> {
+    fn processes(system: &mut System) -> SortedMap<u32, ProcessCpu> {
         if cfg!(target_os = "linux") {
             let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
             let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
             return ids.filter_map(|id| Some((id, linux_process_stats(id)?))).collect();
         }
-        self.system.refresh_processes_specifics(ProcessesToUpdate::All, true, ProcessRefreshKind::nothing().with_cpu());
+        system.refresh_processes_specifics(ProcessesToUpdate::All, true, ProcessRefreshKind::nothing().with_cpu());
         let process = |it: &sysinfo::Process| ProcessCpu {
             name: it.name().to_string_lossy().into_owned(),
             parent: it.parent().map_or(0, sysinfo::Pid::as_u32),
             cpu: Duration::from_millis(it.accumulated_cpu_time()),
         };
-        self.system.processes().iter().map(|(id, it)| (id.as_u32(), process(it))).collect()
+        system.processes().iter().map(|(id, it)| (id.as_u32(), process(it))).collect()
     }
 }
 

@@ -35,8 +35,8 @@ impl Sampler {
         let (alive, ended) = bounded::<()>(0);
         let is_slow = Arc::new(AtomicBool::new(false));
         let sampler = Sampler { _alive: alive, is_slow: Arc::clone(&is_slow) };
+        let mut system = System::new().map_err(io::Error::other)?;
         thread::Builder::new().name("sampler".into()).stack_size(256 * 1024).spawn(move || {
-            let mut system = System::new();
             // Take a baseline, because CPU usage is the difference between two measurements.
             measure(&mut system);
             // Take the first sample early, because LOAD may be requested right after the start.
@@ -93,7 +93,7 @@ fn disk_warning(free: u64, warn_threshold: &mut u64) -> Option<&'static str> {
 }
 
 fn measure(system: &mut System) -> LoadSample {
-    system.refresh_cpu_specifics(CpuRefreshKind::nothing().with_cpu_usage());
+    system.refresh_cpu_specifics(CpuRefreshKind::nothing().with_usage());
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
     let cpu = Permille::new((f64::from(system.global_cpu_usage()) * 10.0).round() as u64);
     let memory = Permille::of(system.used_memory(), system.total_memory());

@@ -9,7 +9,8 @@ use sysinfo::{CpuRefreshKind, DiskRefreshKind, Disks, MemoryRefreshKind, Refresh
 
 /// Collects host statistics, and caches those that never change.
 pub(super) struct HostStatsCollector {
-    system: System,
+    /// `None` on an operating system that cannot be measured.
+    system: Option<System>,
     hostname: String,
     logical_cores: u64,
     physical_cores: u64,
@@ -19,9 +20,9 @@ pub(super) struct HostStatsCollector {
 impl HostStatsCollector {
     /// `directory` selects the disk to measure.
     pub(super) fn new(directory: PathBuf) -> HostStatsCollector {
-        let system = System::new_with_specifics(RefreshKind::nothing().with_cpu(CpuRefreshKind::nothing()));
+        let system = System::new_with_specifics(RefreshKind::nothing().with_cpu(CpuRefreshKind::nothing())).ok();
         let count = |cores: usize| u64::try_from(cores).unwrap_or(u64::MAX);
-        let logical_cores = count(system.cpus().len()).max(1);
+        let logical_cores = system.as_ref().map_or(1, |system| count(system.cpus().len()).max(1));
         HostStatsCollector {
             hostname: System::host_name().unwrap_or_default(),
             logical_cores,
@@ -33,18 +34,21 @@ impl HostStatsCollector {
     }
 
     pub(super) fn measure(&mut self) -> MachineReport {
-        self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
-        let load = System::load_average();
+        let (memory_total, memory_available) = self.system.as_mut().map_or((0, 0), |system| {
+            system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
+            (system.total_memory(), system.available_memory())
+        });
+        let load = System::load_average().unwrap_or_default();
         let (disk_total, disk_free) = disk_space(&self.directory).unwrap_or_default();
         MachineReport {
             hostname: self.hostname.clone(),
-            uptime: Duration::from_secs(System::uptime()),
+            uptime: Duration::from_secs(System::uptime().unwrap_or(0)),
             load_1m: thousandths(load.one),
             load_5m: thousandths(load.five),
             logical_cores: self.logical_cores,
             physical_cores: self.physical_cores,
-            memory_total: self.system.total_memory(),
-            memory_available: self.system.available_memory(),
+            memory_total,
+            memory_available,
             disk_total,
             disk_free,
         }
@@ -54,7 +58,7 @@ impl HostStatsCollector {
 /// Total and free bytes of the disk that holds this directory.
 fn disk_space(directory: &Path) -> Option<(u64, u64)> {
     // Select the disk first and measure only that one, because others may not respond, such as network disks.
-    let mut disks = Disks::new_with_refreshed_list_specifics(DiskRefreshKind::nothing());
+    let mut disks = Disks::new_with_refreshed_list_specifics(DiskRefreshKind::nothing()).ok()?;
     let candidates = disks.iter_mut().filter(|disk| directory.starts_with(disk.mount_point()));
     // Choose the longest matching mount point. In a tie, the last mount shadows the others.
     let disk = candidates.max_by_key(|disk| disk.mount_point().components().count())?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mio::net::TcpStream as Socket;
 use mutirao_transport::stream::Transport;
 use rustls::pki_types::PrivatePkcs8KeyDer;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+use rustls::{ClientConnection, RootCertStore, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
 use super::work::LoopFixture;
@@ -66,11 +66,11 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let certificate = made.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-    let server = ServerConfig::builder().with_no_client_auth();
+    let server = mutirao_transport::tls::server_builder().with_no_client_auth();
     let server = server.with_single_cert(vec![certificate.clone()], key.into()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(certificate).unwrap();
-    let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let client = mutirao_transport::tls::client_builder().with_root_certificates(roots).with_no_client_auth();
 
     let stream = TcpStream::connect(bench.address).unwrap();
     let mut slot = None;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use mutirao_wire::slots::FEATURES_METHOD;
 use mutirao_wire::{Json, ServiceOffer};
 use serde_json::{Value, json};
-use sysinfo::MemoryRefreshKind;
 
 use super::offer;
 use crate::cache::CacheFilter;
+use crate::resources::machine_memory;
 use crate::{Context, Failure, Service, call_with_values};
 
 /// Maximum age of the memory measurement. Measuring takes about 30 us, and these methods run on the node's event loop.
@@ -32,34 +32,33 @@ pub struct System {
 }
 
 struct MemorySample {
-    system: sysinfo::System,
+    total_and_used: (u64, u64),
     measured: Option<Instant>,
 }
 
 impl System {
     /// Reads the constant properties of the machine once.
     pub fn new() -> System {
-        let mut system = sysinfo::System::new();
-        system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
+        let total_and_used = machine_memory();
         let info = json!({
-            "OS": sysinfo::System::long_os_version().unwrap_or_else(|| std::env::consts::OS.to_owned()),
+            "OS": sysinfo::System::long_os_version().unwrap_or_else(|_| std::env::consts::OS.to_owned()),
             "HOST": sysinfo::System::host_name().unwrap_or_default(),
             "CORES": std::thread::available_parallelism().map_or(1, |cores| cores.get()),
-            "MEMORY": system.total_memory(),
+            "MEMORY": total_and_used.0,
             "VERSION": env!("CARGO_PKG_VERSION"),
             "PID": std::process::id(),
         });
-        System { info, memory: Mutex::new(MemorySample { system, measured: None }) }
+        System { info, memory: Mutex::new(MemorySample { total_and_used, measured: None }) }
     }
 
     /// Total and used memory, in bytes.
     fn memory(&self) -> (u64, u64) {
         let mut memory = self.memory.lock().expect("no holder of this lock panics");
         if memory.measured.is_none_or(|measured| measured.elapsed() > MAX_SAMPLE_AGE) {
-            memory.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
+            memory.total_and_used = machine_memory();
             memory.measured = Some(Instant::now());
         }
-        (memory.system.total_memory(), memory.system.used_memory())
+        memory.total_and_used
     }
 }
 

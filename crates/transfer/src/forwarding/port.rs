@@ -71,9 +71,7 @@ impl ForwardPort {
         let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
         // Clients expect the pinned CA to follow the leaf certificate, so the self-signed certificate appears twice.
         let chain = vec![certificate.clone(); 2];
-        let tls = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key.into()));
+        let tls = mutirao_transport::tls::server_builder().with_no_client_auth().with_single_cert(chain, key.into());
         let port = Arc::new(ForwardPort {
             address: listener.local_addr()?,
             fingerprint: fingerprint(certificate),

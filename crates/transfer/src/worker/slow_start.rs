@@ -50,7 +50,7 @@ impl StartWait {
     /// Returns whether to report the run as slow, or `None` if it is no longer waiting.
     fn poll(&self) -> Option<bool> {
         let next = |state| (state != ARRIVED).then(|| REPORTED.min(state + 1));
-        self.state.fetch_update(SeqCst, SeqCst, next).ok().map(|before| before >= SEEN)
+        self.state.try_update(SeqCst, SeqCst, next).ok().map(|before| before >= SEEN)
     }
 }
 

@@ -78,7 +78,7 @@ pub(super) fn deliver(
         // Limit pending guest uploads, so that a borrower cannot fill the disk by cancelling jobs and reading slowly.
         let quota = &run_files.shared.stopped_guest_quota;
         let needed = usize::from(run_files.is_guest());
-        quota.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(needed)).map_err(|_| stopped())?;
+        quota.try_update(Relaxed, Relaxed, |left| left.checked_sub(needed)).map_err(|_| stopped())?;
         let pool = LinkPool::default();
         // First send an empty upload, to check that the master wants the files. It wants them for a cancelled job, but
         // not for a preempted one, for which hashing them would be wasted.

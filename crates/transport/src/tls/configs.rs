@@ -9,12 +9,12 @@ use memchr::memmem;
 use mutirao_wire::InvalidInput;
 use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::text::to_utf8;
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, ConfigBuilder, ServerConfig, WantsVerifier};
 
 use super::dates::lifetimes;
 use super::errors::{SUPPORTED_KEYS, conversion_hint, remedy};
@@ -60,7 +60,7 @@ impl PemContents {
             let none = || "the file contains no private key; expected one in PEM form, without a password".to_owned();
             bad_key(conversion_hint(&self.key, "pkey").unwrap_or_else(none))
         })?;
-        let key = default_provider().key_provider.load_private_key(key);
+        let key = crypto_provider().key_provider.load_private_key(key);
         let key =
             key.map_err(|_| bad_key(format!("the key is too weak or of an unknown type; expected {SUPPORTED_KEYS}")))?;
         // TLS requires the leaf certificate to come first, but users concatenate files in any order.
@@ -108,7 +108,6 @@ impl TlsConfigs {
     }
 
     pub(super) fn new(files: &CertificateFiles, contents: &PemContents) -> Result<TlsConfigs, CertificateError> {
-        let provider = Arc::new(default_provider());
         let identity = files.identity.as_ref().map(|(chain, key)| contents.identity(chain, key)).transpose()?;
         let mut client = None;
         let mut client_verifier = WebPkiClientVerifier::no_client_auth();
@@ -119,9 +118,7 @@ impl TlsConfigs {
             client = Some(client_config(trust, identity.clone()));
         }
         let server = identity.map(|identity| {
-            let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-            let mut config =
-                builder.expect(HAS_VERSIONS).with_client_cert_verifier(client_verifier).with_cert_resolver(identity);
+            let mut config = server_builder().with_client_cert_verifier(client_verifier).with_cert_resolver(identity);
             // List HTTP/1.0 too, because rustls refuses a client whose ALPN protocols are all missing from this list.
             config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
             Arc::new(config)
@@ -130,11 +127,29 @@ impl TlsConfigs {
     }
 }
 
-/// Builds a client configuration for TLS 1.2 and 1.3.
+/// The cryptography of all TLS connections. It has no post-quantum key exchange.
+#[expect(deprecated, reason = "the backend with post-quantum algorithms makes a build much slower")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+/// Starts a client configuration for TLS 1.2 and 1.3.
+pub fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_provider(crypto_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect(HAS_VERSIONS)
+}
+
+/// Starts a server configuration for TLS 1.2 and 1.3.
+pub fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
+    ServerConfig::builder_with_provider(crypto_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect(HAS_VERSIONS)
+}
+
+/// Builds a client configuration that accepts the servers of `trust`.
 pub fn client_config(trust: TrustStore, identity: Option<Arc<SingleCertAndKey>>) -> Arc<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().expect(HAS_VERSIONS);
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trust));
+    let builder = client_builder().dangerous().with_custom_certificate_verifier(Arc::new(trust));
     Arc::new(match identity {
         Some(identity) => builder.with_client_cert_resolver(identity),
         None => builder.with_no_client_auth(),

@@ -24,8 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-pub use configs::client_config;
-pub use configs::{ANY_MASTER, read};
+pub use configs::{ANY_MASTER, client_builder, client_config, crypto_provider, read, server_builder};
 use configs::{PemContents, TlsConfigs};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 pub use errors::explain;

@@ -10,7 +10,6 @@ use memchr::memmem;
 use mutirao_wire::InvalidInput;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -18,6 +17,7 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
 use super::configs::{ANY_MASTER, certificates};
+use super::crypto_provider;
 use super::errors::cause;
 
 /// The object identifiers of the extension `extendedKeyUsage` and of two of its values, in DER.
@@ -43,7 +43,7 @@ pub struct TrustStore {
 impl TrustStore {
     /// Creates an empty trust store.
     pub fn new() -> TrustStore {
-        let algorithms = default_provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         TrustStore {
             roots: RootCertStore::empty(),
             configured: Vec::new(),
@@ -69,7 +69,7 @@ impl TrustStore {
 
     /// Builds a verifier for client certificates. The store must contain at least one CA.
     pub(super) fn client_verifier(&self, are_optional: bool) -> Arc<dyn ClientCertVerifier> {
-        let strict = WebPkiClientVerifier::builder_with_provider(self.roots.clone().into(), default_provider().into());
+        let strict = WebPkiClientVerifier::builder_with_provider(self.roots.clone().into(), crypto_provider().into());
         let standard = if are_optional { strict.allow_unauthenticated() } else { strict }.build();
         Arc::new(ClientVerifier {
             trust: self.clone(),

@@ -125,8 +125,9 @@ fn create(args: CreateArgs) -> Result<(), String> {
 /// The IPv4 address of the busiest interface. Container bridges and tunnels come last, because the classroom network is
 /// not on them.
 fn reachable_host() -> Option<Host> {
-    let networks = sysinfo::Networks::new_with_refreshed_list();
+    let networks = sysinfo::Networks::new_with_refreshed_list().ok()?;
     let ranked = networks.iter().flat_map(|(name, network)| {
+        let name = name.to_string_lossy();
         let is_virtual = ["docker", "br-", "v", "tun", "utun", "wg", "tailscale"].iter().any(|it| name.starts_with(it));
         network.ip_networks().iter().map(move |it| (!is_virtual, network.total_received(), it.addr))
     });

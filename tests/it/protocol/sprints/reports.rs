@@ -204,10 +204,7 @@ impl TestCa {
         let path = directory.join(file);
         std::fs::write(&path, issuer.pem()).expect("the directory can be written");
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .expect("versions")
+        let config = mutirao_transport::tls::server_builder()
             .with_no_client_auth()
             .with_single_cert(vec![CertificateDer::from(leaf.der().to_vec())], key)
             .expect("a certificate and its key");

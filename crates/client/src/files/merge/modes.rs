@@ -36,7 +36,7 @@ impl ModePolicy {
             return wanted;
         }
         let limits = found.mode().or(base.mode());
-        limits.into_iter().fold(wanted, |mode, limit| narrowed(mode, limit) & (limit | !0o600))
+        limits.map_or(wanted, |limit| narrowed(wanted, limit) & (limit | !0o600))
     }
 
     /// Whether a guest has given a file permissions that are not merged.

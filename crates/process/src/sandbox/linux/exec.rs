@@ -61,7 +61,8 @@ fn parse_interpreter(head: &[u8]) -> Option<&Path> {
     }
     let follow = |offset: &[u8]| head.get(usize::from_ne_bytes(*offset.first_chunk()?)..);
     let count = u16::from_ne_bytes(*head.get(56..)?.first_chunk()?);
-    let mut segments = follow(&head[32..])?.chunks_exact(size_of::<libc::Elf64_Phdr>()).take(count.into());
+    let (headers, _) = follow(&head[32..])?.as_chunks::<{ size_of::<libc::Elf64_Phdr>() }>();
+    let mut segments = headers.iter().take(count.into());
     follow(&segments.find(|segment| segment.starts_with(&libc::PT_INTERP.to_ne_bytes()))?[8..]).map(parse_c_path)
 }
 
