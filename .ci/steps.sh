@@ -172,10 +172,9 @@ build_optimised() {
 # Copies the libraries of the tests into the directory of another build, which then need not compile the macros and
 # build scripts again.
 share_build() {
-    if [ -e "$1" ] || [ ! -d target/debug/deps ]; then return; fi
-    mkdir -p "$1/deps"
-    cp -a target/debug/{build,.fingerprint} "$1" || true
-    find target/debug/deps -name 'lib*' ! -name 'libmutirao*' -exec cp -a -t "$1/deps" {} + || true
+    if [ -e "$1" ] || [ ! -d target/debug/build ]; then return; fi
+    mkdir -p "$1/build"
+    find target/debug/build -mindepth 1 -maxdepth 1 ! -name 'mutirao*' -exec cp -a -t "$1/build" {} + || true
 }
 
 scripts() {
@@ -286,8 +285,10 @@ models() {
     # Without `dependency-features`, the features would differ from those of the whole workspace, and Cargo would build all again.
     local packages=(group loans worker sim dependency-features)
     # It builds in a copy, so that the foreground need not wait for the lock of target/sim.
-    mkdir -p target/models
-    [ ! -d target/sim ] || (cd target && cp -au --parents sim/{build,.fingerprint,deps/lib*} models) || rm -rf target/models
+    mkdir -p target/models/sim/build
+    if [ -d target/sim/build ]; then
+        find target/sim/build -mindepth 1 -maxdepth 1 ! -name mutirao -exec cp -au -t target/models/sim/build {} + || rm -rf target/models
+    fi
     cargo test --profile sim --target-dir target/models "${packages[@]/#/--package=mutirao-}" --lib -- --ignored --skip large_search
 }
 
