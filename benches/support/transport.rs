@@ -26,12 +26,13 @@ pub(crate) struct BenchTls {
 impl BenchTls {
     pub(crate) fn new() -> Result<BenchTls, BenchError> {
         let directory = tempfile::tempdir()?;
-        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
+        let pair = mutirao_lab::certificates::new_key()?;
+        let signed = rcgen::CertificateParams::new(["127.0.0.1".to_owned()])?.self_signed(&pair)?;
         let [certificate, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name).display().to_string());
-        std::fs::write(&certificate, made.cert.pem())?;
-        std::fs::write(&key, made.signing_key.serialize_pem())?;
+        std::fs::write(&certificate, signed.pem())?;
+        std::fs::write(&key, pair.serialize_pem())?;
         let mut roots = RootCertStore::empty();
-        roots.add(made.cert.der().clone())?;
+        roots.add(signed.der().clone())?;
         let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
         let client = ClientConfig::builder_with_provider(CryptoProvider { cipher_suites, ..crypto_provider() }.into())
             .with_protocol_versions(&[&rustls::version::TLS13])?

@@ -30,6 +30,12 @@ pub fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
     ["pem", "key"].map(|extension| dir.join(format!("{name}.{extension}")))
 }
 
+/// Generates an ECDSA P-256 key. Neighbours accept only that kind of signature from a lab's CA, so the algorithm must
+/// not follow the default of the library.
+pub fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Generates a key and a certificate signed by `sign`, unless both files exist. Returns whether they were created.
 /// Fails if only one of them exists.
 pub fn ensure_certificate(dir: &Path, name: &str, sign: impl FnOnce(&KeyPair) -> LabResult<String>) -> LabResult<bool> {
@@ -38,7 +44,7 @@ pub fn ensure_certificate(dir: &Path, name: &str, sign: impl FnOnce(&KeyPair) ->
     match (certificate.exists(), key.exists()) {
         (true, true) => Ok(false),
         (false, false) => {
-            let pair = KeyPair::generate()?;
+            let pair = new_key()?;
             let pem = sign(&pair)?;
             write_new(&key, &pair.serialize_pem(), 0o600)?;
             write_new(&certificate, &pem, 0o644)?;

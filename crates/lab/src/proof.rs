@@ -94,13 +94,11 @@ mod tests {
 
     #[test]
     fn a_lab_proof_requires_the_ca_key() {
-        let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(Vec::<String>::new()).unwrap());
-        let proof = |key: &rcgen::KeyPair| LabProof::new(&own.cert.pem(), &key.serialize_pem(), b"first").unwrap();
-        assert_eq!(proof(&own.signing_key).verify(b"first"), Some(fingerprint(own.cert.der())));
-        assert_eq!(
-            [proof(&own.signing_key).verify(b"second"), proof(&other.signing_key).verify(b"first")],
-            [None, None]
-        );
+        let [own, other] = [(); 2].map(|()| crate::certificates::new_key().unwrap());
+        let certificate = rcgen::CertificateParams::default().self_signed(&own).unwrap();
+        let proof = |key: &rcgen::KeyPair| LabProof::new(&certificate.pem(), &key.serialize_pem(), b"first").unwrap();
+        assert_eq!(proof(&own).verify(b"first"), Some(fingerprint(certificate.der())));
+        assert_eq!([proof(&own).verify(b"second"), proof(&other).verify(b"first")], [None, None]);
     }
 
     #[test]

@@ -77,7 +77,7 @@ pub fn renew_own(home: &LabHome, user: &str, addresses: &[Address]) -> LabResult
     let month = now() / (30 * DAY);
     if !is_certificate_current(&home.read("cert.pem")?, &hosts, month) {
         let title = format!("For {}, month {month}\n", hosts.join(" "));
-        let key = KeyPair::from_pem(&home.read("cert.key")?).or_else(|_| KeyPair::generate())?;
+        let key = KeyPair::from_pem(&home.read("cert.key")?).or_else(|_| crate::certificates::new_key())?;
         let certificate = ClusterKeys::open(&home.0, Some(&home.0))?.certificate(&key, &hosts, CERTIFICATE_DAYS)?;
         home.write("cert.key", &key.serialize_pem())?;
         // A joining machine only knows the CA's fingerprint, so the chain must include the CA.

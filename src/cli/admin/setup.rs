@@ -20,7 +20,7 @@ use clap::Args;
 use mutirao_auth::{TokenRequest, TokenRole};
 use mutirao_cli_support::option_types::{AdvertiseArg, whole_number};
 use mutirao_cli_support::{CliResult, ProgramName};
-use mutirao_lab::certificates::write_new;
+use mutirao_lab::certificates::{new_key, write_new};
 use mutirao_lab::keys::ClusterKeys;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_supervisor::credential_options::{master_options, worker_options};
@@ -28,7 +28,6 @@ use mutirao_transport::Certificates;
 use mutirao_transport::tls::server_name;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Address, Host, Iso8601, literal};
-use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -270,7 +269,7 @@ impl ClusterWriter {
         if present == 1 && self.replaced.is_none() {
             Err(format!("{} is missing cert.pem or cert.key; --renew creates both", self.dir.join(folder).display()))?;
         }
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         self.renew(&files[0], &self.keys.certificate(&key, &[host.to_owned()], self.days)?)?;
         self.renew(&files[1], &key.serialize_pem())?;
         let stored = Certificates::files().identity(self.dir.join(&files[0]), self.dir.join(&files[1]));

@@ -8,10 +8,11 @@ use super::serving::record_contact;
 use crate::roster::{MemberRole, RosterMember};
 
 fn lab(name: &str) -> LabState {
-    let generated = rcgen::generate_simple_self_signed(Vec::<String>::new()).unwrap();
-    let ca_files = (generated.cert.pem(), generated.signing_key.serialize_pem());
+    let key = crate::certificates::new_key().unwrap();
+    let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+    let ca_files = (certificate.pem(), key.serialize_pem());
     let mut lab =
-        LabState { fingerprint: mutirao_auth::fingerprint(generated.cert.der()), ca_files, ..LabState::default() };
+        LabState { fingerprint: mutirao_auth::fingerprint(certificate.der()), ca_files, ..LabState::default() };
     lab.roster.name = name.to_owned();
     lab
 }

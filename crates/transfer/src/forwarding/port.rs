@@ -66,9 +66,11 @@ impl ForwardPort {
     /// Starts listening. With port 0, the OS chooses a free port.
     pub(crate) fn open(ip: IpAddr, number: u16) -> io::Result<Arc<ForwardPort>> {
         let listener = TcpListener::bind((ip, number))?;
-        let identity = rcgen::generate_simple_self_signed([TLS_SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
-        let certificate = identity.cert.der();
-        let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)?;
+        let params = rcgen::CertificateParams::new([TLS_SERVER_NAME.to_owned()]);
+        let signed = params.and_then(|params| params.self_signed(&pair)).map_err(io::Error::other)?;
+        let certificate = signed.der();
+        let key = PrivatePkcs8KeyDer::from(pair.serialize_der());
         // Clients expect the pinned CA to follow the leaf certificate, so the self-signed certificate appears twice.
         let chain = vec![certificate.clone(); 2];
         let tls = mutirao_transport::tls::server_builder().with_no_client_auth().with_single_cert(chain, key.into());
