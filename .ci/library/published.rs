@@ -7,8 +7,8 @@
 mod commit_1508f714;
 #[path = "432211c6.rs"]
 mod commit_432211c6;
-#[path = "621a8107.rs"]
-mod commit_621a8107;
+#[path = "7f5d29eb.rs"]
+mod commit_7f5d29eb;
 #[path = "b2bc6b99.rs"]
 mod commit_b2bc6b99;
 #[path = "b9a1b22d.rs"]

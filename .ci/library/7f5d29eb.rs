@@ -1,4 +1,4 @@
-//! What 621a8107 added to the library: this file compiles while it exists. Written by record.py; do not edit.
+//! What 7f5d29eb added to the library: this file compiles while it exists. Written by record.py; do not edit.
 #![cfg_attr(rustfmt, rustfmt::skip)]
 #![allow(warnings, clippy::all)]
 use mutirao as m;
