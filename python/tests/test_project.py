@@ -187,13 +187,16 @@ def test_an_editable_package_of_a_managed_project_finds_its_data(has_own_path, r
         build-backend = "hatchling.build"
         [tool.hatch.build.targets.wheel]
         packages = ["lib/shapes"]
-        [tool.pixi]
-        workspace = {channels = ["conda-forge"], platforms = ["linux-64"]}
-        dependencies = {python = "3.12.*"}
-        pypi-dependencies = {shapes = {path = ".", editable = true}}
+        [tool.pixi.workspace]
+        channels = ["conda-forge"]
+        platforms = ["linux-64"]
+        [tool.pixi.dependencies]
+        python = "3.12.*"
+        [tool.pixi.pypi-dependencies]
+        shapes = {path = ".", editable = true}
     """
     manifest = textwrap.dedent(manifest)
-    write({"pyproject.toml": manifest if tool == "pixi" else manifest.partition("[tool.pixi]")[0]})
+    write({"pyproject.toml": manifest if tool == "pixi" else manifest.partition("[tool.pixi")[0]})
     subprocess.run([tool, "install" if tool == "pixi" else "sync"], check=True)
     python = "../.pixi/envs/default/bin/python" if tool == "pixi" else "../.venv/bin/python"
     text = ANALYSIS.replace('sys.path.append(str(Path(__file__).parents[1] / "lib"))', "") + textwrap.dedent("""
