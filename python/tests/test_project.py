@@ -190,6 +190,7 @@ def test_an_editable_package_of_a_managed_project_finds_its_data(has_own_path, r
         [tool.pixi.workspace]
         channels = ["conda-forge"]
         platforms = ["linux-64"]
+        conda-pypi-map = { conda-forge = 'names.json' }
         [tool.pixi.dependencies]
         python = "3.12.*"
         [tool.pixi.pypi-dependencies]
@@ -197,6 +198,8 @@ def test_an_editable_package_of_a_managed_project_finds_its_data(has_own_path, r
     """
     manifest = textwrap.dedent(manifest)
     write({"pyproject.toml": manifest if tool == "pixi" else manifest.partition("[tool.pixi")[0]})
+    # Without its own map of names, pixi would fetch one from a further server.
+    write({"names.json": "{}"})
     subprocess.run([tool, "install" if tool == "pixi" else "sync"], check=True)
     python = "../.pixi/envs/default/bin/python" if tool == "pixi" else "../.venv/bin/python"
     text = ANALYSIS.replace('sys.path.append(str(Path(__file__).parents[1] / "lib"))', "") + textwrap.dedent("""
