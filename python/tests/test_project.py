@@ -198,7 +198,7 @@ def test_an_editable_package_of_a_managed_project_finds_its_data(has_own_path, r
     """
     manifest = textwrap.dedent(manifest)
     write({"pyproject.toml": manifest if tool == "pixi" else manifest.partition("[tool.pixi")[0]})
-    # Without its own map of names, pixi would fetch one from a further server.
+    # An empty conda-to-PyPI name map keeps pixi from downloading one.
     write({"names.json": "{}"})
     subprocess.run([tool, "install" if tool == "pixi" else "sync"], check=True)
     python = "../.pixi/envs/default/bin/python" if tool == "pixi" else "../.venv/bin/python"

@@ -30,8 +30,8 @@ pub fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
     ["pem", "key"].map(|extension| dir.join(format!("{name}.{extension}")))
 }
 
-/// Generates an ECDSA P-256 key. Neighbours accept only that kind of signature from a lab's CA, so the algorithm must
-/// not follow the default of the library.
+/// Generates an ECDSA P-256 key. The curve is explicit because neighbours verify a lab's signatures only with P-256,
+/// and `rcgen` defaults to another one.
 pub fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }

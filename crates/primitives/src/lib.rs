@@ -18,5 +18,6 @@ pub mod time;
 pub use invalid_input::InvalidInput;
 pub use json_hints::json_mistake;
 pub use json_stream::JsonStream;
+// That crate only enables Cargo features. This import keeps Cargo from reporting it as unused.
 use mutirao_dependency_features as _;
 pub use stream::Stream;

@@ -252,7 +252,7 @@ impl Backend {
         // Increment before checking for a drain, so that either a drain sees this request or this request sees the
         // drain.
         self.live.active.try_update(SeqCst, SeqCst, |active| (active < limit).then(|| active + 1)).ok()?;
-        // Dropping the lease gives the place back.
+        // Create the lease before the check, because dropping it is what decrements `active` again.
         let lease = BackendLease(Arc::clone(self));
         if self.live.draining.load(SeqCst) {
             return None;

@@ -66,7 +66,7 @@ pub fn usable_memory() -> u64 {
     machine_memory().0.min(mutirao_process::cgroup::memory_limit().unwrap_or(u64::MAX))
 }
 
-/// The machine's total and used memory in bytes. Both are 0 if the operating system cannot be measured.
+/// Returns the machine's total and used memory in bytes, or zeros if `sysinfo` does not support the operating system.
 pub(crate) fn machine_memory() -> (u64, u64) {
     let wanted = sysinfo::RefreshKind::nothing().with_memory(sysinfo::MemoryRefreshKind::nothing().with_ram());
     sysinfo::System::new_with_specifics(wanted).map_or((0, 0), |system| (system.total_memory(), system.used_memory()))

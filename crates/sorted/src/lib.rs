@@ -21,6 +21,7 @@ mod tests;
 
 pub use iterators::{IntoIter, Iter, IterMut, KeysIter, ValuesIter, ValuesMut};
 pub use map::{MapEntry, SortedMap};
+// That crate only enables Cargo features. This import keeps Cargo from reporting it as unused.
 use mutirao_dependency_features as _;
 pub use order::SliceOrder;
 pub use set::{IntoKeys, SortedSet};

@@ -28,7 +28,7 @@ pub(crate) fn detach(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> 
     Ok(())
 }
 
-/// Lists this machine's processes, including their command lines. `None` if the system cannot list them.
+/// Lists this machine's processes, including their command lines. Returns `None` on an unsupported system.
 pub(crate) fn processes() -> Option<System> {
     let mut system = System::new().ok()?;
     let wanted = ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always);

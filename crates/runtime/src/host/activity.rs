@@ -74,7 +74,7 @@ pub(super) fn resource_usage(ids: &[i32]) -> Option<ResourceUsage> {
 /// Measures the CPU load of all processes except this machine's nodes and their jobs.
 #[derive(Default)]
 pub(super) struct ExternalLoadMeter {
-    /// It is created at the first sample.
+    /// The first sample creates this handle, because creating it can fail and `default` cannot.
     system: Option<System>,
     /// The time of the last sample, and the CPU time that the nodes and their jobs had then.
     last: Option<(Instant, Duration)>,

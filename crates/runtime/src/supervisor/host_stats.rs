@@ -9,7 +9,7 @@ use sysinfo::{CpuRefreshKind, DiskRefreshKind, Disks, MemoryRefreshKind, Refresh
 
 /// Collects host statistics, and caches those that never change.
 pub(super) struct HostStatsCollector {
-    /// `None` on an operating system that cannot be measured.
+    /// This is `None` if `sysinfo` does not support the operating system. Memory is then reported as 0.
     system: Option<System>,
     hostname: String,
     logical_cores: u64,

@@ -127,27 +127,27 @@ impl TlsConfigs {
     }
 }
 
-/// The cryptography of all TLS connections. It has no post-quantum key exchange.
+/// Returns the `ring` backend, which all TLS connections use. It does not support post-quantum key exchange.
 #[expect(deprecated, reason = "the backend with post-quantum algorithms makes a build much slower")]
 pub fn crypto_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-/// Starts a client configuration for TLS 1.2 and 1.3.
+/// Returns a builder for a TLS 1.2 and 1.3 client that uses [`crypto_provider`].
 pub fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     ClientConfig::builder_with_provider(crypto_provider().into())
         .with_safe_default_protocol_versions()
         .expect(HAS_VERSIONS)
 }
 
-/// Starts a server configuration for TLS 1.2 and 1.3.
+/// Returns a builder for a TLS 1.2 and 1.3 server that uses [`crypto_provider`].
 pub fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
     ServerConfig::builder_with_provider(crypto_provider().into())
         .with_safe_default_protocol_versions()
         .expect(HAS_VERSIONS)
 }
 
-/// Builds a client configuration that accepts the servers of `trust`.
+/// Builds a client configuration that verifies server certificates with `trust`.
 pub fn client_config(trust: TrustStore, identity: Option<Arc<SingleCertAndKey>>) -> Arc<ClientConfig> {
     let builder = client_builder().dangerous().with_custom_certificate_verifier(Arc::new(trust));
     Arc::new(match identity {
