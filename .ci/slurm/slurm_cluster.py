@@ -121,4 +121,4 @@ def join_through_tunnel() -> None:
     shell(f"/usr/sbin/sshd {options} -E {HOME}/sshd.log", "desk", as_root=True)
     write("etc/known", "desk " + Path("key.pub").read_text())
     wait_for("ssh -fN -F none -i key -o UserKnownHostsFile=etc/known -L 9201:127.0.0.1:9101 desk >ssh.log 2>&1")
-    shell(shell("node invite", "desk").strip().replace(":9101", ":9201") + " --slurm 1")
+    shell(shell("node invite --trust", "desk").strip().replace(":9101", ":9201") + " --slurm 1")

@@ -210,7 +210,7 @@ fn one_invitation_connects_all_masters_of_two_labs_also_later_ones() {
 fn revoking_a_master_gives_everybody_else_a_new_secret() {
     let alpha = lab("alpha");
     let [beta, gamma] = ["beta", "gamma"].map(|name| invited(&alpha, "--master", &format!("{LOCAL} --name {name}")));
-    let worker = invited(&gamma, "", "--has far");
+    let worker = invited(&gamma, "--trust", "--has far");
     let read = |account: &Account, file: &str| account.ok(&format!("cat .local/state/mutirao/lab/{file}"));
     let token = read(&worker, "token");
     alpha.until("node invite --list | grep worker");

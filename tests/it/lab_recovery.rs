@@ -26,7 +26,7 @@ fn an_absent_member_is_named_after_a_restart_of_the_master_until_it_is_revoked()
 fn one_restore_brings_jobs_and_members_back_on_a_new_machine() {
     let alpha = Account::new();
     alpha.ok(&format!("node up --host 127.0.0.1 --port {} --slots 1 --name alpha", free_port()));
-    let worker = invited(&alpha, "", "--has far");
+    let worker = invited(&alpha, "--trust", "--has far");
     alpha.ok("node each --batch thesis 'echo {}' ::: kept");
     assert!(alpha.ok("node admin backup lab.tar").contains("Keep this file secret"));
     assert!(alpha.ok("node admin backup jobs.tar --without-credentials").contains("no credentials"));

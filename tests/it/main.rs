@@ -43,6 +43,7 @@ mod lab_members;
 mod lab_people;
 mod lab_recovery;
 mod lab_ssh;
+mod lab_trust;
 mod lab_users;
 mod library;
 mod loan;

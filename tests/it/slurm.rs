@@ -61,6 +61,16 @@ fn a_login_node_runs_jobs_in_allocations_after_a_crash_and_until_it_is_revoked()
 }
 
 #[test]
+fn a_plain_login_nodes_jobs_need_no_sandbox_in_its_allocations() {
+    let alpha = Account::new();
+    alpha.ok(&format!("MUTIRAO_LANDLOCK_ABI=0 node up {LOCAL}"));
+    let login = login_node();
+    login.ok(&format!("{} --name login --slurm 1 --env MUTIRAO_LANDLOCK_ABI=0", alpha.invite("")));
+    let seen = login.ok("node submit --wait -- sh -c 'echo $JOB_CONFINED $SLURM_JOB_ID'");
+    assert_eq!(seen, format!("0 {}", login.ok("tail -n 1 submitted")));
+}
+
+#[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn an_allocation_waits_only_for_jobs_that_fit_and_is_not_doubled_by_a_restart() {
     let login = login_node();

@@ -27,7 +27,7 @@ fn five_lines_make_a_lab_with_a_desktop_behind_nat() {
     let desk = Account::unprivileged("desk", 61003);
 
     open[0].within(|| first.ok("node up"));
-    let line = open[0].within(|| first.invite(""));
+    let line = open[0].within(|| first.invite("--trust"));
     assert!(line.starts_with("node join lab-1:9101/"), "{line}");
     open[1].within(|| second.ok(&line));
     let line = open[0].within(|| first.invite("--neighbour rui"));

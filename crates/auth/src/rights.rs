@@ -89,6 +89,10 @@ impl Rights {
             (Rights::Neighbour(_), _) => {
                 forbidden("a neighbour may only exchange heartbeats, and borrow and lend slots")
             }
+            (Rights::User(user), _) if user.is_machine() => forbidden(
+                "this machine may only run commands as jobs, and see its own jobs, files and values; for more, it \
+                 must join again with an invitation from `mutirao invite --trust`",
+            ),
             (Rights::User(user), _) if user.is_sandboxed() => {
                 forbidden("a sandboxed user may only run commands as jobs, and see their own jobs, files and values")
             }

@@ -91,6 +91,7 @@ impl TokenRequest {
                 not_before: 0,
                 expires,
                 parents: Vec::new(),
+                machine_user: None,
                 signer: None,
             });
         };
@@ -131,6 +132,11 @@ pub struct Claims {
     /// The ids of the tokens that this one was derived from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) parents: Vec<String>,
+    /// `machine_user`: in both tokens of a machine that joined with a plain invitation, the sandboxed user as whom it
+    /// submits jobs.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine_user: Option<String>,
     /// The fingerprint of the secret that signed the token, once verified.
     #[serde(skip)]
     pub(super) signer: Option<Bits>,
@@ -156,7 +162,13 @@ impl Claims {
         } else {
             let parents = self.parents.iter().chain([&self.id]).cloned().collect();
             // Keep the same signer. Otherwise the holder of an old secret could obtain tokens that outlive that secret.
-            return Ok(Claims { signer: self.signer, expires: wanted.expires.min(self.expires), parents, ..wanted });
+            return Ok(Claims {
+                signer: self.signer,
+                expires: wanted.expires.min(self.expires),
+                parents,
+                machine_user: self.machine_user.clone(),
+                ..wanted
+            });
         };
         Err(TokenError(problem.to_owned()))
     }
@@ -338,6 +350,12 @@ pub(super) mod tests {
             let expected = allowed.then(|| (held.expires, vec![held.id.clone()]));
             assert_eq!(got.map(|got| (got.expires, got.parents)), expected, "{held:?} for {wanted:?}");
         }
+    }
+
+    #[test]
+    fn an_exchange_keeps_a_worker_token_bound_to_its_machine() {
+        let held = Claims { machine_user: Some("pc".into()), ..claims(Worker, &[]) };
+        assert_eq!(held.narrow(claims(Worker, &[])).unwrap().machine_user, held.machine_user);
     }
 
     #[test]

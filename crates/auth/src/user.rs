@@ -79,6 +79,11 @@ impl UserClaims {
         self.is_sandboxed
     }
 
+    /// Whether the user stands for a machine that joined with a plain invitation, and so may have workers.
+    pub fn is_machine(&self) -> bool {
+        self.common.machine_user.is_some()
+    }
+
     /// The token's subject, who owns everything created with the token.
     pub fn name(&self) -> &str {
         &self.name

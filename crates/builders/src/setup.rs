@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mutirao_conventions::own_workers;
 use mutirao_group::AgreementConfig;
 use mutirao_loans::whole::LoanConfig;
 use mutirao_runtime as runtime;
@@ -267,6 +268,9 @@ impl Setup {
             }
             None => StateDir::ephemeral_identity(),
         };
+        let claims = self.security.token.as_ref().and_then(|token| mutirao_auth::inspect(token).ok());
+        let own_id = claims.and_then(|claims| own_workers::id_for(&server_id, &claims.machine_user?));
+        let server_id = own_id.unwrap_or(server_id);
         let name = self.name.clone().unwrap_or_else(|| server_id.short().to_owned());
         let dialects = dir.as_ref().map(StateDir::dialects).unwrap_or_default();
         let writer = dir.as_ref().map(Writer::start).transpose()?;

@@ -222,6 +222,11 @@ pub(super) fn list(context: &mut RequestContext<'_>) -> HandlerResult {
 
 pub(super) fn register(context: &mut RequestContext<'_>) -> HandlerResult {
     const URL: &str = "a URL such as http://host:8081";
+    // A registered server gets its clients' requests, with their credentials.
+    if context.caller.rights.claims().is_some_and(|claims| claims.machine_user.is_some()) {
+        let detail = "this machine may register a server only after it has joined with `mutirao invite --trust`";
+        return Err(Response::error(ErrorCode::Forbidden, detail));
+    }
     let fields: Map<String, Value> = context.object()?;
     // DiNC reads keys in any letter case.
     let text = |name: &str| match fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)) {

@@ -84,6 +84,9 @@ pub struct AdmissionAnswer {
     pub lab: String,
     /// The name of the member.
     pub name: String,
+    /// See [`RosterMember::machine_user`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine_user: Option<String>,
     pub masters: MasterAddresses,
     /// The reply to a login node's Slurm query.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -212,6 +215,7 @@ fn admit(
         master: home.load::<MemberProfile>()?.id(),
         lab: roster.name.clone(),
         name: member.name,
+        machine_user: member.machine_user,
         masters: roster.masters(),
         slurm: None,
         files,
@@ -251,7 +255,9 @@ fn redeem(
         MemberRole::Neighbour => roster.admit_neighbour(&invitation.name, lab, request.accepts_connection)?,
         MemberRole::Worker | MemberRole::Master => roster.unused_name(&parse_name(&request.name)?),
     };
-    Ok(RosterMember { name, role: invitation.role, ..RosterMember::default() })
+    let is_sandboxed = invitation.role == MemberRole::Worker && !invitation.is_trusted;
+    let machine_user = is_sandboxed.then(|| roster.new_machine_user(&name));
+    Ok(RosterMember { name, role: invitation.role, machine_user, ..RosterMember::default() })
 }
 
 /// Issues a member's tokens, keyed by file name. The tokens only change once a day, so the files rarely need rewriting.
@@ -263,24 +269,25 @@ pub(crate) fn issue_tokens(
 ) -> LabResult<SortedMap<String, String>> {
     let secret = Secret::read(home.path("secret"))?;
     let claims = |role, methods: &[&str]| {
-        let subject = Some(member.name.clone());
+        let subject = Some(member.machine_user.as_ref().unwrap_or(&member.name).clone());
         let methods = methods.iter().map(ToString::to_string).collect();
         let request = literal!(TokenRequest { subject, methods, ttl: TOKEN_TTL, ..TokenRequest::new(role) });
         request.claims(now - now % DAY).map(|mut claims| {
             claims.id = id.to_owned();
+            claims.machine_user.clone_from(&member.machine_user);
             claims
         })
     };
     let worker = ("token", secret.sign(&claims(TokenRole::Worker, &[])?)?);
     let client = ("client.token", secret.sign(&claims(TokenRole::Client, &["*", "shell.*"])?)?);
+    let sandboxed = || secret.sign_for_user(claims(TokenRole::Client, &[])?, Vec::new(), true);
     let tokens = match member.role {
         MemberRole::Neighbour => match &member.circle {
             Some(circle) => vec![("token", secret.sign_for_circle(&claims(TokenRole::Client, &[])?, circle)?)],
             None => vec![("token", secret.sign_for_neighbour(&claims(TokenRole::Client, &[])?, None, true)?)],
         },
-        MemberRole::User => {
-            vec![("client.token", secret.sign_for_user(claims(TokenRole::Client, &[])?, Vec::new(), true)?)]
-        }
+        MemberRole::User => vec![("client.token", sandboxed()?)],
+        MemberRole::Worker if member.machine_user.is_some() => vec![worker, ("client.token", sandboxed()?)],
         MemberRole::Client => vec![client],
         MemberRole::Worker => vec![worker, client],
         MemberRole::Master => vec![worker, ("client.token", secret.sign(&claims(TokenRole::Admin, &[])?)?)],
@@ -301,7 +308,8 @@ mod tests {
         let home = LabHome(dir.path().to_owned());
         Secret::create(home.path("secret")).unwrap();
         home.write("cert.pem", "-----BEGIN CERTIFICATE-----\nYWJj\n-----END CERTIFICATE-----\n").unwrap();
-        let invitation = IssuedInvitation { role, name: "rui".into(), uses, expires: DAY, circle: None };
+        let invitation =
+            IssuedInvitation { role, name: "rui".into(), uses, expires: DAY, circle: None, is_trusted: false };
         home.save(&IssuedInvitations { invitations: [(fingerprint(b"open"), invitation)].into_iter().collect() })
             .unwrap();
         (dir, home)
@@ -353,14 +361,61 @@ mod tests {
             assert!(matches!(claims, AnyClaims::User(user) if user.is_sandboxed() && user.name() == "rui"));
             assert_eq!(Vec::from_iter(files.keys()), ["ca.pem"]);
         }
-        let invitation =
-            IssuedInvitation { role: MemberRole::Master, name: "m".into(), uses: 1, expires: DAY, circle: None };
+        let invitation = IssuedInvitation {
+            role: MemberRole::Master,
+            name: "m".into(),
+            uses: 1,
+            expires: DAY,
+            circle: None,
+            is_trusted: false,
+        };
         home.save(&IssuedInvitations { invitations: [(fingerprint(b"open"), invitation)].into_iter().collect() })
             .unwrap();
         assert_eq!(join(&home, "b", 0).unwrap().roster.unwrap().members.len(), 1);
         let request =
             AdmissionRequest { proof: MemberProof::new("b", b"abc"), knows_users: true, ..AdmissionRequest::default() };
         assert_eq!(admit(&home, &request, &[], 0).unwrap().unwrap().roster.unwrap().members.len(), 2);
+    }
+
+    /// The sandboxed user that a worker's two tokens name.
+    fn machine_user_in(mut answer: AdmissionAnswer) -> Option<String> {
+        let worker = mutirao_auth::inspect(&Token::new(answer.files.remove("token").unwrap())).unwrap();
+        let user = match AnyClaims::inspect(&Token::new(answer.files.remove("client.token").unwrap())).unwrap() {
+            AnyClaims::User(user) if user.is_sandboxed() => Some(user.name().to_owned()),
+            _ => None,
+        };
+        assert_eq!([&worker.machine_user, &answer.machine_user], [&user; 2]);
+        user
+    }
+
+    #[test]
+    fn a_plain_worker_and_its_clone_are_separate_sandboxed_users_also_after_renewals() {
+        let (_dir, home) = lab(MemberRole::Worker, 1);
+        let user = machine_user_in(join(&home, "a", 0).unwrap()).unwrap();
+        assert!(user.starts_with("pc-"), "{user}");
+        assert_eq!(machine_user_in(join(&home, "a", 1000 * DAY).unwrap()), Some(user.clone()));
+        let request = AdmissionRequest {
+            proof: MemberProof::new("b", b"abc"),
+            previous: Some(MemberProof::new("a", b"abc")),
+            clone: true,
+            name: "Ünusual.Name_of_a_long_machine_".into(),
+            ..AdmissionRequest::default()
+        };
+        assert_ne!(machine_user_in(admit(&home, &request, &[], 0).unwrap().unwrap()).unwrap(), user);
+        assert!(home.load::<LabRoster>().unwrap().check_name(&user, MemberRole::User).is_err());
+    }
+
+    #[test]
+    fn an_earlier_releases_worker_stays_trusted_but_its_unused_invitation_is_plain() {
+        let (_dir, home) = lab(MemberRole::Worker, 1);
+        let member = json!({"name": "old", "role": "worker", "revoked": false, "addresses": []});
+        let members = json!({crate::proof::member_id("a"): member});
+        let roster = json!({"format": 1, "name": "lab", "members": members, "inviters": {}, "generation": [0, ""]});
+        home.write("roster.json", &roster.to_string()).unwrap();
+        let invitation = json!({"role": "worker", "name": "i", "uses": 1, "expires": DAY});
+        let invitations = json!({"format": 1, "invitations": {fingerprint(b"open"): invitation}});
+        home.write("invitations.json", &invitations.to_string()).unwrap();
+        assert_eq!(["a", "b"].map(|key| machine_user_in(join(&home, key, 0).unwrap()).is_some()), [false, true]);
     }
 
     #[test]

@@ -106,11 +106,18 @@ pub(crate) fn admit(roster: &LabRoster, original: &str, name: &str) -> Result<Ro
         return Err("this machine is a clone of another member, and needs an invitation of its own".to_owned());
     }
     let name = roster.unused_name(&parse_name(name)?);
-    Ok(RosterMember { name, role: MemberRole::Worker, clone_of: Some(original.to_owned()), ..RosterMember::default() })
+    let machine_user = roster.members[original].machine_user.is_some().then(|| roster.new_machine_user(&name));
+    Ok(RosterMember {
+        name,
+        role: MemberRole::Worker,
+        machine_user,
+        clone_of: Some(original.to_owned()),
+        ..RosterMember::default()
+    })
 }
 
-/// Obtains a separate membership for a cloned worker, and returns its new name.
-pub fn rejoin_as_clone(home: &LabHome) -> LabResult<String> {
+/// Obtains a separate membership for a cloned worker, and returns its new name and its sandboxed user, if any.
+pub fn rejoin_as_clone(home: &LabHome) -> LabResult<(String, Option<String>)> {
     let shared: MemberProfile = home.load()?;
     let key = fingerprint((machine_id(home) + &shared.key).as_bytes());
     let request = AdmissionRequest {
@@ -121,11 +128,11 @@ pub fn rejoin_as_clone(home: &LabHome) -> LabResult<String> {
     };
     let mut profile = MemberProfile { key, clone_status: CloneStatus::Original, ..shared };
     let answer = profile.request(None, &request)?;
-    let name = answer.name.clone();
+    let names = (answer.name.clone(), answer.machine_user.clone());
     let _lock = home.lock_for_edit()?;
     renewal::store(home, MemberRole::Worker, &mut profile, answer)?;
     record_origin(home)?;
-    Ok(name)
+    Ok(names)
 }
 
 /// Detects whether this machine is a clone of a master. If the master of this lab directory is not running here but

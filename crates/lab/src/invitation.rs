@@ -115,6 +115,9 @@ pub struct IssuedInvitation {
     pub expires: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub circle: Option<CircleInvitation>,
+    /// Whether an invited worker gets the rights of a client, instead of those of a sandboxed user.
+    #[serde(rename = "trusted", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_trusted: bool,
 }
 
 impl IssuedInvitation {

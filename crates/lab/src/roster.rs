@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::home::LabFile;
 use crate::profile::{MasterAddresses, MemberProfile};
 
+/// How many characters of a machine's name begin the name of its sandboxed user. A user name has at most 24.
+const MACHINE_USER_STEM: usize = 17;
+
 /// The role that an invitation grants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -49,6 +52,10 @@ pub struct RosterMember {
     /// The local name of the circle through which this neighbour was added.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub circle: Option<String>,
+    /// For a worker that joined with a plain invitation, the sandboxed user as whom it submits jobs. Any other worker
+    /// is trusted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine_user: Option<String>,
 }
 
 /// A lab that has invited this one.
@@ -92,12 +99,15 @@ fn with_revoked_users_as_clients<S: Serializer>(
 
 impl LabFile for LabRoster {
     const FILE: &str = "roster.json";
-    const NEWEST_FORMAT: u64 = 3;
+    const NEWEST_FORMAT: u64 = 4;
 
     /// Circles need format 2, because an older release would give their members the rights of invited neighbours.
-    /// Users need format 3, because an older release would call the file damaged.
+    /// Users need format 3, because an older release would call the file damaged. Workers that are not trusted need
+    /// format 4, because an older release would trust them.
     fn format(&self) -> u64 {
-        if self.names().any(|(_, role)| role == MemberRole::User) {
+        if self.members.values().any(|member| member.machine_user.is_some() && !member.revoked) {
+            4
+        } else if self.names().any(|(_, role)| role == MemberRole::User) {
             3
         } else if self.pairings().any(|(_, _, circle)| circle.is_some()) {
             2
@@ -146,6 +156,9 @@ impl LabRoster {
         let conflicts = |other: MemberRole| {
             other >= MemberRole::Worker || (other == MemberRole::User) != (role == MemberRole::User)
         };
+        if self.members.values().any(|member| member.machine_user.as_deref() == Some(name)) {
+            return Err(format!("{name} is the name under which a worker of this lab submits jobs").into());
+        }
         match self.names().find(|(known, other)| *known == name && conflicts(*other)) {
             Some((_, other)) => Err(format!("{name} is the name of a {} of this lab", other.as_str()).into()),
             None => Ok(()),
@@ -156,6 +169,17 @@ impl LabRoster {
     pub fn unused_name(&self, wanted: &str) -> String {
         let mut names = [wanted.to_owned()].into_iter().chain((2..).map(|number| numbered(wanted, number)));
         names.find(|name| self.names().all(|(taken, _)| taken != name)).expect("the numbers are unlimited")
+    }
+
+    /// A new name for the sandboxed user of the machine `name`. Its end is random, because a machine chooses its name,
+    /// and could otherwise take that of an account or a former member, and with it their jobs.
+    pub(crate) fn new_machine_user(&self, name: &str) -> String {
+        let letters = name.chars().map(|it| if it.is_ascii_alphanumeric() { it.to_ascii_lowercase() } else { '-' });
+        let stem = String::from_iter(letters.take(MACHINE_USER_STEM));
+        let is_used =
+            |user: &String| self.members.values().any(|it| it.name == *user || it.machine_user.as_ref() == Some(user));
+        let mut users = std::iter::repeat_with(|| format!("{stem}-{:.6}", mutirao_auth::nonce()));
+        users.find(|user| !is_used(user)).expect("the names are unlimited")
     }
 
     /// The members and inviters affected by revoking a name: those with that name, the same labs under other names, and
@@ -196,6 +220,7 @@ impl LabRoster {
             own.lab = own.lab.take().or(theirs.lab);
             own.clone_of = own.clone_of.take().or(theirs.clone_of);
             own.circle = own.circle.take().or(theirs.circle);
+            own.machine_user = own.machine_user.take().or(theirs.machine_user);
             if is_sender {
                 own.addresses = theirs.addresses;
             }

@@ -225,7 +225,9 @@ impl Matcher<'_> {
         }
         // A preemptible job may have to give way to one that is not the most urgent.
         let job = self.queue.job(job).filter(|job| !job.is_preemptible());
-        let unfiltered = job.map(|job| self.requirements(job.class())).filter(|required| required.filter.is_none());
+        let unfiltered = job
+            .map(|job| self.requirements(job.class()))
+            .filter(|required| required.filter.is_none() && required.sandbox.is_none());
         unfiltered.map_or(0, |required| self.farm.consecutive_picks(worker, required.service, required.method) - 1)
     }
 }

@@ -124,8 +124,9 @@ impl Scheduler {
             record_choice(queue, (job, order.attempt.attempt), worker, gpus);
         }
         order.output = output;
-        let order = Arc::new(order);
         let class = queue.job(job)?.class();
+        worker.exempt_from_sandbox(queue.classes().owner(class), &mut order);
+        let order = Arc::new(order);
         self.locality.record_start(queue, job, worker.id());
         let site = || Site::of_attempt(queue.job(job), order.attempt.attempt, worker.id());
         self.on_placed(class, site, worker.is_borrowed());

@@ -8,7 +8,7 @@ use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_state_machine::time_requirement::TimeRequirement;
-use mutirao_wire::slots::{QualifiedMethod, SlotRequest};
+use mutirao_wire::slots::{QualifiedMethod, SlotRequest, is_confined};
 use mutirao_wire::{Needs, ServerId, ServiceName};
 
 use crate::fair_share::FairShare;
@@ -36,6 +36,8 @@ pub(crate) enum Constraint {
     Size,
     /// The worker belongs to this master, if the job may not run on borrowed workers.
     Ownership,
+    /// The worker can sandbox the job, or belongs to its user. Only for jobs with [`JobRequirements::sandbox`].
+    Sandbox,
     /// The worker offers the job's method, and is not draining, quarantined or promised to another master.
     Service,
     Connection,
@@ -54,14 +56,18 @@ pub(crate) enum Stage {
 
 impl Constraint {
     /// All constraints. If several keep a job waiting, the first one is reported.
-    pub(crate) const ALL: [Constraint; 10] = {
+    pub(crate) const ALL: [Constraint; 11] = {
         use Constraint::*;
-        [Lifetime, OwnerPolicy, Health, OutsideUse, Memory, Capacity, Size, Ownership, Service, Connection]
+        [Lifetime, OwnerPolicy, Health, OutsideUse, Memory, Capacity, Size, Ownership, Sandbox, Service, Connection]
     };
 
     const fn stage(self) -> Stage {
         match self {
-            Constraint::Lifetime | Constraint::OwnerPolicy | Constraint::Size | Constraint::Service => Stage::Suitable,
+            Constraint::Lifetime
+            | Constraint::OwnerPolicy
+            | Constraint::Size
+            | Constraint::Sandbox
+            | Constraint::Service => Stage::Suitable,
             Constraint::Health | Constraint::OutsideUse | Constraint::Ownership | Constraint::Connection => {
                 Stage::Eligible
             }
@@ -84,6 +90,9 @@ pub(crate) enum WorkerFilter<'a> {
 pub struct JobRequirements<'a> {
     pub service: &'a ServiceName,
     pub method: &'a ServiceName,
+    /// `shell.confined`, if the jobs demand the sandbox but their user has a worker of their own without one. `method`
+    /// is then `run`, which that worker offers too.
+    pub(crate) sandbox: Option<&'a ServiceName>,
     pub needs: &'a Needs,
     pub time: TimeRequirement,
     /// Whether the jobs may only run on this master's own workers.
@@ -102,7 +111,17 @@ impl<'a> JobRequirements<'a> {
     pub fn of_guest(SlotRequest { method, needs, .. }: &'a SlotRequest) -> JobRequirements<'a> {
         let QualifiedMethod { service, method } = method;
         let time = TimeRequirement::default();
-        JobRequirements { service, method, needs, time, is_local: true, filter: None, user: None, estimated: None }
+        JobRequirements {
+            service,
+            method,
+            sandbox: None,
+            needs,
+            time,
+            is_local: true,
+            filter: None,
+            user: None,
+            estimated: None,
+        }
     }
 
     /// Whether a worker passes the job's filter.
@@ -118,8 +137,14 @@ impl<'a> JobRequirements<'a> {
     /// desktop's lending policy forbids it.
     #[inline]
     fn is_plain(&self) -> bool {
-        let JobRequirements { service: _, method: _, user: _, needs, time, is_local, filter, estimated } = self;
-        needs.is_plain() && !is_local && *time == TimeRequirement::default() && filter.is_none() && estimated.is_none()
+        let JobRequirements { service: _, method: _, user: _, sandbox, needs, time, is_local, filter, estimated } =
+            self;
+        sandbox.is_none()
+            && needs.is_plain()
+            && !is_local
+            && *time == TimeRequirement::default()
+            && filter.is_none()
+            && estimated.is_none()
     }
 }
 
@@ -166,9 +191,13 @@ impl<'a> Matcher<'a> {
         let classes = self.queue.classes();
         let stats = &self.workloads[class];
         let is_selective = stats.health.has_failures || !stats.uploads.excluded_workers.is_empty();
+        let service = classes.service(class);
+        let method = classes.method(class);
+        let own_method = self.method_on_own_worker(service, method, classes.owner(class));
         JobRequirements {
-            service: classes.service(class),
-            method: classes.method(class),
+            service,
+            method: own_method.unwrap_or(method),
+            sandbox: own_method.and(Some(method)),
             needs: classes.needs(class),
             time: TimeRequirement { usual: stats.durations.median, ..classes.time(class) },
             is_local: classes.is_local(class),
@@ -176,6 +205,17 @@ impl<'a> Matcher<'a> {
             user: Some(classes.owner(class)),
             estimated: None,
         }
+    }
+
+    /// The method `run`, if `method` demands the sandbox and a worker of `user` offers commands only without one.
+    #[inline]
+    fn method_on_own_worker(&self, service: &ServiceName, method: &ServiceName, user: &str) -> Option<&'a ServiceName> {
+        if !is_confined(service, method) || !self.farm.has_worker_without(service, method) {
+            return None;
+        }
+        let own = self.farm.workers().filter(|worker| worker.belongs_to(user));
+        let offer = own.filter_map(|worker| worker.offer(service.as_str())).find(|offer| !offer.has(method))?;
+        offer.methods.iter().find(|offered| offered.as_str() == "run")
     }
 
     #[inline]
@@ -223,6 +263,10 @@ impl<'a> Matcher<'a> {
             }
             Constraint::Size => worker.total_resources().fits(required.needs),
             Constraint::Ownership => !(required.is_local && worker.is_borrowed()),
+            Constraint::Sandbox => required.sandbox.is_none_or(|method| {
+                worker.belongs_to(required.user.unwrap_or_default())
+                    || worker.offer(required.service.as_str()).is_some_and(|it| it.has(method))
+            }),
             Constraint::Service => {
                 worker.takes_jobs() && worker.offer(required.service.as_str()).is_some_and(|it| it.has(required.method))
             }

@@ -10,7 +10,7 @@ use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::slots::is_confined;
 use mutirao_wire::time::Time;
-use mutirao_wire::{JobStatus, ServiceName};
+use mutirao_wire::{JobStatus, Needs, ServiceName, Submit};
 
 use crate::Scheduler;
 use crate::matching::{Constraint, JobRequirements, Matcher, Stage};
@@ -83,8 +83,8 @@ impl WaitReason<'_> {
     }
 
     /// The wait reason of a job class that requires nothing of a worker except its service.
-    fn of_service(queue: &Queue, farm: &Farm, class: JobClassId) -> Self {
-        match farm.worker_counts(queue.classes().service(class), queue.classes().method(class)) {
+    fn of_service(farm: &Farm, service: &ServiceName, method: &ServiceName) -> Self {
+        match farm.worker_counts(service, method) {
             counts if counts.offering == 0 => Self::NotOffered,
             counts if counts.idle > 0 => Self::Starting,
             counts if counts.quarantined + counts.draining + counts.reserved >= counts.alive => {
@@ -101,7 +101,11 @@ impl Scheduler {
     /// service.
     #[inline]
     pub fn record_waits(queue: &mut Queue, farm: &Farm, is_elsewhere: impl Fn(&ServiceName) -> bool, now: Time) {
-        let past_wait = |queue: &Queue, class| match WaitReason::of_service(queue, farm, class) {
+        let past_wait = |queue: &Queue, class| match WaitReason::of_service(
+            farm,
+            queue.classes().service(class),
+            queue.classes().method(class),
+        ) {
             _ if WaitReason::of_queue(queue, class).is_some() => PastWait::Limit,
             WaitReason::NotOffered if is_elsewhere(queue.classes().service(class)) => PastWait::Elsewhere,
             WaitReason::NotOffered => PastWait::NoWorker,
@@ -191,8 +195,17 @@ impl<'a> Matcher<'a> {
                 let applies = required.is_local && idle().next().is_some() && idle().all(FarmWorker::is_borrowed);
                 applies.then(|| WaitReason::OnlyBorrowedFree { is_busy: is_busy() })
             }
+            Constraint::Sandbox => {
+                // With its user's own worker, the job may be about to start although no worker has a sandbox.
+                required.sandbox?;
+                if idle().any(|worker| self.reaches(Stage::Free, worker, required)) {
+                    return Some(WaitReason::Starting);
+                }
+                let name = excluded.next()?.name();
+                Some(WaitReason::NoSandbox { name, more: excluded.count(), is_busy: is_busy() })
+            }
             Constraint::Service | Constraint::Connection => {
-                let reason = WaitReason::of_service(self.queue, self.farm, class);
+                let reason = WaitReason::of_service(self.farm, required.service, required.method);
                 let is_busy = matches!(reason, WaitReason::Busy(_));
                 let may_lack_sandbox = is_busy || matches!(reason, WaitReason::NotOffered);
                 may_lack_sandbox.then(|| self.reason_for_sandbox(required, is_busy)).flatten().or(Some(reason))
@@ -212,6 +225,25 @@ impl<'a> Matcher<'a> {
         let lacks_sandbox = |worker: &FarmWorker| worker.offer(service.as_str()).is_some_and(|it| !it.has(method));
         let mut unable = self.farm.workers().filter(|worker| lacks_sandbox(worker) && fits(worker));
         Some(WaitReason::NoSandbox { name: unable.next()?.name(), more: unable.count(), is_busy })
+    }
+
+    /// The name of a worker that has what a sandboxed user's job needs, if all those are others' and lack the sandbox.
+    pub fn only_without_sandbox(&self, user: &str, submit: &Submit, needs: &Needs) -> Option<&'a str> {
+        let mut unable = None;
+        for worker in self.farm.workers() {
+            let Some(offer) = worker.offer(submit.service.as_str()) else { continue };
+            let may_run = offer.has(&submit.method) || worker.belongs_to(user);
+            // A worker that has just connected has not reported its named resources yet.
+            let is_unknown = worker.resources().is_some_and(|resources| resources.named.all().is_empty());
+            let fits = nominal_resources(worker).fits(needs);
+            if may_run && (fits || is_unknown) {
+                return None;
+            }
+            if fits {
+                unable.get_or_insert(worker.name());
+            }
+        }
+        unable
     }
 
     fn reason_for_needs(&self, job: JobNumber, required: &JobRequirements<'_>) -> Option<WaitReason<'a>> {

@@ -2,6 +2,7 @@
 //!
 //! Earlier releases recognise the cause by the first words of these sentences: see `wire/message_text`.
 
+use mutirao_conventions::own_workers::TRUST_HINT;
 use mutirao_farm::farm::ServiceWorkerCounts;
 use mutirao_queue::queue::{JobClassId, OUTLASTED_REASON};
 use mutirao_state_machine::JobNumber;
@@ -100,7 +101,7 @@ impl Matcher<'_> {
                 let others = if more > 0 { format!(" and {more} more") } else { String::new() };
                 &format!(
                     "{start}: its user's commands must be sandboxed, which worker {name}{others} cannot do (that \
-                     needs release 0.7.0 or later, on Linux with Landlock)"
+                     needs release 0.7.0 or later, on Linux with Landlock); {TRUST_HINT}"
                 )
             }
             NeedsUnmet => {

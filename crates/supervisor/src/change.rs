@@ -198,7 +198,12 @@ impl MachineChange {
         home.remove(waiting::SKIP_DRAIN_FILE);
         lifetime::begin(home, before, after, is_in_foreground)?;
         home.save(after)?;
-        if stops_jobs || after.uses_sandbox() && !before.uses_sandbox() && waiting::has_legacy_worker(home) {
+        // The token of a new sandboxed user is not valid for the running worker's id, so its jobs could not report.
+        let is_locked_out = before.is_up && after.machine_user.is_some() && after.machine_user != before.machine_user;
+        if stops_jobs
+            || is_locked_out
+            || after.uses_sandbox() && !before.uses_sandbox() && waiting::has_legacy_worker(home)
+        {
             waiting::skip_drain(home)?;
         }
         Ok(log_offset)

@@ -47,13 +47,14 @@ pub(crate) fn rejoin_if_clone(home: &LabHome, machine: &mut MachineConfig) -> La
     }
     forget_worker_id(home, machine)?;
     home.remove("seed");
-    let name = clones::rejoin_as_clone(home)?;
+    let (name, machine_user) = clones::rejoin_as_clone(home)?;
     eprintln!(
         "note: this machine is a clone of {}, so it has joined the lab as a new worker, {name}",
         machine.display_name()
     );
     machine.up_options.remove("name");
     machine.name = name;
+    machine.machine_user = machine_user;
     // A running worker still uses the original's id, so it must restart immediately.
     crate::waiting::skip_drain(home)?;
     home.save(machine)

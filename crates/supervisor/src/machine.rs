@@ -40,6 +40,9 @@ pub struct MachineConfig {
     pub name: String,
     /// The account name. On a master, it is the owner of the jobs submitted there.
     pub user: String,
+    /// The sandboxed user as whom this machine submits jobs, if it joined with a plain invitation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine_user: Option<String>,
     /// The id of the master that invited this machine. The worker and commands prefer that master.
     pub inviter: String,
     /// False after `node down`.
@@ -219,7 +222,11 @@ impl MachineConfig {
 
     /// The user who owns the jobs submitted on this machine.
     pub fn job_owner(&self) -> &str {
-        if self.role == MemberRole::Master && parse_name(&self.user).is_ok() { &self.user } else { &self.name }
+        if self.role == MemberRole::Master && parse_name(&self.user).is_ok() {
+            &self.user
+        } else {
+            self.machine_user.as_ref().unwrap_or(&self.name)
+        }
     }
 
     /// Whether the machine's lending policy also applies to the jobs of other users in the lab.
@@ -256,6 +263,7 @@ impl MachineConfig {
         let own_master = (self.role == MemberRole::Master).then(|| self.bind());
         let parts = (own_master, &self.program, &self.build, self.node_options(node), self.data_dir(home, node));
         let mut text = serde_json::to_string(&parts)?;
+        text += self.machine_user.as_deref().unwrap_or_default();
         if node == MemberRole::Worker && self.variable_edits > 0 {
             text += &self.variable_edits.to_string();
         }

@@ -14,7 +14,7 @@ use mutirao_lab::circles::{CircleView, create_circle, former_circles, invitation
 use mutirao_lab::home::LabHome;
 use mutirao_lab::invitation::{Invitation, IssuedInvitation, IssuedInvitations};
 use mutirao_lab::profile::MemberProfile;
-use mutirao_lab::roster::{LabRoster, MemberRole, parse_name};
+use mutirao_lab::roster::{LabRoster, MemberRole, RosterMember, parse_name};
 use mutirao_lab::{now, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedSet};
@@ -51,6 +51,11 @@ pub(crate) struct InviteArgs {
 
     #[arg(long, hide = true)]
     receive: bool,
+
+    /// Invite a worker whose user may also run any command on the other workers, and see all jobs. Without it, what the
+    /// machine submits is sandboxed, except on its own worker. A machine that has joined gains trust by joining again
+    #[arg(long, group = "what")]
+    trust: bool,
 
     /// Invite another lab or someone's desktop. Its owner keeps control, and you lend to each other
     #[arg(long, alias = "neighbor", value_name = "NAME", group = "what", value_parser = parse_name)]
@@ -145,11 +150,13 @@ pub(crate) fn run(args: &InviteArgs) -> CliResult<CommandOutput> {
         if !machine.runs(&env::current_exe()?) {
             eprintln!("note: this master runs another executable than the hosts get; `{PROGRAM} up` switches it too");
         }
+        eprint!("{}", grant_line(args.role().unwrap_or(MemberRole::Worker), true));
         let installer = SshInstaller::new(&home, &machine, args.role(), args.confine)?;
         let invite = || Ok(issue(&home, &machine, args, SSH_TTL).map_err(|error| error.cause().to_owned())?.0);
         return Ok(super::ssh::run(&installer, &args.ssh, &invite, style));
     }
-    let (invitation, IssuedInvitation { role, name, expires, .. }) = issue(&home, &machine, args, args.ttl)?;
+    let (invitation, IssuedInvitation { role, name, expires, is_trusted, .. }) =
+        issue(&home, &machine, args, args.ttl)?;
     let invitation = invitation.to_string();
     let until = Iso8601(Duration::from_secs(expires)).to_string();
     let times = if args.uses == 1 { "once".to_owned() } else { format!("{} times", args.uses) };
@@ -157,9 +164,28 @@ pub(crate) fn run(args: &InviteArgs) -> CliResult<CommandOutput> {
     let which = if args.uses == 1 { "the" } else { "each" };
     let err =
         format!("Type this on {which} new {joiner}'s machine. It works {times}, until {until}; keep it private.\n");
+    let err = err + &grant_line(role, is_trusted);
     let line = format!("{} join {}", ProgramName::invocation(), shell_word(&invitation));
     let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
     Ok(CommandOutput { err, ..style.text_or_json(line, &fields) })
+}
+
+/// The line with which `invite` and `join` say what an invitation grants.
+pub(super) fn grant_line(role: MemberRole, is_trusted: bool) -> String {
+    const ACCOUNTS: &str = "commands without a sandbox, under the accounts of the lab's workers";
+    let rights = match role {
+        MemberRole::Neighbour => {
+            "borrow idle slots for sandboxed commands, and sees only the jobs that it runs".to_owned()
+        }
+        MemberRole::User => "run sandboxed commands, and sees only their own jobs".to_owned(),
+        MemberRole::Worker if !is_trusted => format!(
+            "run commands only in a sandbox, except on its own machine, and sees only the jobs that it submits or \
+             runs; `{PROGRAM} invite --trust` grants more"
+        ),
+        MemberRole::Client | MemberRole::Worker => format!("run {ACCOUNTS}, and sees all jobs"),
+        MemberRole::Master => format!("administer the lab and run {ACCOUNTS}, and holds the lab's secret"),
+    };
+    format!("The {} may {rights}.\n", role.as_str())
 }
 
 /// Creates an invitation. Returns it with the record that the master has stored.
@@ -185,7 +211,9 @@ fn issue(
     issued.invitations.retain(|_, entry| now() < entry.expires + 30 * DAY);
     let circle = args.circle.as_ref().map(|circle| create_circle(home, circle)).transpose()?;
     let key = if circle.is_some() { invitation_key(&secret) } else { id };
-    let record = IssuedInvitation { role, name, uses: args.uses, expires: now() + ttl.as_secs() + 1, circle };
+    let is_trusted = args.trust || !args.ssh.is_empty();
+    let record =
+        IssuedInvitation { role, name, uses: args.uses, expires: now() + ttl.as_secs() + 1, circle, is_trusted };
     issued.invitations.insert(key, record.clone());
     home.save(&issued)?;
 
@@ -207,12 +235,19 @@ fn list(
         TableColumns { titles: &["NAME", "ROLE", "STATE"], numbers: &[], droppable: &[], coloured: None };
     let mut rows: Vec<_> =
         roster.names().map(|(name, role)| [name, role.as_str(), "joined"].map(str::to_owned)).collect();
+    for [name, _, state] in &mut rows {
+        let is_it = |member: &&RosterMember| member.name == *name && !member.revoked;
+        if let Some(user) = roster.members.values().find(is_it).and_then(|member| member.machine_user.as_ref()) {
+            *state += &format!(", submits as the sandboxed user {user}");
+        }
+    }
     rows.order_by(Ord::cmp);
     rows.extend(joined.iter().flat_map(circles::rows));
     rows.extend(lost.into_iter().map(|(name, why)| [format!("@{name}"), "circle".to_owned(), why]));
     for entry in issued.invitations.values().filter(|entry| entry.check(now()).is_ok()) {
         let circle = joined.iter().find(|circle| entry.is_for(circle));
         let to = circle.map(|circle| format!(" to @{}", circle.name)).unwrap_or_default();
+        let to = if entry.is_trusted { " with --trust".to_owned() } else { to };
         let state =
             format!("invited{to} until {}, uses left: {}", Iso8601(Duration::from_secs(entry.expires)), entry.uses);
         rows.push([entry.name.clone(), entry.role.as_str().to_owned(), state]);
@@ -292,7 +327,8 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Cli
         .members
         .values()
         .filter(|member| matches!(member.role, MemberRole::User | MemberRole::Client | MemberRole::Worker));
-    for name in SortedSet::from_iter(users.map(|member| member.name.as_str())) {
+    for name in SortedSet::from_iter(users.map(|member| member.machine_user.as_ref().unwrap_or(&member.name).as_str()))
+    {
         // If this machine submits jobs under the revoked name too, cancel nothing: the jobs may be this machine's.
         output =
             super::revoked_jobs::cancel_or_keep(name, keeps_jobs || name == machine.job_owner(), &request.to, output);

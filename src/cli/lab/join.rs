@@ -23,7 +23,7 @@ use mutirao_supervisor::clones;
 use mutirao_supervisor::machine::{MachineConfig, sandbox};
 use mutirao_wire::Address;
 
-use super::invite::IPV6_HINT;
+use super::invite::{IPV6_HINT, grant_line};
 use super::refusal;
 use super::up::{UpArgs, apply_options, commit};
 
@@ -156,6 +156,7 @@ fn join_as_member(
     let mut message = String::new();
     if !args.brief {
         message += &format!("Joined the lab {} as the {} {}.\n", answer.lab, role.as_str(), answer.name);
+        message += &grant_line(role, answer.machine_user.is_none());
     }
     if starts_fresh || !is_same_lab && !own.key.is_empty() {
         message += &change.home.move_aside()?;
@@ -172,6 +173,7 @@ fn join_as_member(
     }
     change.after.up_options.remove("name");
     change.after.name.clone_from(&answer.name);
+    change.after.machine_user.clone_from(&answer.machine_user);
     change.after.inviter.clone_from(&answer.master);
     let lock = change.home.lock_for_edit()?;
     renewal::store(&change.home, role, &mut profile, answer)?;

@@ -240,8 +240,11 @@ fn report(home: &LabHome, machine: &MachineConfig, survival: &str, inherits_vari
         }
         sandbox => text += &format!("guests     {sandbox}\n"),
     }
-    text += &format!("dashboard  https://{master}/ (the browser will warn about the lab's certificate)\n");
-    text += &format!("password   cat {}\n", word("client.token"));
+    // The dashboard shows everybody's jobs, so it refuses the token of a sandboxed user.
+    if machine.machine_user.is_none() {
+        text += &format!("dashboard  https://{master}/ (the browser will warn about the lab's certificate)\n");
+        text += &format!("password   cat {}\n", word("client.token"));
+    }
     text += &format!("log        {}\n", word("log"));
     // cmd.exe does not treat single quotes as quotes.
     let example = if cfg!(windows) { r#""echo hello {}""# } else { "'echo hello {}'" };

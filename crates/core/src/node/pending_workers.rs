@@ -228,7 +228,7 @@ impl CoreView<'_> {
 }
 
 impl WaitExplainer<'_> {
-    fn announcements(&self) -> impl Iterator<Item = &LoginAnnouncement> {
+    pub(super) fn announcements(&self) -> impl Iterator<Item = &LoginAnnouncement> {
         let valid = self.own.announcements.iter().filter(|(_, at)| self.own.now.since(*at) < ANNOUNCEMENT_TTL);
         valid.map(|(announcement, _)| announcement)
     }

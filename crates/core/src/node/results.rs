@@ -2,6 +2,7 @@
 //! the scheduler needs to decide whether the job or the worker is at fault: the worker's name and lender, and whether
 //! other masters could run the job.
 
+use mutirao_conventions::own_workers::TRUST_HINT;
 use mutirao_farm::farm::FinishedAttempt;
 use mutirao_queue::queue::FinishResult;
 use mutirao_scheduler::{AlternativeWorkers, FailureSite};
@@ -128,6 +129,7 @@ impl JobHandler<'_> {
             // Omit the exit code of 0, because clients exit with the command's code and the job has failed.
             let mut members = result.value();
             members.as_object_mut().and_then(|members| members.remove("EXIT"));
+            let detail = format!("{detail}; {TRUST_HINT}");
             outcome = Outcome::Failed { detail, result: Some(Json::of(&members)), retry: false };
         }
         if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome

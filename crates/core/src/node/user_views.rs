@@ -3,15 +3,42 @@
 //! The core knows nothing of tokens. The caller supplies the user's name, and a predicate for the keys and names that
 //! belong to that user.
 
+use std::time::Duration;
+
 use mutirao_wire::shared::{KeyPage, Keys};
+use mutirao_wire::slots::is_confined;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    BatchName, JobOptions, JobRef, JobsAnswer, JobsQuery, LeasesAnswer, NamesQuery, QueuesAnswer, ServiceName, Submit,
+    BatchName, JobOptions, JobRef, JobsAnswer, JobsQuery, LeasesAnswer, NamesQuery, QueuesAnswer, ServiceName,
+    ServiceOffer, Submit,
 };
 
 use super::{CoreView, records, values};
 
+/// How long after its start a master expects that workers are still reconnecting.
+const RECONNECT_TIME: Duration = Duration::from_secs(5);
+
 impl<'a> CoreView<'a> {
+    /// If a sandboxed user's job could only wait, because each worker that suits it is another's and has no sandbox,
+    /// returns the name of one of them. `None` if Slurm, another master or a neighbour may have a worker for it.
+    pub fn worker_that_lacks_sandbox(self, user: &str, submit: &Submit, options: &JobOptions) -> Option<&'a str> {
+        let node = self.node();
+        let Submit { service, method, .. } = submit;
+        if !is_confined(service, method) {
+            return None;
+        }
+        let unable =
+            node.scheduler.matcher(&node.queue, &node.farm).only_without_sandbox(user, submit, &options.needs)?;
+        let has_sandbox = |offer: &ServiceOffer| offer.name == *service && offer.has(method);
+        let may_borrow = !options.local
+            && (node.registry.masters().iter().any(|master| master.presence.services.iter().any(has_sandbox))
+                || node.slots.as_deref().is_some_and(|slots| slots.has_neighbouring_lender()));
+        let may_reconnect = node.own.now < node.own.started + RECONNECT_TIME
+            && !node.farm.workers().any(|worker| worker.belongs_to(user));
+        let may_allocate = node.waits().announcements().next().is_some();
+        if may_borrow || may_reconnect || may_allocate { None } else { Some(unable) }
+    }
+
     /// The user who submitted a job. `None` if the job or its owner is unknown.
     pub fn owner_of(self, job: &JobRef) -> Option<&'a str> {
         self.options_of(job)?.owner.as_deref()

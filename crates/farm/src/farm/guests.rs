@@ -179,7 +179,7 @@ impl Farm {
     pub fn start_guest(
         &mut self,
         worker: &ServerId,
-        order: JobOrder,
+        mut order: JobOrder,
         needs: &Needs,
         must_run_alone: bool,
         origin: GuestOrigin,
@@ -198,6 +198,9 @@ impl Farm {
         else {
             return false;
         };
+        if let Some((worker, user)) = self.workers.get(&key).zip(origin.user.as_deref()) {
+            worker.exempt_from_sandbox(user, &mut order);
+        }
         let order = Arc::new(order);
         // Set `is_unstored` to hold the assignment back until the attempt has been marked as a guest. `on_start_stored`
         // below releases it.

@@ -206,6 +206,10 @@ impl ServiceIndex {
         self.entries_of(service, method).filter(|it| !it.offer.methods.is_empty()).map(|entry| entry.offering).sum()
     }
 
+    pub(super) fn has_variant_without(&self, service: &ServiceName, method: &ServiceName) -> bool {
+        self.services.get(service).is_some_and(|all| all.variants.len() > self.entries_of(service, method).count())
+    }
+
     /// The number of service variants that have a worker with a free slot.
     pub(super) fn available_variants(&self) -> usize {
         self.available.len()

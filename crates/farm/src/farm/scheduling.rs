@@ -1,7 +1,9 @@
 //! The farm as the scheduler sees it: a read-only view of each worker. The scheduler cannot access any field of the
 //! farm or of a worker. `needs` has the methods for a worker's resources.
 
-use mutirao_wire::{Attempt, ServerId, ServiceName, ServiceOffer};
+use mutirao_conventions::own_workers;
+use mutirao_wire::slots::is_confined;
+use mutirao_wire::{Attempt, JobOrder, ServerId, ServiceName, ServiceOffer};
 
 use super::{Farm, FarmWorker, WorkerKey};
 
@@ -20,6 +22,20 @@ impl FarmWorker {
 
     pub fn is_borrowed(&self) -> bool {
         self.owner.is_some()
+    }
+
+    /// Whether the worker runs on the machine of this sandboxed user.
+    #[inline]
+    pub fn belongs_to(&self, user: &str) -> bool {
+        own_workers::belongs_to(self.id.as_str(), user)
+    }
+
+    /// Drops the demand for a sandbox from an assignment, if this worker belongs to the job's `user`.
+    #[inline]
+    pub fn exempt_from_sandbox(&self, user: &str, order: &mut JobOrder) {
+        if self.belongs_to(user) && is_confined(&order.service, &order.method) {
+            order.method = ServiceName::run();
+        }
     }
 
     pub fn is_connected(&self) -> bool {
@@ -50,6 +66,11 @@ impl Farm {
 
     pub fn workers(&self) -> impl Iterator<Item = &FarmWorker> {
         self.workers.values()
+    }
+
+    /// Whether some worker offers this service, but not this method.
+    pub fn has_worker_without(&self, service: &ServiceName, method: &ServiceName) -> bool {
+        self.index.has_variant_without(service, method)
     }
 
     /// The workers that have a free slot for this method, roughly least busy first. Call [`Farm::reindex_dirty`] first.

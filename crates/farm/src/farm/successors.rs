@@ -64,7 +64,7 @@ impl Farm {
     pub fn send_successor(
         &mut self,
         worker: &ServerId,
-        (order, needs): (JobOrder, &Needs),
+        (mut order, needs): (JobOrder, &Needs),
         series: u64,
         origin: SuccessorOrigin<'_>,
     ) -> bool {
@@ -72,6 +72,11 @@ impl Farm {
         let Some(worker) = key.and_then(|key| self.workers.get_mut(&key)) else { return false };
         // A successor would need its predecessor's GPUs, which its master could not name in advance.
         let mut is_allowed = worker.takes_successors() && needs.gpu_count() == 0;
+        let user = match &origin {
+            SuccessorOrigin::Own(user) => user,
+            SuccessorOrigin::Guest(origin) => origin.user.as_deref().unwrap_or_default(),
+        };
+        worker.exempt_from_sandbox(user, &mut order);
         let order = Arc::new(order);
         let mut assigned = AssignedAttempt::new(Some(order.clone()), self.now);
         match origin {

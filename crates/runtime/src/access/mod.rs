@@ -4,7 +4,7 @@
 //!
 //! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
 //! spreads revocations. `users` isolates users from each other, and `batch_names` separates the batches of a lab's
-//! users. `renewal` tracks credentials that change or expire.
+//! users. `own_workers` binds a worker token to its machine. `renewal` tracks credentials that change or expire.
 //!
 //! A *line connection* speaks the node's own protocol of JSON lines, as opposed to HTTP. A `slot` argument is an index
 //! into the connection table.
@@ -12,6 +12,7 @@
 mod batch_names;
 mod handshake;
 mod neighbours;
+mod own_workers;
 mod renewal;
 mod revoke;
 mod users;
@@ -336,6 +337,13 @@ impl AccessGate<'_> {
         if let Some(Message { body: page @ job_listing!(), .. }) = &mut message {
             self.access.hide_results_from(&mut self.sockets.connections, link, page, self.core.view());
         }
+        if let Some(Message { body, .. }) = &mut message
+            && matches!(body.bare(), Body::WorkersAnswer(_))
+            && let Some(slot) = self.sockets.connections.find(link).filter(|_| self.access.is_active)
+            && let Some(user) = self.rights(slot).user()
+        {
+            users::hide_gpu_jobs(body, user);
+        }
         self.writer().answer(link, turn, message.as_deref());
     }
 
@@ -386,6 +394,9 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         // `users::authorise` has already checked that a user may send this type of message.
         Rights::User(_) => {}
         _ => rights.require(body.permission())?,
+    }
+    if let Some(user) = rights.claims().and_then(|claims| claims.machine_user.as_deref()) {
+        return own_workers::permits(user, body);
     }
     let method = |service: &ServiceName, name: &ServiceName| rights.require_method(service.as_str(), name.as_str());
     let job = |job: &JobRef| node.method_of(job).map_or(Ok(()), |(service, name)| method(service, name));

@@ -90,6 +90,8 @@ pub(super) fn authorise(
         // Clients need these requests to find masters and services. They reveal nothing about other users.
         Body::AuthQuestion | Body::Usage(_) | Body::Call(_) | Body::Calls | Body::WhereTo { .. } => {}
         Body::Nodes(_) | Body::NodesOffering(_) | Body::MembersQuestion | Body::ElectQuestion => {}
+        // A machine's owner needs to see whether its worker has joined.
+        Body::Workers { .. } if user.is_machine() => {}
         // Users may read settings. A request to change one needs a higher permission, and is refused above.
         Body::Settings(_) => {}
         // `may_receive` filters the events.
@@ -223,6 +225,16 @@ fn authorise_job(
     if node.is_at_job_quota(user.name(), submit, options) && !is_repeated() {
         return Err(quota_error(ErrorCode::QueueFull, "jobs"));
     }
+    if user.is_machine()
+        && let Some(worker) = node.worker_that_lacks_sandbox(user.name(), submit, options)
+        && !is_repeated()
+    {
+        return Err(forbidden(format!(
+            "the job was not accepted: this machine's commands need a sandbox except on its own worker, and no worker \
+             that suits the job, such as {worker}, has one (that needs Linux with Landlock); to run it there, join \
+             again with an invitation from `mutirao invite --trust`"
+        )));
+    }
     Ok(())
 }
 
@@ -316,6 +328,19 @@ pub(super) fn translate_answer(answer: &mut Body, user: Option<&UserClaims>) {
         // request.
         (Body::JobsAnswer(_) | Body::BatchesAnswer(_) | Body::TimelineAnswer(_), _) => {}
         (work_request!() | cluster_request!() | node_message!() | plain_answer!(), _) => {}
+    }
+}
+
+/// Removes other users' jobs from the GPUs in a list of workers.
+pub(super) fn hide_gpu_jobs(mut answer: &mut Body, user: &UserClaims) {
+    while let Body::Explained(explained) = answer {
+        let (inner, extra) = &mut **explained;
+        if let ExtraKeys::Resources(workers) = extra {
+            for gpu in workers.iter_mut().flatten().flat_map(|worker| &mut worker.gpus) {
+                gpu.jobs.retain(|job| job.user.as_deref() == Some(user.name()));
+            }
+        }
+        answer = inner;
     }
 }
 

@@ -12,8 +12,10 @@
 use std::time::{Duration, Instant};
 
 use memchr::memmem;
+use mutirao_conventions::own_workers::TRUST_HINT;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_wire::Stream;
+use mutirao_wire::slots::CONFINED_METHOD;
 
 /// The maximum number of bytes that [`HeldOutput`] keeps from the client while the job may still be rerun. This much
 /// always fits into the job's result, so the client can get it from there. Anything more is streamed after all.
@@ -200,6 +202,11 @@ pub(super) fn explain(path: Option<&str>, violations: &[SandboxViolation], is_st
         ));
     }
     if is_strict { describe(violations) } else { None }
+}
+
+/// Adds to a denial how to leave the sandbox, if `method` is that of a sandboxed user.
+pub(super) fn with_remedy(why: &str, method: &str) -> String {
+    if method == CONFINED_METHOD { format!("{why}; {TRUST_HINT}") } else { why.to_owned() }
 }
 
 #[cfg(test)]

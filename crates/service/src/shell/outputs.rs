@@ -167,7 +167,16 @@ impl<'a> OutputCollector<'a> {
 
     /// Returns the warning for the job's standard error if the sandbox denied it something, or else an empty string.
     pub(super) fn denial_warning(&self) -> String {
-        self.denial.message.as_ref().map(|why| format!("mutirao: warning: {why}\n")).unwrap_or_default()
+        self.denial
+            .message
+            .as_ref()
+            .map(|why| format!("mutirao: warning: {}\n", self.with_remedy(why)))
+            .unwrap_or_default()
+    }
+
+    /// Adds to a denial how the job's user can leave the sandbox.
+    pub(super) fn with_remedy(&self, why: &str) -> String {
+        denial::with_remedy(why, self.context.0.run.method.as_str())
     }
 
     pub(super) fn push(&mut self, stream: Stream, bytes: &[u8]) {
@@ -205,7 +214,7 @@ impl<'a> OutputCollector<'a> {
         violations: &[SandboxViolation],
     ) -> Option<String> {
         self.held.has_violation = Some(!violations.is_empty());
-        let failure = denial::explain(denied, violations, self.is_strict());
+        let failure = denial::explain(denied, violations, self.is_strict()).map(|why| self.with_remedy(&why));
         self.denial = Denial { message: denial::summarise(denied, violations), rerun_reason: None };
         let is_known_to_master = self.watch.take().is_some_and(|watch| watch.is_known_to_master);
         // The master of any other job also gets the final progress report, which names the denial.

@@ -100,8 +100,12 @@ impl ShellService {
         }
         let sandbox_dirs =
             self.policy_for(method).map(|policy| SandboxDirs::new(policy, method, &mut command, context)).transpose();
-        let mut sandbox_dirs =
-            sandbox_dirs.map_err(|why| Failure::refused(format!("the command cannot run in the sandbox: {why}")))?;
+        let mut sandbox_dirs = sandbox_dirs.map_err(|why| {
+            Failure::refused(super::denial::with_remedy(
+                &format!("the command cannot run in the sandbox: {why}"),
+                method,
+            ))
+        })?;
         if let Some(files) = context.files() {
             files.named().for_each(|(name, path)| set_unless_given(&mut command, name, path));
             if command.get_current_dir().is_none() {

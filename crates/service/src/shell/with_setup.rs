@@ -225,7 +225,7 @@ impl ShellService {
             (Some(why), _) => why,
             (None, Some(status)) if status.success() => {
                 match super::denial::explain(end.denied.as_deref(), &end.violations, outputs.is_strict()) {
-                    Some(why) => why,
+                    Some(why) => outputs.with_remedy(&why),
                     None => return lease.store_violations(&end.violations).map_err(unusable_dir),
                 }
             }

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use mutirao_conventions::own_workers::belongs_to;
 use mutirao_core::{AllocationBacklog, LoginAnnouncement, PendingWorker};
 use mutirao_lab::admission::AdmissionRequest;
 use mutirao_lab::contacts::MachineInfo;
@@ -117,7 +118,13 @@ pub(crate) fn handle_query(home: &LabHome, id: &str, body: &Value, controls: &No
         DemandQuery::deserialize(body.get("slurm")?).ok()?;
     let member =
         home.load::<LabRoster>().ok()?.members.remove(id).filter(|member| member.role >= MemberRole::Worker)?;
-    let expected_workers = [expected].into_iter().chain(other_kinds).take(super::MAX_KINDS).collect();
+    let mut expected_workers = Vec::from_iter([expected].into_iter().chain(other_kinds).take(super::MAX_KINDS));
+    // The answer says why jobs fail on these workers, which a machine that is not trusted may only learn of its own.
+    if let Some(user) = &member.machine_user {
+        for kind in &mut expected_workers {
+            kind.recent_workers.retain(|worker| belongs_to(worker, user));
+        }
+    }
     let announcement =
         LoginAnnouncement { member: member.name, pending_workers: expected_workers, status_text: status };
     Some(json!(controls.expect_workers(announcement, workers).unwrap_or_default()))

@@ -96,6 +96,7 @@ pub(super) fn changes(old: &MachineConfig, new: &MachineConfig) -> Vec<String> {
         ("the new program", !old.has_same_executable(new)),
         ("the new variables", old.environment != new.environment),
         ("its master's new address", old.role != new.role || old.local_address() != new.local_address()),
+        ("its new membership", old.machine_user != new.machine_user),
         ("--name", old.display_name() != new.display_name()),
         ("--data-dir", old.up_options.get("data-dir") != new.up_options.get("data-dir")),
     ];

@@ -116,6 +116,11 @@ impl SlotLoans {
         !self.borrowing.lenders.is_empty()
     }
 
+    /// Whether a master of another lab is among the lenders.
+    pub fn has_neighbouring_lender(&self) -> bool {
+        self.borrowing.lenders.values().any(|lender| lender.partner.grant.is_some())
+    }
+
     /// Whether this master may be able to borrow slots from `peer`: it is connected to the peer as a borrower, or no
     /// connection to a lender in its own cluster is failing.
     pub fn may_borrow_from(&self, peer: &ServerId) -> bool {
