@@ -59,11 +59,12 @@ impl ServerId {
         &self.0[..end]
     }
 
-    /// A short form for display: the first eight characters of a UUID, or any other id in full.
+    /// A short form for display: the first eight characters of a UUID, also before `@USER`, or any other id in full.
     pub fn tag(&self) -> &str {
         let hyphen = |at: usize| matches!(at, 8 | 13 | 18 | 23);
         let fits = |(at, byte): (usize, u8)| if hyphen(at) { byte == b'-' } else { byte.is_ascii_hexdigit() };
-        let is_uuid = self.0.len() == 36 && self.0.bytes().enumerate().all(fits);
+        let base = self.0.split_once('@').map_or(self.as_str(), |(base, _)| base);
+        let is_uuid = base.len() == 36 && base.bytes().enumerate().all(fits);
         if is_uuid { self.short() } else { &self.0 }
     }
 }

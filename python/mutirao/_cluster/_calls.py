@@ -373,6 +373,7 @@ class Calls:
             value, error = outcome()
         except BaseException as unreadable:
             value, error = None, unreadable
+        self.home.tell_of_denial(job)
         report = _missing.after_error(job.get("report") or _missing.report_of_denial(job), error)
         keep = functools.partial(self._deliver, call, job, report, value, error)
         go_home = functools.partial(self._go_home, call, report, error, keep)

@@ -50,6 +50,7 @@ class Home:
         self._has_told = False
         self._warned: set[str] = set()
         self._has_told_of_lack = False
+        self._has_told_of_denial = False
 
     def read(self, report: bytes, declares: Callable[[str], bool] | None = None) -> Fields:
         """Returns `lacks`, a `Look` that would have succeeded here, with `is_inherited` if an earlier call made it.
@@ -123,6 +124,14 @@ class Home:
             how = _how_to_send(lacks, self.root)
             why = f"others {'have another version of' if lacks.fingerprint else 'lack'} {lacks.path!r}"
             note(f"only workers that share your directory run these calls, because {why}; {how}")
+
+    def tell_of_denial(self, job: Fields) -> None:
+        """Says once what the sandbox has denied to a sandboxed user's call, and so how to leave the sandbox."""
+        result = job.get("RESULT")
+        denial = result.get("SANDBOX_DENIAL") if isinstance(result, dict) else None
+        if denial and job.get("METHOD") == "confined" and not self._has_told_of_denial:
+            self._has_told_of_denial = True
+            note("".join(filter(str.isprintable, str(denial))))
 
     def add_left(self, paths: Iterable[str]) -> None:
         self._left.update(dict.fromkeys(paths))

@@ -158,7 +158,8 @@ impl<'a> OutputCollector<'a> {
     }
 
     fn add_denial(&self, result: &mut Value) {
-        for (key, text) in [(SANDBOX_DENIAL, &self.denial.message), (SANDBOX_VIOLATION, &self.denial.rerun_reason)] {
+        let message = self.denial.message.as_ref().map(|why| self.with_remedy(why));
+        for (key, text) in [(SANDBOX_DENIAL, &message), (SANDBOX_VIOLATION, &self.denial.rerun_reason)] {
             if let Some(text) = text {
                 result[key] = text.as_str().into();
             }
