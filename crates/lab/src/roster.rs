@@ -178,7 +178,9 @@ impl LabRoster {
         let stem = String::from_iter(letters.take(MACHINE_USER_STEM));
         let is_used =
             |user: &String| self.members.values().any(|it| it.name == *user || it.machine_user.as_ref() == Some(user));
-        let mut users = std::iter::repeat_with(|| format!("{stem}-{:.6}", mutirao_auth::nonce()));
+        let mut users = std::iter::repeat_with(|| {
+            format!("{stem}-{:.6}", mutirao_auth::nonce()).trim_start_matches('-').to_owned()
+        });
         users.find(|user| !is_used(user)).expect("the names are unlimited")
     }
 

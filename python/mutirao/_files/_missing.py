@@ -128,10 +128,9 @@ class Home:
     def tell_of_denial(self, job: Fields) -> None:
         """Says once what the sandbox has denied to a sandboxed user's call, and so how to leave the sandbox."""
         result = job.get("RESULT")
-        denial = result.get("SANDBOX_DENIAL") if isinstance(result, dict) else None
-        if denial and job.get("METHOD") == "confined" and not self._has_told_of_denial:
+        if isinstance(result, dict) and result.get("SANDBOXED_USER") and not self._has_told_of_denial:
             self._has_told_of_denial = True
-            note("".join(filter(str.isprintable, str(denial))))
+            note("".join(filter(str.isprintable, str(result.get("SANDBOX_DENIAL")))))
 
     def add_left(self, paths: Iterable[str]) -> None:
         self._left.update(dict.fromkeys(paths))

@@ -52,8 +52,8 @@ pub(crate) struct InviteArgs {
     #[arg(long, hide = true)]
     receive: bool,
 
-    /// Invite a worker whose user may also run any command on the other workers, and see all jobs. Without it, what the
-    /// machine submits is sandboxed, except on its own worker. A machine that has joined gains trust by joining again
+    /// Invite a worker whose owner may also run any command on the other workers, and see all jobs. A member can join
+    /// again to become trusted
     #[arg(long, group = "what")]
     trust: bool,
 

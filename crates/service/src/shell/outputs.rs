@@ -159,6 +159,9 @@ impl<'a> OutputCollector<'a> {
 
     fn add_denial(&self, result: &mut Value) {
         let message = self.denial.message.as_ref().map(|why| self.with_remedy(why));
+        if message.is_some() && self.context.0.run.method.as_str() == CONFINED_METHOD {
+            result["SANDBOXED_USER"] = true.into();
+        }
         for (key, text) in [(SANDBOX_DENIAL, &message), (SANDBOX_VIOLATION, &self.denial.rerun_reason)] {
             if let Some(text) = text {
                 result[key] = text.as_str().into();
