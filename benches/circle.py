@@ -48,7 +48,7 @@ def batch(node: str, desk: Path, jobs: int) -> float:
     (desk / "input").write_text("job\n")
     command = f"read word <input; sleep {SECONDS}; echo $word {{}}"
     began = time.monotonic()
-    output = run(node, desk, "each", "--keep-order", "--input=input", command, ":::", f"1..{jobs}")
+    output = run(node, desk, "each", "--neighbours", "--keep-order", "--input=input", command, ":::", f"1..{jobs}")
     assert output.splitlines() == [f"job {number + 1}" for number in range(jobs)]
     return (time.monotonic() - began) / (ROUNDS * SECONDS)
 

@@ -159,6 +159,7 @@ def main() -> int:
             del os.environ[name]
         # The neighbour must not take the jobs at home for programs of its owner.
         os.environ.update(XDG_STATE_HOME=f"{work}/home", XDG_CACHE_HOME=f"{work}/cache", MUTIRAO_CPU_TIMES=os.devnull)
+        os.environ["NODE_NEIGHBOURS"] = "1"
         download(node)
         # As the first process, the shell collects the nodes that have ended.
         isolated = [*ISOLATE, "sh", "-c", '"$@"; exit', "sh", sys.executable, "-u", str(SCRIPT)]

@@ -71,6 +71,8 @@ class Machine:
         environment = f"env -i -C /home/{place} HOME=/home USER={self.name} PATH=/usr/bin:/bin"
         # All machines share the same cores, so a lender would take the others' work for that of its owner.
         environment += " MUTIRAO_CPU_TIMES=/dev/null"
+        # Old programs ignore this variable, whereas they would refuse --neighbours without --project.
+        environment += " NODE_NEIGHBOURS=1"
         stem = self.home / place / log
         with open(f"{stem}.out", "wb") as out, open(f"{stem}.log", "ab") as err:
             return subprocess.Popen([*enter.split(), *environment.split(), *words],

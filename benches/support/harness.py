@@ -59,9 +59,12 @@ def free_ports(count: int) -> list[int]:
 
 
 def environment(home: str) -> dict[str, str]:
-    """For a node or a command that keeps its state in `home`, and sees none of the user's options."""
+    """For a node or a command that keeps its state in `home`, and sees none of the user's options.
+
+    Its jobs may use the neighbours that a benchmark starts.
+    """
     inherited = {key: value for key, value in os.environ.items() if not key.startswith("NODE_")}
-    return {**inherited, "HOME": home, "XDG_STATE_HOME": home}
+    return {**inherited, "HOME": home, "XDG_STATE_HOME": home, "NODE_NEIGHBOURS": "1"}
 
 
 def spawn(node: str, name: str, *arguments: str) -> subprocess.Popen[bytes]:

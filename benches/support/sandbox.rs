@@ -14,6 +14,7 @@ use super::report::{Targets, median, rounded};
 /// `lend SLOTS OPTION` starts a lender with one worker, and a neighbour that has no workers.
 const LEND: &str = r#"
 lend() {
+    export NODE_NEIGHBOURS=1
     "$NODE" admin secret secret
     "$NODE" admin token --secret-file secret --role neighbour --method shell.run $2 >token
     "$NODE" master --port $DESK --secret-file secret --cpu-threshold 0 --log-level error &

@@ -26,7 +26,7 @@ class Client:
     """Finds the cluster as `Executor` does. Its jobs go on when this program ends, unless that has started the cluster.
 
     Further keywords are the options of `mutirao submit` and `mutirao each`: `input=["data"]` is `--input data`,
-    `job_timeout=60` is `--job-timeout 60`, `local=True` is `--local`, and `env={"A": "b"}` is `--env A=b`.
+    `job_timeout=60` is `--job-timeout 60`, `neighbours=True` is `--neighbours`, and `env={"A": "b"}` is `--env A=b`.
 
     All methods raise `ClusterError` with the message of the command.
     """
@@ -43,7 +43,8 @@ class Client:
         batch = batch or new_batch()
         words = ["sh", "-c", command] if isinstance(command, str) else list(map(os.fspath, command))
         _solve_first(options)
-        self._run(["submit", *_options(batch=batch, **options), *self._to, "--", *words])
+        arguments = ["submit", *_options(batch=batch, **options), *self._to, "--", *words]
+        self._run(arguments, neighbours=options.get("neighbours"))
         return batch
 
     def each(self, command: str, inputs: Iterable[Any], *, batch: str | None = None, **options: Any) -> str:
@@ -64,7 +65,8 @@ class Client:
         else:
             source, text = "--null", "".join(f"{row}\0" for row in rows)
         _solve_first(options)
-        self._run(["each", "--detach", source, *_options(batch=batch, **options), *self._to, "--", command], text)
+        arguments = ["each", "--detach", source, *_options(batch=batch, **options), *self._to, "--", command]
+        self._run(arguments, text, neighbours=options.get("neighbours"))
         return batch
 
     def rows(self, batch: str, *, timeout: float | None = None) -> list[dict[str, Any]]:
@@ -88,13 +90,17 @@ class Client:
         columns = {name: _typed([row[name] for row in rows]) for name in (rows[0] if rows else ())}
         return [dict(zip(columns, values)) for values in zip(*columns.values())]
 
-    def _run(self, words: list[str], text: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
+    def _run(
+        self, words: list[str], text: str = "", check: bool = True, neighbours: bool | None = None
+    ) -> subprocess.CompletedProcess[str]:
         command = [program(), *words]
         # `inherit_env=True` means the present variables, not those with which a private cluster has started.
         variables = self._variables and {
             **{name: value for name, value in os.environ.items() if not name.startswith("NODE_")},
             **{name: value for name, value in self._variables.items() if name.startswith("NODE_")},
         }
+        if neighbours is False:
+            variables = {**(variables or os.environ), "NODE_NEIGHBOURS": "0"}
         ran = subprocess.run(
             command, input=text, capture_output=True, encoding="utf-8", errors="surrogateescape", env=variables
         )

@@ -46,6 +46,7 @@ from . import _dask
 from ._cache._identity import Digest, Identities, Identity, digest_of
 from ._cache._resume import ResumedCalls
 from ._cluster import _checkpoints
+from ._cluster._advice import wants_neighbours
 from ._cluster._bridge import Fields
 from ._cluster._calls import Call, Calls
 from ._cluster._offers import Offer
@@ -97,8 +98,19 @@ def _with_standard_order(init: _Init) -> _Init:
     return cast(_Init, accept)
 
 
+def _with_default_neighbours(init: _Init) -> _Init:
+    """`NODE_NEIGHBOURS` gives way to an explicit `neighbours=False`, and to `local=True`."""
+
+    @functools.wraps(init)
+    def accept(self: object, *args: Any, **kwargs: Any) -> None:
+        kwargs.setdefault("neighbours", wants_neighbours() and not kwargs.get("local"))
+        init(self, *args, **kwargs)
+
+    return cast(_Init, accept)
+
+
 class Executor(concurrent.futures.Executor):
-    """Runs functions on the workers of a cluster, and on those that its neighbours lend.
+    """Runs functions on the workers of a cluster, and if asked on those that its neighbours lend.
 
     It finds the cluster and the credentials as the commands do. If none is configured or running, it starts one on this
     machine, which ends with the program.
@@ -110,9 +122,9 @@ class Executor(concurrent.futures.Executor):
         idle_worker_timeout: After so many seconds without a call a process ends.
         mp_context: Has no effect, because the workers start the processes. Nor has `context`, which is loky's name.
         project: Whether calls run in a copy of this program's project, with its environment, as with `--project`. Their
-            changes are merged back before their futures are done. A path names the root. It implies `local`.
-        neighbours: Whether neighbours may get that project, and the attributes that this program has changed in its
-            modules. Otherwise calls that have either stay in the lab.
+            changes are merged back before their futures are done. A path names the root.
+        neighbours: Whether neighbouring labs may run the calls too, and so get their code, values and files. By default
+            they may only if `NODE_NEIGHBOURS` is 1.
         packages: What the functions need, as pip takes it, such as `"numpy"` or `"./mylib"`.
         requirements: A file that lists more of that.
         conda: The file of a conda environment in which the calls run. It gets this program's version of Python.
@@ -147,6 +159,7 @@ class Executor(concurrent.futures.Executor):
     """
 
     @_with_standard_order
+    @_with_default_neighbours
     def __init__(
         self,
         max_workers: int | None = None,
@@ -209,10 +222,8 @@ class Executor(concurrent.futures.Executor):
         environment = software if conda is None else conda
         if neighbours and local:
             raise ValueError("pass either neighbours=True or local=True, not both")
-        self._shares_attributes = neighbours
         if project and output_dir is not None:
             raise ValueError("pass either project= or output_dir=; a project gets files where calls write them")
-        local = local or bool(project) and not neighbours
         if solve_again and environment is None and not project:
             raise ValueError("solve_again=True needs conda= or software=")
         self._identities: Identities | None = None
@@ -234,6 +245,7 @@ class Executor(concurrent.futures.Executor):
             "PREEMPTIBLE": bool(preemptible) or None,
             "ATTEMPTS": attempts,
             "LOCAL": local or None,
+            "LAB_ONLY": not neighbours or None,
         }
         self._job.update({name: value for name, value in optional.items() if value is not None})
         self._variables = dict(env or {})
@@ -272,7 +284,8 @@ class Executor(concurrent.futures.Executor):
         self._mark_of = functools.cache(_disks.mark_of)
         self._has_directory = False
         self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
-        self._may_leave_lab = not (local or inherit_env or self._calls.is_local)
+        self._calls.advisor.suggests_neighbours = not neighbours
+        self._withholds_files = not (local or inherit_env or self._calls.is_local or project and not neighbours)
         weakref.finalize(self, self._calls.close).atexit = False
         try:
             self._calls.bridge.require_options(self._job)
@@ -308,7 +321,8 @@ class Executor(concurrent.futures.Executor):
                 self._variables[_environ.SWITCH] = "1"
             if inherit_env:
                 self._calls.variables.inherit(environment is not None, batch if update else None)
-            self._kit = Kit(wheels, self._may_leave_lab, self._may_leave_lab and bool(self._calls.workers()))
+            lab_has_workers = not neighbours or self._withholds_files and bool(self._calls.workers())
+            self._kit = Kit(wheels, self._withholds_files, lab_has_workers, neighbours)
             setup = {"command": [self._python, "lib/prepare.py"], "name": _install.digest_of(wheels)}
             bundles = [self._environment.bundle] if self._environment else []
             self._uploads = Uploads(self._calls, self._kit, setup, bundles)
@@ -393,7 +407,7 @@ class Executor(concurrent.futures.Executor):
         workers = [worker.get("HAS", {}).get("NAMED", []) for worker in self._calls.workers()]
         wanted = _platforms.PLATFORM if self._environment else _packages.PYTHON + build
         targets = _platforms.targets_for([names for names in workers if wanted in names])
-        wheels, target = _packages.wheels_for(packages, requirements, targets, self._may_leave_lab)
+        wheels, target = _packages.wheels_for(packages, requirements, targets, self._withholds_files)
         is_portable = all(wheel.name.endswith("-any.whl") for wheel in wheels)
         if is_portable or target.platform == _platforms.PLATFORM:
             self._calls.wheels = wheels
@@ -524,14 +538,9 @@ class Executor(concurrent.futures.Executor):
         return identity._replace(digest=digest, former=tuple(former))
 
     def _follow_kit(self) -> None:
-        """Keeps all further calls in the lab once the kit has a withheld file, or an attribute that may be a secret."""
-        if self._may_leave_lab and self._setup.names and not self._shares_attributes and "LOCAL" not in self._job:
-            self._job["LOCAL"] = True
-            why = f"this program has changed {', '.join(self._setup.names[:5])}, which may be secret"
-            how = "neighbours=True lets neighbours get that"
-            self._calls.note_if_shared(f"the calls stay in this lab, because {why}; {how}")
-        if self._may_leave_lab and not self._kit.may_leave_lab:
-            self._job["LOCAL"] = True
+        """Keeps all further calls in the lab once the kit has a withheld file."""
+        if self._withholds_files and not self._kit.may_leave_lab:
+            self._job["LAB_ONLY"] = True
 
     def map(
         self,

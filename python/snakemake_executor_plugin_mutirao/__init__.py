@@ -8,6 +8,7 @@ because a ptrace stop never makes a system call fail with `EINTR`. Dangling link
 other systems.
 """
 
+import argparse
 import os
 from dataclasses import dataclass, field, fields
 from typing import Any, Optional
@@ -34,10 +35,13 @@ common_settings = CommonSettings(**{it.name: _COMMON[it.name] for it in fields(C
 @dataclass
 class ExecutorSettings(ExecutorSettingsBase):  # type: ignore[misc]
     to: Optional[str] = field(default=None, metadata={"help": "The master as HOST:PORT, if not that of your lab."})
-    local: bool = field(default=False, metadata={"help": "Keep all steps away from neighbouring labs."})
-    share_environment: bool = field(
-        default=False, metadata={"help": "Also send the active conda environment or venv to neighbouring labs."}
+    neighbours: bool = field(
+        default=False,
+        metadata={"help": "Let neighbouring labs run steps too; they then get the steps' files and software."},
     )
+    local: bool = field(default=False, metadata={"help": "Run steps only on the master's own workers."})
+    # It has no effect, and is accepted because existing commands and profiles have it.
+    share_environment: bool = field(default=False, metadata={"help": argparse.SUPPRESS})
     trust_inputs: bool = field(
         default=False, metadata={"help": "Do not check whether steps use files that their rules do not declare."}
     )

@@ -308,15 +308,13 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         step.private_variables.update(changed.difference(self._lab.bridge.not_inherited or ()))
         if "PATH" in step.private_variables and step.environment:
             raise UnusableSoftware("it uses programs of this machine in addition to its environment")
-        if step.has_active_environment and not (self._settings.local or self._settings.share_environment):
-            self._tell(job, f"gets {step.environment}, and so stays in this lab; see --mutirao-share-environment")
-        if step.private_variables and not self._settings.local:
+        if step.private_variables and self._lab.uses_neighbours:
             self._tell(job, f"stays in this lab, because it gets the value of ${min(step.private_variables)}")
         return step
 
     def _keep_private(self, job: Any, step: Step) -> None:
         """Keeps the step in the lab if it has a withheld file, or may have values from one."""
-        if step.stays_in_lab or self._settings.local or self._lab.bridge.local:
+        if step.stays_in_lab or not self._lab.uses_neighbours or self._lab.bridge.local:
             return
         if reason := self._privacy.why_kept_in_lab(step) or self._values.why_kept_in_lab(job):
             step.stays_in_lab = True

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from mutirao import ClusterError, SetupError
+from mutirao._cluster._advice import wants_neighbours
 from mutirao._cluster._bridge import Bridge, Fields
 from mutirao._software import _environment
 from mutirao._software._packages import PYTHON
@@ -55,6 +56,9 @@ class Lab:
         self.batch = f"{project or 'snakemake'}-{secrets.token_hex(4)}"
         self.bridge = Bridge(settings.to, self.batch)
         self._settings = settings
+        self.uses_neighbours = (settings.neighbours or wants_neighbours()) and not settings.local
+        # Whoever takes it tells the user about idle neighbours. It is never released.
+        self._idle_note = threading.Lock()
         self._scratch = scratch.absolute()
         self._tell = tell
         self._locks: dict[Hashable, threading.Lock] = {}
@@ -92,9 +96,8 @@ class Lab:
             "may_exceed_memory": True,
             "wants_origin": True,
         }
-        is_private = step.has_active_environment and not self._settings.share_environment
         # Neighbours neither share this lab's disks, nor can their sandboxes provide a path or follow system calls.
-        needs_lab = step.stays_in_lab or step.needs_own_path or step.in_place or step.shared_outputs or step.watched
+        needs_lab = step.needs_own_path or step.in_place or step.shared_outputs or step.watched
         request: Fields = {
             "TASK": "SUBMIT",
             "SERVICE": "shell",
@@ -102,7 +105,8 @@ class Lab:
             "BATCH": self.batch,
             "ROW": {"N": job.jobid, "INPUTS": {**job.wildcards_dict, "rule": job.rule.name}},
             "NEEDS": [PLATFORM, "mutirao-datasets", *([PYTHON] if step.uses_python else [])],
-            "LOCAL": self._settings.local or bool(needs_lab) or is_private,
+            "LOCAL": self._settings.local or bool(needs_lab),
+            "LAB_ONLY": step.stays_in_lab or not self.uses_neighbours,
             "TIMEOUT_MS": 365 * _DAY_MS,
             "WAIT_MS": _DAY_MS,
         }
@@ -127,7 +131,7 @@ class Lab:
         # No neighbour knows the job's key.
         origin = (answer.get("RESULT") or {}).get("mutirao.origin")
         is_own = isinstance(origin, dict) and str(origin.get("KEY")).endswith(answer["ID"]) and not origin["NEIGHBOUR"]
-        return {**answer, "IS_TRUSTED": request["LOCAL"] or is_own}
+        return {**answer, "IS_TRUSTED": request["LOCAL"] or request["LAB_ONLY"] or is_own}
 
     def _add_variables(self, request: Fields, names: frozenset[str]) -> None:
         if withheld := names.intersection(self.bridge.not_inherited or ()):
@@ -197,11 +201,13 @@ class Lab:
         amounts = {"SLOTS": slots, "MEMORY": memory} if memory > 0 else {"SLOTS": slots}
         answer = self.bridge.ask({**request, "ID": key, "KEY": key, **amounts})
         pause = 2.0
-        kind = (slots, memory, request["LOCAL"], *map(request.get, ("GPU_MEMORY", "PREEMPTIBLE")), *request["NEEDS"])
+        kind = (slots, memory, *map(request.get, ("LOCAL", "LAB_ONLY", "GPU_MEMORY", "PREEMPTIBLE")), *request["NEEDS"])
         stuck_for = 0.0
         while not concurrent.futures.wait([answer], pause).done:
             state = self.bridge.ask({"TASK": "RESULT", "KEY": key}).result()
             causes = {state.get("CAUSE"), *state.get("HELP", [])}
+            if state.get("STATUS") == "QUEUED":
+                self._note_idle_neighbours(job, key)
             is_stuck = state.get("STATUS") == "QUEUED" and not causes & _IN_LINE
             # Neighbours need a moment to answer, and workers that have run such steps may be reconnecting.
             if is_stuck and stuck_for > (_BACK_WITHIN if kind in self._proven else 0):
@@ -227,6 +233,14 @@ class Lab:
             stuck_for = stuck_for + pause if is_stuck else 0
         self._proven.add(kind)
         return {**_checked(answer.result()), "ID": key}
+
+    def _note_idle_neighbours(self, job: Any, key: str) -> None:
+        if self.uses_neighbours or self._idle_note.locked():
+            return
+        answer = self.bridge.ask({"TASK": "WHY", "KEY": key}).result()
+        if answer.get("IDLE_NEIGHBOURS") and self._idle_note.acquire(blocking=False):
+            how = "to send steps there too, with their files, add --mutirao-neighbours"
+            self._tell(job, f"waits while neighbours are idle; {how}")
 
     def collect(self, answer: Fields, directory: Path) -> None:
         request = {"TASK": "COLLECT", "JOB_ID": answer["JOB_ID"], "RESULT": answer.get("RESULT")}

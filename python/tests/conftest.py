@@ -121,4 +121,5 @@ def remote_labs(program, tmp_path_factory):
         nodes.worker(away, "guest-room", f"--secret-file={other}", "--slots=2", env=system)
         nodes.program = hidden
         nodes.worker(home, "own-room", f"--secret-file={own}", "--slots=2", "--has=gpu=1", env=system)
-        yield {"NODE_TO": home.address, "NODE_SECRET_FILE": str(own), "NODES": str(nodes.directory)}
+        client = {"NODE_TO": home.address, "NODE_SECRET_FILE": str(own), "NODE_NEIGHBOURS": "1"}
+        yield {**client, "NODES": str(nodes.directory)}

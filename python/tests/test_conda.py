@@ -50,12 +50,12 @@ def test_a_confined_neighbour_runs_calls_with_their_files_and_large_arguments(en
     invitation = machine("home", "invite", "--neighbour=rui").split()[-1]
     machine("rui", "join", invitation, "--has=rui", f"--share={sys.base_prefix}")
     monkeypatch.delenv("NODE_TO", raising=False)
-    for place in ({"needs": "rui"}, {"local": True}):
+    for place in ({"needs": "rui", "neighbours": True}, {"local": True}):
         with mutirao.Executor(conda=environment(), **place) as pool:
             assert list(pool.map(greet, "ab")) == ["HELLO A FROM 1.0", "HELLO B FROM 1.0"]
     Path("input").touch()
     Path("data").touch()
-    with mutirao.Executor(conda=environment(), needs="rui", input="input", dataset="data") as pool:
+    with mutirao.Executor(conda=environment(), needs="rui", neighbours=True, input="input", dataset="data") as pool:
         call = pool.submit(lambda large: (greet(len(large)), sorted(os.listdir())), bytes(100_000))
         assert call.result() == ("HELLO 100000 FROM 1.0", ["data", "input"])
 

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(
 
 @pytest.fixture
 def labs(nodes, program, monkeypatch):
-    """The master of the caller, which has no worker yet. Its neighbour `rui` has one."""
+    """The master of the caller, which has no worker yet. Its neighbour `rui` has one, which calls may use."""
 
     def admin(*words):
         return subprocess.run([program, "admin", *words], check=True, capture_output=True, text=True).stdout
@@ -38,6 +38,7 @@ def labs(nodes, program, monkeypatch):
     nodes.worker(away, "guest-room", f"--secret-file={other}", "--slots=1")
     monkeypatch.setenv("NODE_TO", home.address)
     monkeypatch.setenv("NODE_SECRET_FILE", str(own))
+    monkeypatch.setenv("NODE_NEIGHBOURS", "1")
     home.add_worker = lambda: nodes.worker(home, "own-room", f"--secret-file={own}", "--slots=1", "--confine")
     return home
 

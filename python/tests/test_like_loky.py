@@ -62,6 +62,7 @@ def test_with_an_invited_neighbour_that_finishes_all_calls_with_plain_results(pr
     invitation = machine("home", "invite", "--neighbour=rui").split()[-1]
     machine("rui", "join", invitation, f"--share={sys.prefix}", f"--share={sys.base_prefix}")
     monkeypatch.delenv("NODE_TO", raising=False)
+    monkeypatch.setenv("NODE_NEIGHBOURS", "1")
     with mutirao.Executor(local=True) as other:
         in_the_way = other.submit(time.sleep, 3600)
         try:

@@ -94,6 +94,7 @@ def labs(isolation: None, nodes: Nodes, tmp_path: Path, monkeypatch: pytest.Monk
     started = Labs(nodes)
     monkeypatch.setenv("NODE_TO", started.home.address)
     monkeypatch.setenv("NODE_SECRET_FILE", str(started.secret))
+    monkeypatch.setenv("NODE_NEIGHBOURS", "1")
     monkeypatch.setenv("UV_SYSTEM_CERTS", "1")
     return started
 

@@ -322,11 +322,9 @@ def test_neighbours_run_calls_only_if_asked(labs, run):
     assert len(list(Path("scripts").glob("*.txt"))) == 6
 
 
-def test_one_note_says_that_calls_wait_while_other_masters_are_idle(nodes, run, monkeypatch):
-    home = nodes.master("home")
-    for master in (home, nodes.master("away", f"--peer={home.address}")):
-        nodes.worker(master, f"of-{master.home.name}", "--slots=1")
-    monkeypatch.setenv("NODE_TO", home.address)
+def test_one_note_says_that_calls_wait_while_neighbours_are_idle(labs, run, monkeypatch):
+    monkeypatch.delenv("NODE_NEIGHBOURS")
+    labs.add_worker()
     text = """
         import logging.handlers
         logging.getLogger("mutirao").addHandler(notes := logging.handlers.BufferingHandler(99))

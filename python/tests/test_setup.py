@@ -64,7 +64,8 @@ def test_a_module_that_an_earlier_import_has_bound_is_no_changed_attribute(clust
 
 
 @test_labs.pytestmark
-def test_a_changed_attribute_reaches_a_neighbour_only_if_that_is_allowed(labs, nodes, run):
+def test_a_changed_attribute_reaches_a_neighbour_only_if_that_is_allowed(labs, nodes, run, monkeypatch):
+    monkeypatch.delenv("NODE_NEIGHBOURS")
     script = """
         import decimal
         decimal.getcontext().prec = 5
@@ -74,11 +75,10 @@ def test_a_changed_attribute_reaches_a_neighbour_only_if_that_is_allowed(labs, n
             work = lambda: (settings.RATE, decimal.getcontext().prec, os.environ["RESIDENT_GUEST"])
             print(*pool.submit(work).result())
     """
-    assert run(script.format("", "")) == ("1 5 1", "")
+    assert run(script.format("", "neighbours=True")) == ("1 5 1", "")
     assert run(script.format("settings.RATE = 7", "neighbours=True")) == ("7 5 1", "")
     labs.add_worker()
-    printed, notes = run(script.format("settings.RATE = 'hush-hush'", ""))
-    assert printed == "hush-hush 5 0" and "settings.RATE" in notes and "neighbours=True" in notes
+    assert run(script.format("settings.RATE = 'hush-hush'", ""))[0] == "hush-hush 5 0"
     files = [path for name in ("away", "guest-room") for path in (nodes.directory / name).rglob("*") if path.is_file()]
     assert any(path.name == "setup" for path in files) and not any(b"hush-hush" in it.read_bytes() for it in files)
 

@@ -165,6 +165,19 @@ def test_a_rule_gets_its_installed_versions_and_declared_variables(channel):
     assert Path("before").read_text() == Path("after").read_text() == "hello glad from 1.0\n"
 
 
+def test_steps_wait_for_the_lab_and_one_note_names_the_option_for_neighbours(lab, monkeypatch):
+    monkeypatch.delenv("NODE_NEIGHBOURS")
+    blocker = lab.node("submit", "--local", "--slots=2", "--", "sleep", "600").split()[0]
+    Path("Snakefile").write_text('rule where:\n  output: "{n}"\n  shell: "echo ${{JOB_CONFINED:-0}} > {output}"')
+    with subprocess.Popen([*SNAKEMAKE, *PLUGIN, "a", "b"], stderr=subprocess.PIPE, text=True) as running:
+        try:
+            assert any("--mutirao-neighbours" in line for line in running.stderr)
+        finally:
+            lab.node("job", "cancel", blocker)
+        assert "--mutirao-neighbours" not in running.stderr.read()
+    assert [Path(name).read_text() for name in "ab"] == ["0\n", "0\n"]
+
+
 def test_a_hidden_program_gets_the_active_environment_or_keeps_its_step_here(lab, channel, tmp_path, monkeypatch):
     subprocess.run(["micromamba", "create", "-qy", "-p", tmp_path / "active", "-c", channel, "greet=1"], check=True)
     private = tmp_path / "private/sort"
@@ -195,10 +208,12 @@ rule launch:
     assert stayed(log) == ["sort"]
 
     def is_kept_in_the_lab(log):
-        return [bool(job.get("LOCAL")) for job in lab.jobs(log) if "conda" in job["PARAMS"]]
+        return [bool(job.get("LOCAL") or job.get("LAB_ONLY")) for job in lab.jobs(log) if "conda" in job["PARAMS"]]
 
-    assert is_kept_in_the_lab(log) == [True]
-    assert is_kept_in_the_lab(run(snakefile, "--force", "greeted", "--mutirao-share-environment")) == [False]
+    assert is_kept_in_the_lab(log) == [False]
+    monkeypatch.delenv("NODE_NEIGHBOURS")
+    assert is_kept_in_the_lab(run(snakefile, "--force", "greeted", "--mutirao-share-environment")) == [True]
+    assert is_kept_in_the_lab(run(snakefile, "--force", "greeted", "--mutirao-neighbours")) == [False]
 
 
 def test_steps_get_the_projects_own_programs_and_its_editable_package(lab, tmp_path, monkeypatch):
@@ -369,7 +384,7 @@ rule filter:
     log = run(snakefile, "--jobs=1")
     assert [Path("out", name).read_text() for name in names] == [f"txt {it}\nskip {it}\nsettings\n" for it in names]
     assert counts(log) == (3, 0, 1)
-    assert [bool(job.get("LOCAL")) for job in records(log)] == [False, True, True, True]
+    assert [bool(job.get("LAB_ONLY")) for job in records(log)] == [False, True, True, True]
 
 
 @pytest.mark.parametrize(
@@ -521,7 +536,7 @@ def test_any_side_file_of_the_labs_own_worker_returns_without_keeping_the_step_i
     alone()
     log = run('rule plot:\n  output: "out/a"\n  shell: "touch {output} Rplots.pdf; mkdir .cache; echo x > .cache/x"')
     assert counts(log) == (1, 0, 0) and Path("Rplots.pdf").exists() and Path(".cache/x").read_text() == "x\n"
-    assert not records(log)[0].get("LOCAL")
+    assert not {"LOCAL", "LAB_ONLY"} & records(log)[0].keys()
 
 
 def test_an_included_file_reaches_its_sources_through_a_parent_directory(alone):
@@ -554,7 +569,8 @@ rule name:
 """
     log = run(snakefile, "greeted", "named")
     assert Path("greeted").read_text() == "hello\nabsent secret.txt\0" and not stayed(log)
-    assert [job.get("LOCAL") for job in records(log) if "name" in job["PARAMS"]["command"]] == [True]
+    [named] = [job for job in records(log) if "name" in job["PARAMS"]["command"]]
+    assert named.get("LOCAL") or named.get("LAB_ONLY")
     assert (Path("private").read_text(), Path("private").stat().st_mode & 0o777) == ("1\n", 0o600)
 
 

@@ -9,7 +9,7 @@ use crate::support::wait::{GUEST_DEADLINE, wait_within};
 
 /// Submits a job that only the owner's machine can run, and returns its id.
 fn submit(borrower: &Account, job: &str) -> String {
-    borrower.ok(&format!("node submit --needs desk --attempts 1 {job} >job; cut -d ' ' -f 1 job"))
+    borrower.ok(&format!("node submit --neighbours --needs desk --attempts 1 {job} >job; cut -d ' ' -f 1 job"))
 }
 
 /// Runs a command on the owner's machine, and returns the output of `node job show` once it has finished.

@@ -55,14 +55,17 @@ fn a_sandboxed_neighbour_installs_once_does_its_share_and_gets_only_new_archives
     ana.ok("micromamba create -qy -p ./by-hand -f env.yml");
     let local = ana.ok("micromamba run -p ./by-hand sh -c 'for name in a b c; do sh job $name; done'");
     assert!(local.starts_with("hello A from 1.0\nhello\n"), "{local}");
-    let jobs = "--input job 'sh job {}' ::: a b c";
+    let jobs = "--neighbours --input job 'sh job {}' ::: a b c";
 
     // While Ana's only slot is taken, all further jobs go to the neighbour.
     ana.ok("node submit --local --job-timeout 1h -- sh -c 'touch ~/busy; sleep 3600'");
     ana.until("test -e busy");
     assert_eq!(each(&ana, jobs), local);
     let write = "'(echo >$WORDS) 2>/dev/null || echo {} $MOOD $(ls -A)' ::: confined";
-    assert_eq!(each(&ana, &format!("--again --attempts 1 --env A=b --input job {write}")), "confined glad job");
+    assert_eq!(
+        each(&ana, &format!("--neighbours --again --attempts 1 --env A=b --input job {write}")),
+        "confined glad job"
+    );
     assert_eq!(installations(&rui), "1");
 
     let fetched = || rui.ok("find . -path '*/datasets/*' -type f -size +90k -printf '%i %s\n' | sort");
@@ -138,8 +141,10 @@ fn a_package_that_needs_the_network_is_installed_at_home_instead_of_a_sandbox() 
     let rui = invited(&ana, "--neighbour rui", &format!("{LOCAL} --name beta"));
     set_up_conda(&ana, "fetch");
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let job =
-        format!("--input env.yml --env http_proxy={} 'cat $CONDA_PREFIX/{{}}' ::: data", proxy.local_addr().unwrap());
+    let job = format!(
+        "--neighbours --input env.yml --env http_proxy={} 'cat $CONDA_PREFIX/{{}}' ::: data",
+        proxy.local_addr().unwrap()
+    );
     std::thread::spawn(move || {
         let (mut client, _) = proxy.accept().unwrap();
         client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ngenes").unwrap();

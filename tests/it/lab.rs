@@ -196,7 +196,7 @@ fn one_invitation_connects_all_masters_of_two_labs_also_later_ones() {
     let gamma = master(&alpha, "gamma");
     let delta = master(&beta, "delta");
     for (from, to) in [(&gamma, "delta"), (&delta, "gamma")] {
-        from.ok(&format!("node submit --wait --needs {to} system.echo 1"));
+        from.ok(&format!("node submit --wait --neighbours --needs {to} system.echo 1"));
     }
     // Any master can revoke the neighbour, not only the one that issued the invitation.
     gamma.ok("node admin revoke rui");

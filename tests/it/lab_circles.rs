@@ -54,7 +54,10 @@ fn the_second_master_of_a_founder_borrows_in_the_circle_and_ends_it() {
     let desk =
         invited(&hub, INVITE, &format!("{LOCAL} --name desk --has far --lend-unconfined --trust-circle physics"));
     let second = invited(&hub, "--master", &format!("{LOCAL} --name second"));
-    assert_eq!(second.ok_as_guest("touch sent; node each --input sent --needs far 'echo {}' ::: lent"), "lent");
+    assert_eq!(
+        second.ok_as_guest("touch sent; node each --neighbours --input sent --needs far 'echo {}' ::: lent"),
+        "lent"
+    );
     second.ok("node admin revoke @physics");
     wait_unlisted(&desk, "physics");
     wait_unlisted(&hub, "desk@physics");

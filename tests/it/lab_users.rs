@@ -85,7 +85,7 @@ fn a_denial_at_a_neighbour_fails_a_users_job() {
     let alpha = lab("alpha");
     let _rui = invited(&alpha, "--neighbour rui", &format!("{LOCAL} --has far"));
     let ana = invited(&alpha, "--user ana", "");
-    assert_eq!(ana.ok_as_guest("node submit --wait --needs far -- sh -c 'echo $JOB_CONFINED'"), "1");
-    let line = format!("node submit --wait --needs far -- {HIDDEN_DENIAL} || node job ls --status failed");
+    assert_eq!(ana.ok_as_guest("node submit --wait --neighbours --needs far -- sh -c 'echo $JOB_CONFINED'"), "1");
+    let line = format!("node submit --wait --neighbours --needs far -- {HIDDEN_DENIAL} || node job ls --status failed");
     assert!(ana.ok_as_guest(&line).contains("the sandbox"));
 }

@@ -78,7 +78,7 @@ fn a_secret_is_stored_only_on_request_and_only_as_long_as_its_jobs() {
     // The secret in plain text, and in Base64 at each of the three offsets.
     let grep = "grep -e hunter2hunter2 -e aHVudGVyMmh1bnRl -e dW50ZXIyaHVudGVy -e bnRlcjJodW50ZXIy";
     let holders = |account: &Account| account.ok(&format!("{grep} -rl .local || true"));
-    let each = "KEY=hunter2hunter2 node each --workdir .";
+    let each = "KEY=hunter2hunter2 NODE_NEIGHBOURS=1 node each --workdir .";
     ana.fails(&format!("{each} 'echo $KEY' ::: 1"), "$KEY");
     ana.ok(&format!("{each} 'env; sleep 0.2; :' ::: 1..6"));
     assert_eq!(holders(&ana), "");

@@ -38,7 +38,7 @@ impl<'a> CircleLab<'a> {
     /// Runs a job that only the other lab can take, and checks that it is sandboxed there.
     fn borrows_from(&self, other: &CircleLab) {
         let job = format!(
-            "touch sent; node each --input sent --needs {} 'test $JOB_CONFINED = {{}} && uname -n' ::: 1",
+            "touch sent; node each --neighbours --input sent --needs {} 'test $JOB_CONFINED = {{}} && uname -n' ::: 1",
             other.name
         );
         assert_eq!(self.machine.within(|| self.account.ok_as_guest(&job)), other.name);

@@ -13,7 +13,7 @@ use crate::support::netns::two_labs;
 /// writes 0 instead.
 const SWEEP: &str = r#"
 for n in $(seq 24); do seq $n 20000 > $n.in; done
-node each --input {}.in --output {}.out "sleep 1; (uname -n; echo \$((JOB_CONFINED - (ATTEMPT > 1000000))); cat {}.in) > {}.out" ::: 1..24
+node each --neighbours --input {}.in --output {}.out "sleep 1; (uname -n; echo \$((JOB_CONFINED - (ATTEMPT > 1000000))); cat {}.in) > {}.out" ::: 1..24
 for n in $(seq 24); do tail -n +3 $n.out | cmp - $n.in; done
 for n in $(seq 24); do echo $(head -n 2 $n.out); done | sort -u"#;
 

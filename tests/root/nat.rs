@@ -66,7 +66,9 @@ impl<'a> NatLab<'a> {
 
     #[track_caller]
     fn run_script(&self, lines: &str) {
-        let mut shell = self.spawn(0, "client", self.site.shell(lines).env("NODE_TO", self.machines[0].address()));
+        let mut script = self.site.shell(lines);
+        script.env("NODE_TO", self.machines[0].address()).envs([crate::support::process::WITH_NEIGHBOURS]);
+        let mut shell = self.spawn(0, "client", &mut script);
         assert!(wait_within(LONG_DEADLINE, lines, || shell.ended()).success(), "in {}: {lines}", self.name);
     }
 

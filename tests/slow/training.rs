@@ -58,7 +58,8 @@ fn a_training_that_is_recalled_three_times_has_the_same_result_and_repeats_few_s
     let mut of_owner = occupy(1);
     let log = home.0.path("steps");
     let options = "--checkpoint state.pickle --input training.py --attempts 1";
-    let job = home.submit(&format!("{options} shell.run -- python3 training.py {STEPS} {}", log.display()));
+    let job =
+        home.submit(&format!("--neighbours {options} shell.run -- python3 training.py {STEPS} {}", log.display()));
     let steps = || fs::read_to_string(&log).unwrap_or_default().lines().count();
     let reach = |count: usize| (1..=count).for_each(|nth| wait_until("the next step", || steps() >= nth));
     for recall in 0..3 {

@@ -150,6 +150,9 @@ pub(super) fn with_default_signals(program: &str) -> Command {
 /// its slots.
 pub(crate) const IGNORE_LOAD: (&str, &str) = ("MUTIRAO_CPU_TIMES", "/dev/null");
 
+/// The variable that lets a command's jobs go to neighbours, unless it has `--local`.
+pub(crate) const WITH_NEIGHBOURS: (&str, &str) = ("NODE_NEIGHBOURS", "1");
+
 /// Builds a command for the program under test, without any inherited `NODE_*` variables. Nodes log at debug level,
 /// which includes individual jobs and repeated messages.
 pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Command {

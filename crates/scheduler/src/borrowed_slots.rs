@@ -21,7 +21,8 @@ pub fn queue_info_of(queue: &Queue, class: JobClassId) -> ReadyQueueInfo {
     let classes = queue.classes();
     let method = QualifiedMethod { service: classes.service(class).clone(), method: classes.method(class).clone() };
     let needs = classes.needs(class).clone();
-    ReadyQueueInfo { method, number: class.index() as u32, is_local: classes.is_local(class), needs }
+    let number = class.index() as u32;
+    ReadyQueueInfo { method, number, is_local: classes.is_local(class), is_lab_only: classes.is_lab_only(class), needs }
 }
 
 impl Matcher<'_> {

@@ -134,9 +134,15 @@ impl<'a> PythonMatcher<'a> {
         if versions.is_empty() { self.workloads[class].software.local_pythons.clone() } else { versions }
     }
 
+    /// The Python versions of the offered workers, without those of neighbours if the job must stay in the lab.
+    fn offered_for(&self, number: JobNumber) -> impl Iterator<Item = OfferedPython<'a>> + use<'a> {
+        let is_lab_only = self.queue.options_of(number).is_some_and(|options| options.lab_only);
+        self.slots.offered_pythons().filter(move |python| !(is_lab_only && python.is_neighbour))
+    }
+
     /// The workers offered by lenders that must not run this job because of their Python version.
     fn excluded(&self, number: JobNumber, now: Time) -> Vec<OfferedPython<'a>> {
-        let mut external = self.slots.offered_pythons().filter(|python| !python.is_same_lab).peekable();
+        let mut external = self.offered_for(number).filter(|python| !python.is_same_lab).peekable();
         let Some(class) = external.peek().and_then(|_| class_if_python(self.queue, number)) else { return Vec::new() };
         let local = self.local_versions(class);
         if local.is_empty() && !self.slots.expects_own_workers(now) {
@@ -226,8 +232,8 @@ impl<'a> Matcher<'a> {
         if !depends_on_software {
             return is_command_batch.then(|| SoftwareAdvice {
                 notes: Vec::from_iter(notes),
-                installing: None,
                 ask_again: true,
+                ..SoftwareAdvice::default()
             });
         }
         for (has, names) in software_mismatches(self.farm, needs) {
@@ -244,7 +250,7 @@ impl<'a> Matcher<'a> {
             notes.extend(matcher.notes(class, number, now));
             let excluded = matcher.excluded(number, now);
             let admitted =
-                slots.offered_pythons().filter(|one| excluded.iter().all(|other| other.worker != one.worker));
+                matcher.offered_for(number).filter(|one| excluded.iter().all(|other| other.worker != one.worker));
             versions.extend(admitted.map(|python| python.version.to_owned()));
         }
         if runs_python && versions.len() > 1 {
@@ -254,7 +260,8 @@ impl<'a> Matcher<'a> {
             ));
         }
         let notes = notes.iter().take(MAX_NOTES).map(|note| quote(note, MAX_NOTE_CHARS)).collect();
-        Some(SoftwareAdvice { notes, installing: self.installation_notice(slots, class, now), ask_again: true })
+        let installing = self.installation_notice(slots, class, now);
+        Some(SoftwareAdvice { notes, installing, ask_again: true, ..SoftwareAdvice::default() })
     }
 
     /// Explains that a job is waiting because offered workers have the wrong Python version.

@@ -19,7 +19,8 @@ from .._worker._workdir import NotAtHome
 from ._journal import MISSING, Project
 
 # The check needs the call's kind of worker, but none of its resources.
-_KEPT_OPTIONS = ("TASK", "SERVICE", "BATCH", "WAIT_MS", "BASE64", "TIMEOUT_MS", "NEEDS", "LOCAL", "FILES", "VARIABLES")
+_PLACEMENT = ("NEEDS", "LOCAL", "LAB_ONLY")
+_KEPT_OPTIONS = ("TASK", "SERVICE", "BATCH", "WAIT_MS", "BASE64", "TIMEOUT_MS", *_PLACEMENT, "FILES", "VARIABLES")
 
 
 class RemoteFile(NamedTuple):

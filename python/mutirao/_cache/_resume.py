@@ -46,7 +46,7 @@ _QUIET_AFTER = 2
 _STEM = 22
 _HAS_MANIFEST = "ffff"
 
-_LIMITS = ("SLOTS", "MEMORY", "NEEDS", "TIMEOUT_MS", "ATTEMPTS", "LOCAL")
+_LIMITS = ("SLOTS", "MEMORY", "NEEDS", "TIMEOUT_MS", "ATTEMPTS")
 # These count only if they are given, so that the identities of stored calls keep their values.
 _OPTIONAL_LIMITS = ("GPU_MEMORY", "PREEMPTIBLE", *APPENDED)
 _UNFINISHED = ("QUEUED", "DELAYED", "RUNNING")
@@ -133,7 +133,11 @@ class ResumedCalls(Calls):
 
     def _claim(self, call: Call, identity: Identity, options: Fields, check: Callable[[bytes], Verdict]) -> None:
         given = [(name, options[name]) for name in _OPTIONAL_LIMITS if name in options]
-        limits = digest_of([*map(options.get, _LIMITS), *given])[:8]
+        # Stored identities count a project that stays in the lab as local, and have no mark for other such calls.
+        is_local = options.get("LOCAL") or (options.get("LAB_ONLY") if self.home.root else None)
+        if not self.home.root and "LAB_ONLY" not in options:
+            given.append(("NEIGHBOURS", True))
+        limits = digest_of([*map(options.get, _LIMITS), is_local, *given])[:8]
         if cell := _cells.place():
             self._supersede(identity.digest, cell)
         stem = f"{self._caller}-{identity.digest[:_STEM]}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 
 from .._console import note
@@ -14,6 +15,11 @@ _PAUSE = 0.1
 
 _SEND = "Pass project=True to send your files and packages, or name them with input=, dataset= and packages="
 
+_IDLE_NEIGHBOURS = (
+    "calls are waiting while neighbours are idle; to send them there too, with their code and files, pass "
+    "neighbours=True"
+)
+
 # How programs report, in lower case, that a file or package is missing.
 _SIGNS_OF_MISSING = ("not found", "notfound", "no such file", "no module", "importerror", "no package", "status 127")
 
@@ -21,9 +27,15 @@ _SIGNS_OF_MISSING = ("not found", "notfound", "no such file", "no module", "impo
 _told: set[str] = set()
 
 
+def wants_neighbours() -> bool:
+    """Whether the user has made neighbours the default, as for the commands."""
+    return os.environ.get("NODE_NEIGHBOURS") == "1"
+
+
 class Advisor:
     def __init__(self, bridge: Bridge) -> None:
         self._bridge = bridge
+        self.suggests_neighbours = False
         self._installations: set[str] = set()
         # The workers on which calls are known to fail.
         self._failing: set[str] = set()
@@ -53,6 +65,8 @@ class Advisor:
     def _hear(self, answer: Fields) -> None:
         for text in answer.get("NOTES", []):
             _tell_once(with_keywords(text), _told, logging.WARNING)
+        if self.suggests_neighbours and answer.get("IDLE_NEIGHBOURS"):
+            _tell_once(_IDLE_NEIGHBOURS, _told, logging.WARNING)
         failing = {facts["OF"]: facts["WHY"] for facts in answer.get("FACTS", []) if "WHY" in facts}
         if new := [why for worker, why in failing.items() if worker not in self._failing]:
             self._failing.update(failing)

@@ -142,7 +142,7 @@ class Calls:
         self.timeout: float | None = None
         self.offers = Offers(self)
         self._callbacks = ThreadPoolExecutor(1, "mutirao-callbacks")
-        self._advisor = Advisor(self.bridge)
+        self.advisor = Advisor(self.bridge)
         self._batch = batch
         self._trusted = trusted
         # The kinds of calls whose results could not be taken from a neighbour.
@@ -177,20 +177,6 @@ class Calls:
         names = {name for worker in workers for name in worker.get("HAS", {}).get("NAMED", [])}
         self.has_own_path = _own_path.OWN_PATH in names if "mutirao-setup" in names else None
         return workers
-
-    def note_if_shared(self, text: str) -> None:
-        """For a remark that concerns only a master that knows other masters, or may not say whether it does."""
-
-        def tell(nodes: Fields, loans: Fields) -> None:
-            has_peers = any(node.get("ROLE") != "worker" for node in nodes.get("NODES", [{}]))
-            if has_peers or loans.get("NEIGHBOURS") != []:
-                note(text)
-            self._untold -= 1
-            self._go_on()
-
-        self._untold += 1
-        request = {"TASK": "LOANS", "GUESTS": True}
-        self.bridge.send({"TASK": "NODES"}, lambda nodes: self.bridge.send(request, functools.partial(tell, nodes)))
 
     def own_slots(self) -> int:
         return sum(worker["SLOTS"] for worker in self.workers())
@@ -262,7 +248,7 @@ class Calls:
     def _send(self, call: Call, job: Fields) -> None:
         job["ID"] = job["KEY"] = call.key
         call.job = job
-        self._advisor.follow(job, bool(self.wheels))
+        self.advisor.follow(job, bool(self.wheels))
         self.bridge.send(job, functools.partial(self._hear, call))
 
     def _repeat_at_home(self, call: Call, refusal: UntrustedResultError) -> bool:
@@ -360,7 +346,7 @@ class Calls:
         self._send_due()
         if not self._open:
             self.home.tell_of_left(self._is_closed)
-            self._advisor.ask(is_last=True)
+            self.advisor.ask(is_last=True)
         if self._is_closed and not self._open and not self._untold:
             self.bridge.end()
             self._is_over.set()
@@ -601,7 +587,7 @@ class Calls:
             self._look_around()
             if self.files and (self.has_own_path is None or self._ended and not self.has_own_path):
                 self.workers()
-            self._advisor.ask(is_last=False)
+            self.advisor.ask(is_last=False)
             oldest = [call.key for call in self.open_calls()[:1]] if ended == self._ended else []
             ended = self._ended
             job = self.bridge.ask({"TASK": "RESULT", "KEY": oldest[0]}).result() if oldest else {}

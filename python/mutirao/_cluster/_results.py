@@ -140,7 +140,7 @@ def outcome_of(job: Fields, answer: Answer, trusted: Collection[str]) -> tuple[A
             value = _dataframes.rebuild(value)
     except _data.NotData as what:
         if answer.is_described:
-            advice = "pass packages= to send your versions of pandas and pyarrow, or local=True to use no neighbour"
+            advice = "pass packages= to send your versions of pandas and pyarrow, or neighbours=False"
             return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}; {advice}")
         if not is_known:
             advice = "its master does not report which lab ran the job; upgrade that master, or return plain data"
@@ -149,7 +149,7 @@ def outcome_of(job: Fields, answer: Answer, trusted: Collection[str]) -> tuple[A
         return None, UntrustedResultError(
             f"the result of job {job['JOB_ID']} comes from the neighbour {neighbour} and holds {what}, whose loading "
             f"could run code here. Return plain data, such as numbers, lists, arrays or data frames of those; or pass "
-            f"{choices} to allow that, or local=True to use no neighbour"
+            f"{choices} to allow that, or neighbours=False to use no neighbour"
         )
     if job["STATUS"] == "OK":
         return value, None

@@ -52,9 +52,17 @@ LOADERS = {"import_module", "__import__", "spec_from_file_location", "run_path",
 class Kit:
     """Follows what is pickled, and collects the modules that it needs."""
 
-    def __init__(self, wheels: list[Path], may_leave_lab: bool = False, lab_has_workers: bool = False) -> None:
+    def __init__(
+        self,
+        wheels: list[Path],
+        may_leave_lab: bool = False,
+        lab_has_workers: bool = False,
+        wants_neighbours: bool = False,
+    ) -> None:
         # While this holds, the kit has no withheld file. It ends when the calls may need one.
         self.may_leave_lab = may_leave_lab
+        # Only a user who has asked for neighbours needs to know why the calls do not go there.
+        self._wants_neighbours = wants_neighbours
         self._lab_has_workers = lab_has_workers
         # The modules at the top that lack withheld files, and those that the pickled code itself imports.
         self._incomplete: set[str] = set()
@@ -214,13 +222,17 @@ class Kit:
         while self._incomplete and not self.may_leave_lab:
             self._read(self._incomplete.pop())
 
+    def _keep_in_lab(self, reason: str) -> None:
+        self.may_leave_lab = False
+        if self._wants_neighbours:
+            note(f"the calls stay in this lab, because {reason}")
+
     def _screen(self, name: str, place: Path, contents: dict[Path, bytes]) -> None:
         """Removes the withheld files from `contents`, unless calls may need one. Then the kit stays in the lab."""
         try:
             withheld = _privacy.among_modules(place, contents)
         except ClusterError as error:
-            self.may_leave_lab = False
-            return note(f"the calls stay in this lab, because {error}")
+            return self._keep_in_lab(str(error))
         needed = {Path(module.path) for module in self._loaded.values()}
         if name in self._imported or name in sys.modules:
             needed |= {place, place / "__init__.py"}
@@ -228,10 +240,9 @@ class Kit:
             # Any file of a package may affect a result, unless the user has said that jobs do not get it.
             needed |= {path for path, reasons in withheld.items() if "EXCLUDED" not in reasons}
         if module := min(needed.intersection(withheld), default=None):
-            self.may_leave_lab = False
             why = f"they may need {some_of([str(module)])}, and that {next(iter(withheld[module].values()))}"
             advice = f"to let neighbours get it, {_privacy.HOW_TO_NAME}, or NAME to leave it out"
-            note(f"the calls stay in this lab, because {why}; {advice}")
+            self._keep_in_lab(f"{why}; {advice}")
         elif withheld:
             self._incomplete.add(name)
             _privacy.tell_of_omitted(withheld)

@@ -54,8 +54,6 @@ class Setup:
         self.digests: dict[str, Any] = {}
         # For each top-level module, those whose import has changed it.
         self.importers: dict[str, set[str]] = {}
-        # The attributes that are sent.
-        self.names: list[str] = []
 
     def renew(self) -> None:
         """Lets the next call take the values again, as after a reload or in a new cell."""
@@ -66,7 +64,7 @@ class Setup:
         is_due = self._moment != (moment := (_sources.reloads, self._kit.cell))
         if is_due:
             self._moment = moment
-            self._steps, self.digests, self.importers, self.names = {}, {}, {}, []
+            self._steps, self.digests, self.importers = {}, {}, {}
             self._filters = _settings.filters()
         elif not self._kit.has_changed:
             return
@@ -117,7 +115,6 @@ class Setup:
                     action = "delete" if name not in values else "update" if change.is_in_place else "assign"
                     steps.append(Step(change.loads, action, module, name, self._dump(value)))
                     sent.append((module, name, action == "delete", self._digest(value)))
-                self.names.append(f"{module}.{name}")
             except Exception as error:
                 unsent.append(f"{module}.{name} ({str(error).partition(': calls cannot get')[0]})")
         if sent:

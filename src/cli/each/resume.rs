@@ -12,6 +12,7 @@ use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_cli_support::CliResult;
 use mutirao_client::batches::supports_batch;
 use mutirao_client::engine::{BatchPlan, Error};
+use mutirao_client::files::merge::OutputMerge;
 use mutirao_files::scan::PathPatterns;
 use mutirao_wire::batch::digest;
 use mutirao_wire::stable_text::format_stable;
@@ -99,11 +100,13 @@ pub(super) fn resume(
         plan.resume_by_position(by_position.as_bytes());
         return Ok(());
     }
+    let as_shared_project = has_record_of_shared_project(plan, args, dir);
+    let key = |content: &String| run_key(args, dir, content, as_shared_project);
     if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
         // Changes that the interrupted run applied with `--output .` do not count as changed inputs, so look up the run
         // by the digests of the original files.
-        let mut originals = merge.original_digests(&run_key(args, dir, &String::new()), shared).into_iter();
-        if let Some(content) = originals.find(|content| plan.has_record(run_key(args, dir, content).as_bytes())) {
+        let mut originals = merge.original_digests(&key(&String::new()), shared).into_iter();
+        if let Some(content) = originals.find(|content| plan.has_record(key(content).as_bytes())) {
             plan.content = content;
         }
     } else if paths.may_save_into_inputs()
@@ -114,7 +117,7 @@ pub(super) fn resume(
             shared.digest_without(inputs.look_ahead().flat_map(|input| paths.outputs_of(&input)).map(path_from_bytes));
     }
     let reruns_failed = args.halts() || paths.edits.as_ref().is_some_and(|edits| edits.is_unfinished());
-    plan.resume_by_input(run_key(args, dir, &plan.content).as_bytes(), reruns_failed, &mut |record| {
+    plan.resume_by_input(key(&plan.content).as_bytes(), reruns_failed, &mut |record| {
         let mut ahead = inputs.look_ahead().map(|input| digest([values_of(&input)]));
         if !record.is_old() {
             return ahead.any(|input| record.inputs.contains(&input));
@@ -136,8 +139,21 @@ pub(super) fn resume(
     Ok(())
 }
 
+/// Whether release 0.7.0 has left a record of this run, made with `--project --neighbours`.
+fn has_record_of_shared_project(plan: &BatchPlan, args: &EachArgs, dir: &Option<String>) -> bool {
+    let (Some(_), Some(shared)) = (args.job.project.get(), &plan.shared) else { return false };
+    let key = |content: &String| run_key(args, dir, content, true);
+    let originals = OutputMerge::default().original_digests(&key(&String::new()), shared);
+    originals.iter().chain([&plan.content]).any(|content| plan.has_record(key(content).as_bytes()))
+}
+
 /// The key that identifies equivalent runs. `content` is the digest of the shared input files.
-fn run_key(EachArgs { inputs, shell, job, files, .. }: &EachArgs, dir: &Option<String>, content: &String) -> String {
+fn run_key(
+    EachArgs { inputs, shell, job, files, .. }: &EachArgs,
+    dir: &Option<String>,
+    content: &String,
+    as_shared_project: bool,
+) -> String {
     let shell = shell.map(|shell| match shell {
         Shell::Sh => format_stable("Sh", &[]),
         Shell::Bash => format_stable("Bash", &[]),
@@ -145,7 +161,8 @@ fn run_key(EachArgs { inputs, shell, job, files, .. }: &EachArgs, dir: &Option<S
     });
     let template = "FileArgs { input: %, exclude: ExcludeArgs { exclude: % }, output: % }";
     let files = format_stable(template, &[&files.input, &files.exclude.exclude, &files.output]);
-    format_stable("each (%, %, %, %, %, %)", &[&inputs.command, &shell, dir, &job.run_key_text(), &files, content]).0
+    let job = job.run_key_text(as_shared_project);
+    format_stable("each (%, %, %, %, %, %)", &[&inputs.command, &shell, dir, &job, &files, content]).0
 }
 
 /// The run key used by earlier releases, whose masters and records identify inputs only by position.
@@ -190,7 +207,7 @@ mod tests {
         let line = "each cat --shell bash --delay 1.5 --env A=b --input d --after x --batch b";
         let args = EachCommandLine::parse_from(line.split(' ')).each;
         assert_eq!(
-            run_key(&args, &None, &"f".to_owned()),
+            run_key(&args, &None, &"f".to_owned(), false),
             "each (Some(\"cat\"), Some(Bash), None, JobSettings { priority: None, delay: Some(Span(1.5s)), timeout: None, \
              attempts: None, retry_on_exit: false, checkpoint: None, stop_within: None, batch: Some(b), update: false, \
              env: [(\"A\", \"b\")], queue: None, copies: None, local: false, after: [x], after_any: [], take: [], \

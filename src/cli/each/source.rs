@@ -133,7 +133,7 @@ impl<'a> EachJobSource<'a> {
         if let Some(note) = check_no_worker(&mut args.request.to.open(), job) {
             eprintln!("note: {note}");
         }
-        self.progress.advisor = JobAdvisor::start(master, job, print_over_bar);
+        self.progress.advisor = JobAdvisor::start(master, job, args.job.advisor_options(), print_over_bar);
         if !self.bar.is_hidden() || self.limit.is_some() {
             let bar = self.bar.clone();
             let new_limits = self.new_limits.0.clone();

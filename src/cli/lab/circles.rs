@@ -9,7 +9,7 @@ use mutirao_lab::roster::LabRoster;
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::SandboxSupport;
 
-use super::refusal;
+use super::{WHEN_JOBS_LEAVE, refusal};
 
 /// Warns about each `--trust-circle` name that matches none of this master's circles, since it may be a typo.
 pub(super) fn warn_of_unknown(home: &LabHome, trusted: &[String]) -> CliResult<()> {
@@ -42,7 +42,8 @@ pub(super) fn join_message(circle: &CircleView) -> String {
         "Joined the circle {name} as {own_name}. Its {} members lend to each other.\n\
          The founder, {founder}, decides who else joins, and each of them becomes your neighbour.\n\
          {sandbox_note} `{program} loan pause` frees this machine.\n\
-         `{program} admin revoke NAME` refuses one member, and `{program} admin revoke @{name}` leaves the circle.\n",
+         `{program} admin revoke NAME` refuses one member, and `{program} admin revoke @{name}` leaves the circle.\n\
+         {WHEN_JOBS_LEAVE}\n",
         circle.members.len() + 1
     )
 }

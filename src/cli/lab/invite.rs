@@ -25,7 +25,7 @@ use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, 
 use serde_json::json;
 
 use super::circles::{self, CircleRevocation};
-use super::refusal;
+use super::{WHEN_JOBS_LEAVE, refusal};
 use crate::cli::admin::token::parse_ttl;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
@@ -167,6 +167,7 @@ pub(crate) fn run(args: &InviteArgs) -> CliResult<CommandOutput> {
     let err = err + &grant_line(role, is_trusted);
     let line = format!("{} join {}", ProgramName::invocation(), shell_word(&invitation));
     let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
+    let err = if role == MemberRole::Neighbour { format!("{err}{WHEN_JOBS_LEAVE}\n") } else { err };
     Ok(CommandOutput { err, ..style.text_or_json(line, &fields) })
 }
 

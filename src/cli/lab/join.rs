@@ -24,8 +24,8 @@ use mutirao_supervisor::machine::{MachineConfig, sandbox};
 use mutirao_wire::Address;
 
 use super::invite::{IPV6_HINT, grant_line};
-use super::refusal;
 use super::up::{UpArgs, apply_options, commit};
+use super::{WHEN_JOBS_LEAVE, refusal};
 
 /// Options of `node join`.
 #[derive(Args, Debug)]
@@ -241,7 +241,7 @@ fn join_as_neighbour(
     let program = ProgramName::invocation();
     let message = format!(
         "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n{sandbox_note} `{program} \
-         loan pause` frees this machine, and `{program} admin revoke {name}` removes the neighbour.\n",
+         loan pause` frees this machine, and `{program} admin revoke {name}` removes the neighbour.\n{WHEN_JOBS_LEAVE}\n",
         answer.name
     );
     roster.inviters.insert(

@@ -32,6 +32,9 @@ pub(super) const CLI: CliHooks = CliHooks {
     apply_lifetime: super::node::lifetime::apply,
 };
 
+/// What both sides are told when two labs become neighbours.
+const WHEN_JOBS_LEAVE: &str = "Your jobs and their files go to a neighbour only if you submit them with --neighbours.";
+
 /// An error in the command line, which a command finds before it changes anything.
 fn refusal(cause: impl Display) -> CommandError {
     CommandError::usage(cause).before_any_change()

@@ -11,6 +11,7 @@ use clap::Args;
 use mutirao_batch::fields::parse_env;
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::CliResult;
+use mutirao_client::advisor::AdvisorOptions;
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::batches::KeepPolicy;
 use mutirao_client::engine::command::needs_with_setup;
@@ -46,6 +47,11 @@ pub(crate) struct JobSettings {
 
     #[command(flatten)]
     pub(crate) project: ProjectArgs,
+
+    /// Let neighbouring labs run the jobs too; they then get the jobs' commands, variables and files. NODE_NEIGHBOURS=1
+    /// makes this the default
+    #[arg(long, conflicts_with_all = ["local", "inherit_env"])]
+    neighbours: bool,
 
     /// Set an environment variable; without =VALUE, use its current value; can be repeated. Other users can read
     /// it, so pass secrets with --inherit-env
@@ -198,6 +204,17 @@ impl JobSettings {
         )
     }
 
+    /// Whether the user has asked for neighbours. The variable is only a default, so unlike the option it gives way to
+    /// `--local` and `--inherit-env`.
+    pub(crate) fn wants_neighbours(&self) -> bool {
+        let is_local = self.table.job.options.local || self.inherit_env;
+        self.neighbours || !is_local && std::env::var_os("NODE_NEIGHBOURS").is_some_and(|value| value == "1")
+    }
+
+    pub(crate) fn advisor_options(&self) -> AdvisorOptions {
+        AdvisorOptions { suggests_neighbours: !self.wants_neighbours(), delay: None }
+    }
+
     /// The user's shell, if `--inherit-env` was given and the shell quotes like bash.
     pub(crate) fn inherited_shell(&self) -> Option<&'static str> {
         self.inherited.as_ref()?.shell
@@ -226,7 +243,10 @@ impl JobSettings {
 
     /// These settings as text, for the key under which a submission is recorded for resuming. The text is frozen, so
     /// that existing records still match. A new option may only append to it, and only if it is given.
-    pub(crate) fn run_key_text(&self) -> StableText {
+    ///
+    /// `--neighbours` is not part of it, so that an interrupted run can be continued with that option. The records of
+    /// release 0.7.0 have it for a project; `as_shared_project` gives their text.
+    pub(crate) fn run_key_text(&self, as_shared_project: bool) -> StableText {
         // `setup_input` enters the key through `run_key_paths`. The other fields that are left out are part of each
         // job's identity, which is compared when resuming.
         let JobSettings { update, env, setup, take, table: TableArgs { job, matches, .. }, .. } = self;
@@ -237,7 +257,7 @@ impl JobSettings {
         let checkpoint = &format_stable("%%", &[checkpoint, &self.run_key_paths()]);
         let [delay, timeout, stop_within] = &["delay", "job-timeout", "stop-within"]
             .map(|flag| values::<Duration>(matches, flag).pop().map(|time| format_stable("Span(%)", &[&time])));
-        let project = self.project.get().map(|it| format!(" project {} {}", it.dir, self.project.stays_local()));
+        let project = self.project.get().map(|it| format!(" project {} {}", it.dir, !as_shared_project));
         let appended = &StableText(appended_identity(JOB_OPTIONS, &job.options) + &project.unwrap_or_default());
         let setup = &format_stable(if setup.is_some() { ", setup: %" } else { "" }, &[setup]);
         let preemptible = &format_stable(if *preemptible { ", preemptible: true" } else { "" }, &[]);
@@ -285,7 +305,7 @@ impl JobSettings {
         let [after, any] = ["after", "after-any"].map(|flag| values::<ServiceName>(&self.table.matches, flag));
         options.after = After::with_any(after.clone(), any.into_iter().filter(|name| !after.contains(name)));
         options.after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
-        options.local |= self.project.stays_local();
+        options.lab_only = !self.wants_neighbours();
         if self.setup.is_some() {
             options.needs = needs_with_setup(&options.needs, !self.setup_input.is_empty()).unwrap_or(options.needs);
         }

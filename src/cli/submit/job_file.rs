@@ -269,6 +269,12 @@ impl<'a> JobFile<'a> {
             let rest = total - before;
             eprintln!("{before} of {done}, in a run that was interrupted; submitting only the other {rest}. {again}");
         }
+        if before > 0 && self.args.job.wants_neighbours() {
+            eprintln!(
+                "note: jobs that were sent without --neighbours still stay in this lab; --update changes those of a \
+                 batch"
+            );
+        }
     }
 }
 
@@ -359,8 +365,8 @@ impl JobSource for FileJobSource<'_> {
                     }
                     if is_first {
                         let bar = self.bar.clone();
-                        self.advisors
-                            .extend(JobAdvisor::start(master, id, move |note| bar.suspend(|| eprintln!("{note}"))));
+                        let notify = move |note: &str| bar.suspend(|| eprintln!("{note}"));
+                        self.advisors.extend(JobAdvisor::start(master, id, args.job.advisor_options(), notify));
                     }
                     if self.stats.first_without_limit == Some(*position) {
                         self.bar.suspend(|| note_time_limit(&mut master.duplicate(), id));

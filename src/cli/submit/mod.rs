@@ -21,7 +21,7 @@ use clap::Args;
 use mutirao_batch::fields::parse_key;
 use mutirao_batch::inputs::{Shell, bash_warning};
 use mutirao_cli_support::{CliResult, CommandError};
-use mutirao_client::advisor::JobAdvisor;
+use mutirao_client::advisor::{AdvisorOptions, JobAdvisor};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::command::CommandOptions;
@@ -527,7 +527,11 @@ fn send(
         let has_software = merge.is_some()
             || software::is_needed(&draft.options.needs)
             || software::runs_default_python(&draft.submit.params);
-        if has_software { JobAdvisor::start(master, id, |note| eprintln!("{note}")) } else { None }
+        // A job that ends quickly needs no note about neighbours, and is not slowed down by asking.
+        let delay = (!has_software).then_some(Duration::from_secs(1));
+        JobAdvisor::start(master, id, AdvisorOptions { delay, ..args.job.advisor_options() }, |note| {
+            eprintln!("{note}")
+        })
     };
     let mut advisors = Vec::new();
     let mut on_accepted = |id: &JobId, master: &Address| {

@@ -1,4 +1,4 @@
-//! `--project` and `--neighbours`, for `node submit` and `node each`.
+//! `--project`, for `node submit` and `node each`.
 //!
 //! A command with `--project` changes to the project's root once it has read its arguments, so that the merge, the
 //! trash and the records of saved files work there as they do for `--input . --output .`. Every path that the user
@@ -39,10 +39,6 @@ pub(crate) struct ProjectArgs {
     #[expect(clippy::option_option, reason = "this is how clap declares an optional value")]
     project: Option<Option<PathBuf>>,
 
-    /// Let neighbours run the jobs of --project too; they then get all of its files
-    #[arg(long, requires = "project", conflicts_with_all = ["local", "inherit_env"], help_heading = "Files")]
-    neighbours: bool,
-
     /// What [`ProjectArgs::find`] has found.
     #[arg(skip)]
     found: Option<Box<Project>>,
@@ -58,11 +54,6 @@ impl ProjectArgs {
 
     pub(crate) fn get(&self) -> Option<&Project> {
         self.found.as_deref()
-    }
-
-    /// Whether the jobs must stay on their master's workers, because the project may hold private data.
-    pub(crate) fn stays_local(&self) -> bool {
-        self.project.is_some() && !self.neighbours
     }
 
     /// Changes to the root.

@@ -12,7 +12,7 @@ use mutirao_wire::{InvalidInput, JobOptions, Json, MAX_JOB_TIME, RetryOptions, S
 /// The order of the options in the help of `submit` and `each`, including those of `JobSettings` itself. Options that
 /// are not listed follow.
 const HELP_ORDER: &str = "priority delay job-timeout attempts retry-on-exit checkpoint stop-within preemptible batch \
-    update env inherit_env setup setup_input software conda solve_again queue copies local after after-any take slots \
+    update env inherit_env setup setup_input software conda solve_again queue copies neighbours local after after-any take slots \
     memory gpu-memory needs";
 
 /// The options of the table, or with `IS_RETRY` those that a retry can change. The clap id of each is its flag.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::keys::sign;
 use crate::support::ports::free_port;
-use crate::support::process::TestProcess;
+use crate::support::process::{TestProcess, WITH_NEIGHBOURS, succeeds};
 use crate::support::server::TestServer;
 use crate::support::site::{SecuredDir, wait_for_stderr};
 use crate::support::wait::wait_within;
@@ -90,7 +90,8 @@ impl NeighbourCluster {
     }
 
     fn ok(&self, command: &str, rest: &str) -> String {
-        self.site.ok(&format!("{command} --to {} {} {rest}", self.master.address(), self.access))
+        let line = format!("{command} --to {} {} {rest}", self.master.address(), self.access);
+        succeeds(self.site.command(&line).envs([WITH_NEIGHBOURS]))
     }
 
     fn ask(&self, command: &str) -> Value {
@@ -370,7 +371,8 @@ fn the_owner_sees_who_runs_what_and_remembers_it_and_a_user_sees_none_of_it() {
     let mut beta = alpha.invite("--method shell.*", SECRET, "");
     let _worker = alpha.worker();
     beta.site.token("ana", "--role admin --subject ana");
-    let job = beta.site.ok(&format!("submit --to {} --token-file ana -- sleep 4321", beta.master.address()));
+    let job =
+        beta.site.ok(&format!("submit --to {} --token-file ana --neighbours -- sleep 4321", beta.master.address()));
     let guest = wait_for("a measured guest", || {
         let last: Value = alpha.ok("job ls", "--json").lines().last()?.parse().ok()?;
         Some(last["GUESTS"][0].clone()).filter(|guest| guest["PEAK_MEMORY"].as_u64() > Some(0))

@@ -24,14 +24,14 @@ fn a_neighbour_widens_no_permissions_and_its_unexpected_changes_are_named() {
     let script =
         "echo job | tee $1 Makefile .envrc new; chmod 777 b; chmod +x $1; rm d/c; mkdir .vscode; touch .vscode/tasks";
     project.sh(0, &format!("echo '{script}' > run; touch Makefile; chmod 600 b; chmod 644 a"));
-    let output = project.sh(0, "$M --batch x 'sh run {}' ::: a");
+    let output = project.sh(0, "$M --neighbours --batch x 'sh run {}' ::: a");
     let warning = r#"warning: jobs that ran at a neighbour changed "Makefile", "b", "d/c", and created the hidden files ".envrc", ".vscode". "#;
     assert_contains(&output, warning);
     assert_contains(&output, r#"more people access to "b""#);
     assert_eq!(project.sh(0, "ls -l a b | cut -c-10"), "-rwxr-xr-x -rwx------");
 
-    let ordinary = project.sh(0, "for n in 1 2; do $M 'date +%N > $(echo out).{}' ::: a b; done");
+    let ordinary = project.sh(0, "for n in 1 2; do $M --neighbours 'date +%N > $(echo out).{}' ::: a b; done");
     assert!(!ordinary.contains("warning"), "{ordinary}");
-    let saved = project.sh(0, "$0 submit --output-dir . -- sh -c 'echo job | tee run .profile'");
+    let saved = project.sh(0, "$0 submit --neighbours --output-dir . -- sh -c 'echo job | tee run .profile'");
     assert_contains(&saved, r#"changed "run", and created the hidden files ".profile""#);
 }

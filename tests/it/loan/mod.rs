@@ -3,6 +3,8 @@
 #[cfg(unix)]
 mod credit;
 #[cfg(unix)]
+mod lab_only;
+#[cfg(unix)]
 mod policy;
 #[cfg(target_os = "linux")]
 mod sandbox;

@@ -69,7 +69,7 @@ impl SandboxFixture {
 
     fn submit(&self, to: &TestMaster, options: &str, line: &str) -> Command {
         let wait = format!("--wait={}", GUEST_DEADLINE.as_secs());
-        let mut submit = command(["submit", "--to", &to.address(), &wait, "shell.run"]);
+        let mut submit = command(["submit", "--to", &to.address(), &wait, "--neighbours", "shell.run"]);
         submit.args(options.split_whitespace()).args(["--", "sh", "-c", line]).current_dir(&self.home);
         submit
     }

@@ -45,7 +45,7 @@ impl TrustedNeighbours {
     /// Runs four jobs that block until the client has printed all of `notes`. Returns their output.
     fn each_until_notes(&self, options: &str, notes: &[&str]) -> String {
         let log = self.dir.path().join("log");
-        let mut each = self.home.node.command(&format!("each {options}"));
+        let mut each = self.home.node.command(&format!("each --neighbours {options}"));
         let condition =
             Vec::from_iter(notes.iter().map(|note| format!("grep -q '{note}' {}", log.display()))).join(" && ");
         let line = format!("until {condition}; do sleep 0.1; done; python3 | head -1; : {{}}");
@@ -62,7 +62,7 @@ impl TrustedNeighbours {
 fn workers_with_other_software_get_no_job_and_are_named_once() {
     let labs = TrustedNeighbours::start();
     let _workers = [labs.worker(&labs.home, "own", 98), labs.worker(&labs.lender, "helper", 99)];
-    succeeds(labs.home.node.command("submit --wait --needs python3-98").args(["shell.run", "--", "true"]));
+    succeeds(labs.home.node.command("submit --wait --neighbours --needs python3-98").args(["shell.run", "--", "true"]));
     let note = "cannot run these jobs on workers whose python3 is Python 3.99, because yours is 3.98; with --software";
     assert_eq!(labs.each_until_notes("--job-timeout 60s", &[note]), "98\n".repeat(4));
     let _other = labs.worker(&labs.home, "other", 97);
@@ -77,7 +77,7 @@ fn a_job_in_the_slow_setup_of_a_helper_goes_to_a_free_worker_and_keeps_its_attem
     let _helper = labs.worker(&labs.lender, "helper", 99);
     let start_marker = labs.dir.path().join("begun");
     let setup = format!("touch {}; test $WHO = own || sleep 1000", start_marker.display());
-    let mut each = labs.home.node.command("each --attempts 1");
+    let mut each = labs.home.node.command("each --neighbours --attempts 1");
     each.args(["--setup", &setup, "echo $WHO {}", ":::", "1"]).current_dir(&labs.dir);
     let client = std::thread::spawn(move || succeeds(&mut each));
     wait_until("the setup of the helper", || start_marker.exists());

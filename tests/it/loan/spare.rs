@@ -27,7 +27,17 @@ fn a_busy_lender_runs_only_jobs_that_cannot_run_elsewhere() {
     wait_until("the lender to be busy", || lender.node.ok(&format!("member ls {secret}")).contains(why));
 
     let submit = || {
-        let line = ["submit", "--to", &home.address(), "--attempts=1", "shell.run", "--", "sha1sum", "/dev/zero"];
+        let line = [
+            "submit",
+            "--to",
+            &home.address(),
+            "--neighbours",
+            "--attempts=1",
+            "shell.run",
+            "--",
+            "sha1sum",
+            "/dev/zero",
+        ];
         succeeds(&mut command(line)).split_whitespace().next().unwrap().to_owned()
     };
     let says = |job: &str, text: &str| {

@@ -55,7 +55,7 @@ fn a_sandboxed_speculative_attempt_ends_the_batch_with_only_its_own_files_and_li
         fs::write(labs.dir.path().join("data"), "").unwrap();
         let line =
             "seq $ATTEMPT | tee state >out; echo $ATTEMPT; test $ATTEMPT = 1 && sleep 1000; echo $JOB_CONFINED; : {}";
-        let mut each = labs.home.node.command("each --input data --output out");
+        let mut each = labs.home.node.command("each --neighbours --input data --output out");
         each.args([options, line, ":::", "1"]).current_dir(&labs.dir);
         let client = std::thread::spawn(move || succeeds(&mut each));
         labs.wait_running(1);

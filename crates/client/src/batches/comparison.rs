@@ -10,7 +10,7 @@ use mutirao_wire::batch::{BatchJob, NewPosition, digest};
 use mutirao_wire::command::{CommandSpec, may_have_datasets};
 use mutirao_wire::option_table::{JOB_OPTIONS, appended_identity};
 use mutirao_wire::stable_text::format_stable;
-use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
+use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit, project};
 
 /// Digests of everything that determines a job's result, except the outputs of its dependencies, which the master
 /// compares.
@@ -34,6 +34,9 @@ pub(crate) struct JobIdentity {
 pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
     let Submit { priority, delay, timeout, attempts, .. } = submit;
     let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, preemptible, .. } = options;
+    // Stored identities count a project that stays in the lab as local.
+    let is_project = needs.has_name(project::NEED) || needs.has_name(project::NEED_OWN_PATH);
+    let local = &(*local || options.lab_only && is_project);
     let settings = format_stable(
         "(%, %, %, %, %, %, %, %, %, %, %)",
         &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
@@ -119,7 +122,7 @@ pub enum KeepPolicy {
 pub struct UpdateReport {
     /// The number of unchanged jobs, which are kept with their results.
     pub kept: usize,
-    /// How many of the kept jobs are unfinished, and get a different priority or limits.
+    /// How many of the kept jobs are unfinished, and get a different priority, limits or set of workers.
     pub rescheduled: usize,
     /// The number of jobs that an earlier update removed from the batch, and that this one restores with their stored
     /// results.
@@ -214,7 +217,7 @@ impl BatchComparison {
             let (.., Reverse(index)) = entry;
             let fits = |job: &mut BatchJob| {
                 job.status.is_ended()
-                    || JobIdentity::from_job(job) == Some(identity)
+                    || JobIdentity::from_job(job) == Some(identity) && self.rescheduling.has_wanted_reach(job)
                     || self.rescheduling.try_reschedule(job, identity)
             };
             let Some(job) = self.existing[index].take_if(fits) else { continue };
@@ -294,7 +297,9 @@ impl BatchComparison {
             _ if job.is_lost => "with lost outputs",
             _ if job.is_undecided => "with unfinished dependencies",
             _ if job.is_outdated => "with changed dependencies",
-            _ if old.settings != new.settings => "with changed options",
+            _ if old.settings != new.settings || !job.status.is_ended() && !self.rescheduling.has_wanted_reach(job) => {
+                "with changed options"
+            }
             _ => "unchanged",
         };
         // Do not resume a job that failed with the same limits, because its checkpoint may have caused the failure.
@@ -337,6 +342,8 @@ impl BatchComparison {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_wire::Needs;
+
     use super::*;
 
     fn identity(input: u64) -> JobIdentity {
@@ -354,6 +361,7 @@ mod tests {
             changed: None,
             is_lost: false,
             schedule: None,
+            lab_only: false,
             is_displaced: false,
         };
         BatchComparison::new(jobs.iter().zip(1..).map(job), KeepPolicy::UnlessFailed)
@@ -364,6 +372,31 @@ mod tests {
         let submit = Submit { attempts: Some(2), ..Submit::to("a.b", &serde_json::json!([1])).unwrap() };
         let name = JobIdentity::of(&submit, &JobOptions::default(), "in", "files").to_name().unwrap();
         assert_eq!(name.as_str(), "fc9592ea161532a4-b89e2596b8352373-7aad4f1eeeac7c9f-5c47a85b");
+    }
+
+    #[test]
+    fn staying_in_the_lab_leaves_the_identities_that_version_0_7_has_stored() {
+        let submit = Submit::to("shell.run", &serde_json::json!({})).unwrap();
+        let digest = |needs: &Needs, local, lab_only| {
+            let mut options = JobOptions::default();
+            options.needs = needs.clone();
+            options.local = local;
+            options.lab_only = lab_only;
+            settings_digest(&submit, &options)
+        };
+        let plain = Needs::default();
+        let in_project = plain.with_name(project::NEED).unwrap();
+        assert_eq!(digest(&plain, false, true), digest(&plain, false, false));
+        assert_eq!(digest(&in_project, false, true), digest(&in_project, true, false));
+    }
+
+    #[test]
+    fn a_job_whose_options_are_fixed_is_replaced_if_it_must_stay_in_the_lab() {
+        let mut batch = comparison(&[(1, JobStatus::Ok), (2, JobStatus::Delayed)]);
+        let mut options = JobOptions::default();
+        options.lab_only = true;
+        batch.rescheduling.wanted = Some((Submit::to("a.b", &serde_json::json!(1)).unwrap(), options));
+        assert_eq!([1, 2].map(|input| batch.match_job(identity(input), Some(input))), [JobId::new("1"), None]);
     }
 
     #[test]

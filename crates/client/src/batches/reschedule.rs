@@ -1,5 +1,5 @@
-//! Changes an unfinished job in place if an update affects only its scheduling options: priority, limits or number of
-//! attempts.
+//! Changes an unfinished job in place if an update affects only its scheduling options: priority, limits, number of
+//! attempts, or whose workers it may use.
 //!
 //! A job's identity has a single digest for all options. To check that nothing else has changed, the new job's digest
 //! is recomputed with the old job's scheduling options, and compared with the old digest. Older masters do not list
@@ -31,6 +31,13 @@ pub(crate) struct Rescheduling {
 }
 
 impl Rescheduling {
+    /// Whether an unfinished job may use the same masters' workers as the new one. Their identities do not show that.
+    pub(super) fn has_wanted_reach(&self, job: &BatchJob) -> bool {
+        self.wanted.as_ref().is_none_or(|(_, wanted)| {
+            job.lab_only == wanted.lab_only && job.schedule.as_ref().is_none_or(|it| it.current.local == wanted.local)
+        })
+    }
+
     /// Queues a change that gives an existing job the new job's scheduling options and identity. Returns false if it
     /// must be replaced instead.
     pub(super) fn try_reschedule(&mut self, job: &BatchJob, identity: JobIdentity) -> bool {
@@ -45,23 +52,36 @@ impl Rescheduling {
         let listed = job.schedule.as_ref()?;
         let memory = options.needs.memory();
         let is_lower = submit.timeout.or(Some(listed.default_timeout)) < listed.current.timeout
-            || memory.unwrap_or(u64::MAX) < listed.current.memory.unwrap_or(u64::MAX);
+            || memory.unwrap_or(u64::MAX) < listed.current.memory.unwrap_or(u64::MAX)
+            || options.local && !listed.current.local;
         if is_lower && job.status == JobStatus::Running {
             return None;
         }
         let old = listed.submitted.unwrap_or(listed.current);
         let digest = JobIdentity::from_job(job)?.settings;
+        let JobOptions { local, lab_only, .. } = *options;
         let mut options = options.clone();
+        options.lab_only = false;
         options.needs = options.needs.with_memory_or_none(old.memory);
         // The master's job list does not say whether the old timeout and number of attempts were explicit or defaults.
-        // The digest depends on that, so try each combination.
+        // The digest depends on that, and on whether the job counted as local, so try each combination.
         let candidates = [(None, None), (old.timeout, None), (None, old.attempts), (old.timeout, old.attempts)];
-        let is_rest_equal = candidates.into_iter().any(|(timeout, attempts)| {
-            settings_digest(&Submit { priority: old.priority as u8, timeout, attempts, ..submit.clone() }, &options)
-                == digest
+        let is_rest_equal = [false, true].into_iter().any(|was_local| {
+            options.local = was_local;
+            candidates.into_iter().any(|(timeout, attempts)| {
+                settings_digest(&Submit { priority: old.priority as u8, timeout, attempts, ..submit.clone() }, &options)
+                    == digest
+            })
         });
         let Submit { priority, timeout, attempts, .. } = *submit;
-        is_rest_equal.then_some(SchedulingOptions { priority: priority.into(), timeout, memory, attempts })
+        is_rest_equal.then_some(SchedulingOptions {
+            priority: priority.into(),
+            timeout,
+            memory,
+            attempts,
+            local,
+            lab_only,
+        })
     }
 
     /// Sends the planned changes to all masters that have the batch, including those with replicas.

@@ -1,8 +1,6 @@
 //! Explains why a job is waiting. The scheduler supplies the basic reason. This module adds what only the node knows:
 //! why other masters and Slurm are not helping.
 
-use std::time::Duration;
-
 use mutirao_loans::slots::{LendingRule, ReadyQueueInfo};
 use mutirao_loans::whole::THIRD_PARTY_SERVICE;
 use mutirao_queue::queue::JobClassId;
@@ -13,19 +11,13 @@ use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::software::SoftwareAdvice;
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{BEFORE_FAILING, FailingWorker, Presence, ServiceName, message_text, project};
+use mutirao_wire::{BEFORE_FAILING, FailingWorker, ServiceName, message_text};
 
 use super::slots::masters_offering;
 use super::subjects::WaitExplainer;
 
 /// The maximum number of workers named in the explanation of one job.
 const MAX_NAMED: usize = 3;
-
-/// How long the jobs of a project must wait before the user is told about idle neighbours.
-const NOTICEABLE_WAIT: Duration = Duration::from_secs(1);
-
-const IDLE_NEIGHBOURS: &str = "jobs are waiting while neighbours are idle, because a project stays with its master; to share \
-    its files with them, add --neighbours, or neighbours=True in Python";
 
 impl<'a> WaitExplainer<'a> {
     pub(super) fn matcher(&self) -> Matcher<'a> {
@@ -38,7 +30,8 @@ impl<'a> WaitExplainer<'a> {
         let slots = self.slots.as_deref();
         let reason = matcher.wait_reason(number, slots)?;
         let (class, service, _) = self.queue.class_of(number)?;
-        let here = matcher.describe(number, reason, self.may_borrow(reason.cause(), service))?;
+        let ready_queue = queue_info_of(self.queue, class);
+        let here = matcher.describe(number, reason, self.may_borrow(reason.cause(), &ready_queue))?;
         let (cause, mut text) = match reason {
             // More workers would not help, so say nothing about borrowing or Slurm.
             WaitReason::QueueLimit(_) | WaitReason::BatchLimit(_) => {
@@ -48,9 +41,8 @@ impl<'a> WaitExplainer<'a> {
             _ => self.with_pending_workers(class, here),
         };
         let mut codes = CauseCodes::from(cause);
-        let ready_queue = queue_info_of(self.queue, class);
         codes.unmet = matches!(cause, Cause::NeedsUnmet | Cause::NoPython).then(|| ready_queue.needs.to_string());
-        if self.may_borrow(cause, service) {
+        if self.may_borrow(cause, &ready_queue) {
             codes.help.push(Cause::MayBorrow);
         }
         for (cause, clause) in self.why_not_borrowing(&ready_queue) {
@@ -75,13 +67,13 @@ impl<'a> WaitExplainer<'a> {
     }
 
     /// Whether another master might have a worker for a job that cannot be placed here because of `cause`.
-    fn may_borrow(&self, cause: Cause, service: &ServiceName) -> bool {
+    fn may_borrow(&self, cause: Cause, ready_queue: &ReadyQueueInfo) -> bool {
         let has_lender = match cause {
-            Cause::NotOffered => self.slots.as_deref().is_some_and(|slots| slots.may_have_service(service)),
-            _ if cause.is_unplaceable() => self.slots.as_deref().is_some_and(|slots| slots.has_lenders()),
+            Cause::NotOffered => self.slots.as_deref().is_some_and(|slots| slots.may_have_service(ready_queue)),
+            _ if cause.is_unplaceable() => self.slots.as_deref().is_some_and(|slots| slots.may_ask_for(ready_queue)),
             _ => return cause == Cause::FailsHere,
         };
-        has_lender || !masters_offering(self.registry, service).is_empty()
+        has_lender || !masters_offering(self.registry, &ready_queue.method.service).is_empty()
     }
 
     /// Explains, as a list of clauses, why other masters' workers are not running the jobs of a ready queue.
@@ -122,26 +114,24 @@ impl<'a> WaitExplainer<'a> {
         clauses
     }
 
-    /// The scheduler's advice for a job's user, and a note if the job's project keeps it from idle neighbours.
+    /// The scheduler's advice for a job's user, and whether jobs like it are waiting while a neighbour is idle.
     pub(super) fn advice(&self, number: JobNumber, now: Time) -> Option<SoftwareAdvice> {
         let advice = self.matcher().advice(self.slots.as_deref(), number, now);
-        let (class, service, _) = self.queue.class_of(number)?;
+        let Some(slots) = self.slots.as_deref() else { return advice };
+        let (class, ..) = self.queue.class_of(number)?;
         let classes = self.queue.classes();
-        if !classes.is_local(class) || !classes.needs(class).has_name(project::NEED) {
-            return advice;
-        }
-        let has_waited = |since: Time| now >= since + NOTICEABLE_WAIT;
-        let waits = self.queue.shares().startable().any(|(other, _, since)| other == class && has_waited(since));
-        let is_idle = |it: &Presence| {
-            it.load.pending == 0
-                && it.load.running < it.load.workers
-                && it.services.iter().any(|it| it.name == *service)
+        let is_alike = |other: JobClassId| match classes.batch(class) {
+            Some(batch) => classes.batch(other) == Some(batch),
+            None => other.workload() == class.workload(),
         };
-        let mut advice = advice.unwrap_or(SoftwareAdvice { notes: Vec::new(), installing: None, ask_again: true });
-        if waits && self.registry.masters().into_iter().any(|master| is_idle(master.presence)) {
-            advice.notes.push(IDLE_NEIGHBOURS.to_owned());
+        let mut waiting = self.queue.shares().startable().filter(|(other, ..)| is_alike(*other));
+        let has_idle_neighbours =
+            waiting.any(|(other, ..)| slots.has_idle_neighbour(&queue_info_of(self.queue, other)));
+        if advice.is_none() && !has_idle_neighbours && !slots.is_kept_from_neighbours(&queue_info_of(self.queue, class))
+        {
+            return None;
         }
-        Some(advice)
+        Some(SoftwareAdvice { has_idle_neighbours, ask_again: true, ..advice.unwrap_or_default() })
     }
 
     /// A clause for `why` that says how many slots could run these jobs but are lent.

@@ -20,6 +20,8 @@
 //!
 //! - **The lender comes first.** The node gives free slots to its own jobs before it calls [`SlotLoans::lend`]. If one
 //!   of its jobs has waited for the grace period, the youngest guest that blocks it is preempted.
+//! - **A neighbour gets no job that must stay in the lab.** [`SlotLoans::may_run_at`] decides that for every way in
+//!   which a job reaches a lender. A lender never passes a guest on.
 //! - **Borrowers share equally.** A free slot goes to the borrower with the fewest slots. Ties go to the one that has
 //!   lent the most.
 //! - **Offers are specific to resource needs.** A job with needs uses only an offer made for exactly those needs. If it
@@ -77,6 +79,8 @@ pub struct ReadyQueueInfo {
     pub number: u32,
     /// Whether the jobs may run only on this master's workers.
     pub is_local: bool,
+    /// Whether the jobs must not go to a neighbour.
+    pub is_lab_only: bool,
     pub needs: Needs,
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
-use mutirao_wire::slots::{SlotRequest, UserShare};
+use mutirao_wire::slots::{QualifiedMethod, SlotRequest, UserShare};
 use mutirao_wire::time::Time;
 
 use super::{ReadyQueueInfo, WaitingJobs};
@@ -32,6 +32,18 @@ const NO_DELAY_PERIOD: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const POLL_INTERVAL_PER_QUEUE: Duration = Duration::from_micros(20);
 
+/// How long jobs that must stay in the lab wait before it is worth telling their user about idle neighbours.
+const PROBE_DELAY: Duration = Duration::from_secs(1);
+
+/// The search for an idle neighbour, on behalf of a ready queue whose jobs must stay in the lab.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum NeighbourProbe {
+    /// It starts at this time, if jobs are still waiting then.
+    Due(Time),
+    Asking,
+    FoundIdle,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct QueueBacklog {
     first_seen: Time,
@@ -45,6 +57,8 @@ struct QueueBacklog {
     user: Option<UserShare>,
     /// Whether slots should be borrowed. This stays set until the ready queue is empty.
     needs_slots: bool,
+    /// `None` if the jobs may go to neighbours, or to no other master at all.
+    probe: Option<NeighbourProbe>,
 }
 
 impl QueueBacklog {
@@ -56,6 +70,13 @@ impl QueueBacklog {
             (false, false) => BORROW_DELAY,
         };
         self.since + wait
+    }
+
+    fn probe_at(&self) -> Option<Time> {
+        match self.probe? {
+            NeighbourProbe::Due(time) => Some(time),
+            NeighbourProbe::Asking | NeighbourProbe::FoundIdle => None,
+        }
     }
 }
 
@@ -99,6 +120,8 @@ impl ShortageTracker {
                 except: Vec::new(),
                 user: None,
                 needs_slots: false,
+                probe: (ready_queue.is_lab_only && !ready_queue.is_local)
+                    .then(|| NeighbourProbe::Due(now + PROBE_DELAY)),
             };
             let mut backlog = before.remove(&ready_queue).unwrap_or(new);
             backlog.since = since.max(backlog.first_seen);
@@ -109,11 +132,15 @@ impl ShortageTracker {
             backlog.user = user;
             backlog.peak = backlog.peak.max(count);
             backlog.needs_slots |= backlog.borrow_at() <= now || now < self.no_delay_until;
+            if backlog.probe_at().is_some_and(|due| due <= now) {
+                backlog.probe = Some(NeighbourProbe::Asking);
+            }
             self.ready_queues.insert(ready_queue, backlog);
         }
         let borrow_times = self.ready_queues.values().filter(|it| !it.needs_slots).map(QueueBacklog::borrow_at);
         let becomes_overdue = self.ready_queues.values().map(|it| it.since + grace).filter(|due| *due > now);
-        self.due = borrow_times.chain(becomes_overdue).min();
+        let probe_times = self.ready_queues.values().filter_map(QueueBacklog::probe_at);
+        self.due = borrow_times.chain(becomes_overdue).chain(probe_times).min();
         self.not_before =
             now + POLL_INTERVAL + POLL_INTERVAL_PER_QUEUE * u32::try_from(self.ready_queues.len()).unwrap_or(u32::MAX);
         self.is_urgent = false;
@@ -146,6 +173,25 @@ impl ShortageTracker {
             .iter()
             .filter(|(ready_queue, it)| it.needs_slots && !ready_queue.is_local)
             .map(|(ready_queue, it)| (ready_queue, it.count))
+    }
+
+    /// The ready queues for which neighbours are to be asked whether they are idle.
+    pub(super) fn to_probe(&self) -> impl Iterator<Item = &ReadyQueueInfo> {
+        let asking = self.ready_queues.iter().filter(|(_, it)| it.probe == Some(NeighbourProbe::Asking));
+        asking.map(|(ready_queue, _)| ready_queue)
+    }
+
+    pub(super) fn has_idle_neighbour(&self, ready_queue: &ReadyQueueInfo) -> bool {
+        self.ready_queues.get(ready_queue).is_some_and(|backlog| backlog.probe == Some(NeighbourProbe::FoundIdle))
+    }
+
+    /// Records that a neighbour has offered a slot for these methods, which no job has taken.
+    pub(super) fn on_idle_neighbour(&mut self, methods: &[QualifiedMethod]) {
+        for (ready_queue, backlog) in &mut self.ready_queues {
+            if backlog.probe == Some(NeighbourProbe::Asking) && methods.contains(&ready_queue.method) {
+                backlog.probe = Some(NeighbourProbe::FoundIdle);
+            }
+        }
     }
 
     /// The ready queues that have waited for at least the grace period, each with its waiting time.

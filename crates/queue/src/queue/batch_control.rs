@@ -73,6 +73,8 @@ impl Queue {
             timeout: submit.timeout.or(Some(self.config.job_timeout)),
             memory: stored.options.needs.memory(),
             attempts: submit.attempts.or(Some(self.config.attempts)),
+            local: stored.options.local,
+            lab_only: stored.options.lab_only,
         }));
         submit.priority = overrides.priority.map_or(submit.priority, |priority| priority as u8);
         submit.timeout = overrides.timeout.or(submit.timeout);

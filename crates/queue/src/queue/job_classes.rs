@@ -64,6 +64,7 @@ struct WorkloadKey {
     batch: Option<BatchName>,
     owner: Option<String>,
     is_local: bool,
+    is_lab_only: bool,
     needs: Needs,
     time: TimeRequirement,
 }
@@ -76,6 +77,7 @@ impl WorkloadKey {
             batch: options.and_then(|options| options.batch.clone()),
             owner: options.and_then(|options| options.owner.clone()),
             is_local: options.is_some_and(|options| options.local),
+            is_lab_only: options.is_some_and(|options| options.lab_only),
             needs,
             time,
         }
@@ -255,6 +257,12 @@ impl JobClasses {
     #[inline]
     pub fn is_local(&self, class: JobClassId) -> bool {
         self.entry(class).key.is_local || class.scope() == PlacementScope::LocalOnly
+    }
+
+    /// Whether the jobs of a class must not go to a neighbour.
+    #[inline]
+    pub fn is_lab_only(&self, class: JobClassId) -> bool {
+        self.entry(class).key.is_lab_only
     }
 
     /// The resource requirements of a class that is in use.

@@ -33,6 +33,8 @@ impl Job {
             timeout,
             memory: self.memory(),
             attempts: Some(self.attempts),
+            local: self.options().is_some_and(|options| options.local),
+            lab_only: self.options().is_some_and(|options| options.lab_only),
         }
     }
 
@@ -113,6 +115,8 @@ impl Queue {
         let timeout = schedule.timeout.unwrap_or(self.config.job_timeout);
         let mut stored = job.extras.as_ref().map(|extras| extras.stored.clone()).unwrap_or_default();
         stored.options.needs = stored.options.needs.with_memory_or_none(schedule.memory);
+        stored.options.local = schedule.local;
+        stored.options.lab_only = schedule.lab_only;
         stored.is_limit_stated = schedule.timeout == Some(self.config.job_timeout) && timeout < MAX_JOB_TIME;
         if identity.is_some() {
             stored.options.identity = identity.cloned();

@@ -201,7 +201,7 @@ fn authorise_job(
     destructure! {
         let JobOptions { batch, queue, files, variables, after } = options;
         ignore batch_owner, retry_on_exit, copies, tree, local, needs, row, owner, checkpoint, stop_within, identity,
-            preemptible
+            preemptible, lab_only
     }
     if let Some(queue) = queue.as_ref().filter(|queue| !is_common_queue(queue)) {
         return Err(forbidden(format!(

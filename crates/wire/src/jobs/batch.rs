@@ -118,6 +118,8 @@ declare! {
         pub is_lost: bool = "LOST" as Sparse,
         /// `SCHEDULE`: the job's scheduling options, if they can be changed.
         pub schedule: Option<super::schedule::SchedulingInfo> = "SCHEDULE",
+        /// `LAB_ONLY`: the job is unfinished, and no neighbour may get it.
+        pub lab_only: bool = "LAB_ONLY" as Sparse,
         /// `DISPLACED`: an update removed the job from the batch, and a later update may restore it.
         pub is_displaced: bool = "DISPLACED" as Sparse,
     }

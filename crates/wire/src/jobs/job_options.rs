@@ -36,6 +36,8 @@ declare! {
         pub tree: bool = "TREE" as Sparse,
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
+        /// `LAB_ONLY`: no neighbour gets the job. The other masters of its cluster may still run it.
+        pub lab_only: bool = "LAB_ONLY" as Sparse,
         /// `SLOTS`, `MEMORY`, `NEEDS` and `GPU_MEMORY`: the job's resource requirements.
         pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" | "GPU_MEMORY" as super::needs::SubmittedNeeds,
         /// `ROW`: the job's position among the inputs of its batch and its named input values, for the results table,

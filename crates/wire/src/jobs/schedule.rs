@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::needs::MAX_MEMORY;
 use crate::declaration::codecs::{InRange, ms};
-use crate::declaration::declare::{Flat, declare};
+use crate::declaration::declare::{Flat, Sparse, declare};
 use crate::{Attempt, JobId, MAX_ATTEMPTS, MAX_JOB_TIME, MAX_PRIORITY, ServiceName};
 
 declare! {
@@ -19,6 +19,10 @@ declare! {
         pub memory: Option<u64> = "MEMORY" as InRange<1, MAX_MEMORY>,
         /// `ATTEMPTS`. `None` means the master's default.
         pub attempts: Option<u32> = "ATTEMPTS" as InRange<1, { MAX_ATTEMPTS as u64 }>,
+        /// `LOCAL`.
+        pub local: bool = "LOCAL" as Sparse,
+        /// `LAB_ONLY`.
+        pub lab_only: bool = "LAB_ONLY" as Sparse,
     }
 
     /// The scheduling options that a master lists for a job that it can reschedule. Defaults are filled in.

@@ -15,7 +15,8 @@ pub const GUESTS_PYTHON: &str = "mutirao-guests-python3-";
 pub const CIRCLES_PYTHON: &str = "mutirao-circles-python3-";
 
 declare! {
-    /// Extra keys of the answer to `WHY`, for a command in a batch, or a job that depends on its worker's software.
+    /// Extra keys of the answer to `WHY`, for a command in a batch, a job that depends on its worker's software, or one
+    /// that is kept from neighbours.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct SoftwareAdvice {
         /// `NOTES`: which workers or neighbours cannot run the job's workload, and why. A note's text does not change
@@ -24,7 +25,10 @@ declare! {
         /// `INSTALLING`: a status message, if jobs like this one are waiting for an installation. It changes every 30
         /// seconds.
         pub installing: Option<String> = "INSTALLING",
-        /// `ASK_AGAIN`: always true, because `NOTES` and `INSTALLING` may change while the jobs run.
+        /// `IDLE_NEIGHBOURS`: jobs like this one are waiting because of `LAB_ONLY`, and a neighbour has had a free slot
+        /// meanwhile.
+        pub has_idle_neighbours: bool = "IDLE_NEIGHBOURS" as Sparse,
+        /// `ASK_AGAIN`: always true, because the other keys may change while the jobs run.
         pub ask_again: bool = "ASK_AGAIN" as Sparse,
     }
 }

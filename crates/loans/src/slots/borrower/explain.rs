@@ -2,7 +2,7 @@
 
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::counted;
-use mutirao_wire::{Attempt, ServerId, ServiceName, quote};
+use mutirao_wire::{Attempt, ServerId, quote};
 
 use super::LenderState;
 use crate::slots::refusals::{MAX_LENGTH, find_applicable};
@@ -16,7 +16,12 @@ impl SlotLoans {
     pub fn why_no_slot(&self, ready_queue: &ReadyQueueInfo) -> Vec<(Cause, String)> {
         let mut clauses = Vec::new();
         let mut asked = Vec::new();
-        for (id, lender) in &self.borrowing.lenders {
+        if self.is_kept_from_neighbours(ready_queue) {
+            let clause = "no neighbour is asked, because a job leaves its lab only with --neighbours, and only if it \
+                would take no private file along";
+            clauses.push((Cause::Other, clause.to_owned()));
+        }
+        for lender in self.lenders_for(ready_queue) {
             let Some(session) = &lender.session else { continue };
             let name = &lender.partner.name;
             let refusal =
@@ -26,7 +31,7 @@ impl SlotLoans {
                     Cause::TooOld,
                     format!("{name} runs a release that is too old for the options of this job"),
                 ));
-            } else if !self.may_run_at(id, ready_queue) {
+            } else if !self.may_run_at(&lender.partner.id, ready_queue) {
                 clauses.push((
                     Cause::Other,
                     format!("the neighbour {name} is not allowed to run jobs of `{}`", ready_queue.method),
@@ -46,8 +51,10 @@ impl SlotLoans {
                 asked.push(name.as_str());
             }
         }
-        for (at, why) in self.links.unreachable_neighbours() {
-            clauses.push((Cause::LenderAway, format!("the neighbour {at} is not connected: {why}")));
+        if !ready_queue.is_lab_only {
+            for (at, why) in self.links.unreachable_neighbours() {
+                clauses.push((Cause::LenderAway, format!("the neighbour {at} is not connected: {why}")));
+            }
         }
         clauses.truncate(MAX_NAMED);
         if !asked.is_empty() {
@@ -57,16 +64,32 @@ impl SlotLoans {
         clauses
     }
 
+    /// Whether this master has a neighbour that the jobs of a ready queue could use, if they were allowed to leave the
+    /// lab.
+    pub fn is_kept_from_neighbours(&self, ready_queue: &ReadyQueueInfo) -> bool {
+        self.borrowing.lenders.values().any(|lender| lender.is_missed_by(ready_queue))
+    }
+
+    /// Whether the jobs of a ready queue must stay in the lab, and have waited while a neighbour had a free slot.
+    pub fn has_idle_neighbour(&self, ready_queue: &ReadyQueueInfo) -> bool {
+        self.shortage.has_idle_neighbour(ready_queue)
+    }
+
     /// Describes what this master borrows and requests, as text to follow the master's name.
     pub fn describe_borrowing(&self) -> String {
         let lenders = || self.borrowing.lenders.values();
         let using: Vec<&str> = lenders().filter(|it| it.running > 0).map(|it| it.partner.name.as_str()).collect();
-        let is_asked =
-            |lender: &&LenderState| lender.session.as_ref().is_some_and(|session| !session.sent_wants.is_empty());
+        let is_asked = |lender: &&LenderState| {
+            lender.session.as_ref().is_some_and(|session| !session.sent_wants.is_empty())
+                && self.shortage.demand().any(|(ready_queue, _)| !lender.is_out_of_bounds(ready_queue))
+        };
         let asked: Vec<&str> = lenders().filter(is_asked).map(|it| it.partner.name.as_str()).collect();
         let jobs: u64 = self.shortage.demand().map(|(_, count)| count).sum();
         let asks = match (jobs, asked.is_empty()) {
             (0, _) => "is not borrowing: no waiting job could run elsewhere".to_owned(),
+            (_, true) if self.shortage.demand().all(|(ready_queue, _)| self.is_kept_from_neighbours(ready_queue)) => {
+                "is not borrowing: the waiting jobs must stay in this lab (see --neighbours)".to_owned()
+            }
             (_, true) => "is not borrowing: no lender is connected".to_owned(),
             (_, false) => format!("is asking {} for slots to run {} more", join_names(&asked), counted(jobs, "job")),
         };
@@ -104,11 +127,19 @@ impl SlotLoans {
         (lender.running as u32, lender.session.as_ref().and_then(|session| session.refusal.as_deref()))
     }
 
-    /// Whether `service` may be available on borrowed slots: one of its jobs is running on one, or a lender is a
-    /// neighbour. A neighbour's services are unknown, because no heartbeat lists them.
-    pub fn may_have_service(&self, service: &ServiceName) -> bool {
-        let has_neighbour = self.borrowing.lenders.values().any(|lender| lender.partner.grant.is_some());
-        has_neighbour || self.borrowing.running.values().any(|it| it.ready_queue.method.service == *service)
+    /// Whether the service of a ready queue may be available on borrowed slots: one of its jobs is running on one, or a
+    /// lender is a neighbour. A neighbour's services are unknown, because no heartbeat lists them.
+    pub fn may_have_service(&self, ready_queue: &ReadyQueueInfo) -> bool {
+        let runs_service = |lender: &LenderState| {
+            let mut running = self.borrowing.running.values().filter(|it| it.lender == lender.partner.id);
+            running.any(|it| it.ready_queue.method.service == ready_queue.method.service)
+        };
+        self.lenders_for(ready_queue).any(|lender| lender.partner.grant.is_some() || runs_service(lender))
+    }
+
+    /// Whether this master has a lender that it may ask about the jobs of a ready queue.
+    pub fn may_ask_for(&self, ready_queue: &ReadyQueueInfo) -> bool {
+        self.lenders_for(ready_queue).next().is_some()
     }
 
     /// Whether this master has any lenders, either neighbours or masters of its own cluster.

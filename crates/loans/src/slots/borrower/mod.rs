@@ -106,6 +106,19 @@ struct LenderState {
     running: usize,
 }
 
+impl LenderState {
+    /// Whether this lender is a neighbour, and the jobs of a ready queue must stay in the lab.
+    fn is_out_of_bounds(&self, ready_queue: &ReadyQueueInfo) -> bool {
+        ready_queue.is_lab_only && self.partner.grant.is_some()
+    }
+
+    /// Whether this lender is a neighbour that would be asked for a ready queue, if its jobs could leave the lab.
+    fn is_missed_by(&self, ready_queue: &ReadyQueueInfo) -> bool {
+        let is_allowed = self.partner.grant.as_ref().is_some_and(|grant| grant.may_borrow_for(&ready_queue.method));
+        ready_queue.is_lab_only && !ready_queue.is_local && is_allowed
+    }
+}
+
 /// The state of the current link to a lender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct LenderSession {
@@ -347,7 +360,13 @@ impl SlotLoans {
             let is_new_enough = ready_queue.needs.is_plain() || partner.accepts_needs;
             is_new_enough && partner.grant.as_ref().is_none_or(|grant| grant.may_borrow_for(&ready_queue.method))
         };
-        !ready_queue.is_local && self.borrowing.lenders.get(id).is_some_and(allows)
+        let lender = self.borrowing.lenders.get(id);
+        !ready_queue.is_local && lender.is_some_and(|lender| !lender.is_out_of_bounds(ready_queue) && allows(lender))
+    }
+
+    /// All lenders, except the neighbours if the jobs of this ready queue must stay in the lab.
+    fn lenders_for(&self, ready_queue: &ReadyQueueInfo) -> impl Iterator<Item = &LenderState> {
+        self.borrowing.lenders.values().filter(|lender| !lender.is_out_of_bounds(ready_queue))
     }
 
     /// Called when a lender has listed all the attempts that it runs for this master. Abandons those that it did not
@@ -569,6 +588,9 @@ impl SlotLoans {
     /// Declines the next offered slot, and all other slots of that offer's worker.
     pub fn decline(&mut self) {
         let Some(SlotOffer { lender, slots }) = self.borrowing.offers.pop_front() else { return };
+        if self.borrowing.lenders.get(&lender).is_some_and(|lender| lender.partner.grant.is_some()) {
+            self.shortage.on_idle_neighbour(&slots.methods);
+        }
         if let Some(session) = self.borrowing.session(&lender) {
             session.unused.push(UnusedSlots { worker: slots.worker, count: slots.count, needs: slots.needs });
         }

@@ -17,6 +17,7 @@ pub struct OfferedPython<'a> {
     /// The name of the worker's master.
     pub lender: &'a str,
     pub is_same_lab: bool,
+    pub is_neighbour: bool,
 }
 
 impl SlotLoans {
@@ -24,8 +25,15 @@ impl SlotLoans {
     pub fn offered_pythons(&self) -> impl Iterator<Item = OfferedPython<'_>> {
         self.borrowing.lenders.values().flat_map(move |LenderState { partner, session, .. }| {
             let is_same_lab = self.is_same_lab(partner);
+            let is_neighbour = partner.grant.is_some();
             let pythons = session.iter().flat_map(|session| session.pythons.iter());
-            pythons.map(move |(worker, version)| OfferedPython { worker, version, lender: &partner.name, is_same_lab })
+            pythons.map(move |(worker, version)| OfferedPython {
+                worker,
+                version,
+                lender: &partner.name,
+                is_same_lab,
+                is_neighbour,
+            })
         })
     }
 
@@ -51,6 +59,6 @@ impl SlotLoans {
         };
         let explain =
             |lender: &LenderState| Some(format!("{} cannot run these jobs: it {}", lender.partner.name, why(lender)?));
-        self.borrowing.lenders.values().filter_map(explain).collect()
+        self.lenders_for(ready_queue).filter_map(explain).collect()
     }
 }

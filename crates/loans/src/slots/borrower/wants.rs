@@ -7,6 +7,9 @@
 //!
 //! Most changes in demand need no WANT. Both sides subtract each job that is started from its request, and a count that
 //! is too high costs only one unused offer. [`are_still_valid`] has the exact rule.
+//!
+//! Only an offer shows that a neighbour is idle. So for jobs that must stay in the lab and have waited for a while, a
+//! *probe* requests one slot, which is then declined. It names only the method, and nothing of the jobs.
 
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_state_machine::LinkId;
@@ -60,6 +63,19 @@ impl SlotLoans {
         }
         let mut wants: Vec<SlotRequest> = by_method.into_values().collect();
         wants.order_by_key(|want| std::cmp::Reverse(want.count));
+        for ready_queue in self.shortage.to_probe().filter(|it| lender.is_missed_by(it)) {
+            if !wants.iter().any(|want| want.method == ready_queue.method && want.needs.is_plain()) {
+                wants.push(SlotRequest {
+                    method: ready_queue.method.clone(),
+                    count: 1,
+                    except: Vec::new(),
+                    can_run_locally: self.shortage.can_run_locally(ready_queue),
+                    needs: Needs::default(),
+                    next_user: None,
+                    running: 0,
+                });
+            }
+        }
         fit_into_one_message(&mut wants);
         // Add each request's next user for fair sharing, but only if there are few requests. Otherwise the user names
         // might push the message over the line length limit.

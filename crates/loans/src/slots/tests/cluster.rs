@@ -32,7 +32,7 @@ pub(super) fn address(master: usize) -> Address {
 
 pub(super) fn ready_queue(service: &str, number: u32) -> ReadyQueueInfo {
     let method = QualifiedMethod { service: ServiceName::new(service).unwrap(), method: ServiceName::run() };
-    ReadyQueueInfo { method, number, is_local: false, needs: mutirao_wire::Needs::default() }
+    ReadyQueueInfo { method, number, is_local: false, is_lab_only: false, needs: mutirao_wire::Needs::default() }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -282,6 +282,35 @@ fn local_jobs_stay_and_do_not_hold_up_the_others() {
 }
 
 #[test]
+fn jobs_that_stay_in_the_lab_use_its_other_masters() {
+    let mut cluster = SlotTestCluster::new(&[&[], &[4]]);
+    cluster.submit(0, &ReadyQueueInfo { is_lab_only: true, ..sleep() }, 2);
+    cluster.run(SECOND);
+    assert_eq!(running(&cluster, 0, 1), 2);
+}
+
+#[test]
+fn jobs_that_stay_in_the_lab_only_find_out_whether_a_neighbour_is_idle() {
+    let grant = NeighbourGrant { name: "lab".into(), slots: None, methods: Vec::new(), sandboxed: false, circle: None };
+    let mut cluster = SlotTestCluster::new(&[&[], &[1]]);
+    cluster.connect_neighbours(&[grant.clone(), grant]);
+    let kept = ReadyQueueInfo { is_lab_only: true, ..sleep() };
+    cluster.submit(1, &sleep(), 1);
+    cluster.submit(0, &kept, 2);
+    cluster.run(5 * SECOND);
+    assert!(!cluster.masters[0].slots.has_idle_neighbour(&kept));
+
+    cluster.finish(1, 0, 0, ok());
+    cluster.run(SECOND);
+    assert!(cluster.masters[0].slots.has_idle_neighbour(&kept));
+    assert_eq!((waiting(&cluster, 0), cluster.masters[1].workers[0].reserved), (2, 0));
+
+    let before = cluster.sent;
+    cluster.run(SECOND);
+    assert!(cluster.sent - before < 10, "the neighbour is not asked again");
+}
+
+#[test]
 fn the_lenders_settings_are_enforced() {
     for (policy, expected) in [
         (SlotPolicy { keep: 1, ..policy() }, 4),

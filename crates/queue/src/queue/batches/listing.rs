@@ -136,6 +136,7 @@ impl BatchEditor<'_> {
             changed: None,
             is_lost,
             schedule: None,
+            lab_only: options.lab_only && !job.shown_status().is_some_and(JobStatus::is_ended),
             is_displaced: job.displaced_from().is_some(),
         })
     }

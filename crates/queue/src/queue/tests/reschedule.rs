@@ -9,7 +9,14 @@ use super::*;
 
 impl QueueHarness {
     fn reschedule(&mut self, number: JobNumber, priority: u32, seconds: u32) {
-        let schedule = SchedulingOptions { priority, timeout: Some(SECOND * seconds), memory: None, attempts: Some(1) };
+        let schedule = SchedulingOptions {
+            priority,
+            timeout: Some(SECOND * seconds),
+            memory: None,
+            attempts: Some(1),
+            local: false,
+            lab_only: false,
+        };
         let jobs = vec![NewIdentity { job_id: self.queue.id(number), identity: name("new") }];
         self.queue.reschedule(&name("b"), &Reschedule { schedule, jobs }, self.now).unwrap();
         self.settle_all();
